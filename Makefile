@@ -5,7 +5,9 @@ BIN = .venv/bin
 # lets an environment import chaos, benchmarks and tests from any folder
 checkout = echo "$(CURDIR)" > $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('purelib'))")/plesio-checkout.pth
 
+# tests start thousands of processes; where PYTHONDONTWRITEBYTECODE is set, each of them would compile plesio again
 setup: .venv/ready
+	@$(BIN)/python -m compileall -q src chaos
 
 .venv/ready: pyproject.toml constraints.txt
 	$(PYTHON) -m venv .venv

@@ -33,7 +33,7 @@ class Case:
 
     speeds: of the learners, compared with the fastest one. delay: how many steps a push or a version is under way, each.
     blocking: whether learners wait for the merged version after each push. bound: the largest held-out loss at the end
-    with default settings; None: only the comparisons of `failures` count.
+    with default settings; None: only the comparisons of `problems` count.
     """
 
     name: str
@@ -60,7 +60,7 @@ CASES = (
     Case("MLP, late versions", tasks.mlp, 8, 0, 2400, 4, bound=4),
     Case("RMSprop", tasks.rmsprop, steps=1200),
     Case("batch norm", tasks.batch_norm, steps=1200),
-    Case("GAN", tasks.gan, steps=1500),
+    Case("GAN", tasks.gan, steps=3000),
     Case("fine-tuning", tasks.fine_tuning, steps=900),
     Case("tiny data", partial(tasks.logistic, samples=48), steps=600),
     Case("very long H", tasks.mlp, 200, steps=1800),

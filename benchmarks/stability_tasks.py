@@ -158,8 +158,9 @@ def gan(seed: int) -> Script:
         critic = nn.Sequential(
             nn.Linear(2, 32), nn.LeakyReLU(0.2), nn.Linear(32, 32), nn.LeakyReLU(0.2), nn.Linear(32, 1)
         )
-        parameters = [*maker.parameters(), *critic.parameters()]
-        return [maker, critic], [ADAMW(parameters, lr=1e-3, betas=(0.5, 0.9))]
+        # with equal learning rates, this GAN gets worse with most seeds, even in one process
+        groups = [{"params": maker.parameters(), "lr": 1e-4}, {"params": critic.parameters(), "lr": 1e-3}]
+        return [maker, critic], [ADAMW(groups, betas=(0.5, 0.999))]
 
     def train(models: list[nn.Module], optimizers: list[Optimizer], unit: UnitId) -> float:
         maker, critic = models

@@ -254,7 +254,8 @@ def test_batch_norm_is_one_model_on_all_learners_and_on_disk(strategy: str, tmp_
     words += ["--start-rounds", "5", str(GOOD.with_name("batch_norm.py"))]
     plesio(*words, cwd=tmp_path, code=0)
     folder = tmp_path / "runs" / "r"
-    model = load_file(folder / "model.safetensors")
+    last = folder / "last-model.safetensors"  # exists if an earlier version had a lower held-out loss
+    model = load_file(last if last.exists() else folder / "model.safetensors")
     assert model["1.running_mean"].abs().mean() > 0.5, "the data's mean is far from 0"
     for name in ("learner-0", "learner-1"):
         mine = load_file(folder / f"{name}.safetensors")

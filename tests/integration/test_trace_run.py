@@ -78,7 +78,8 @@ def _check_scalars(run_dir: Path) -> None:
     summary = json.loads((run_dir / "summary.json").read_text())
     losses = read.Scalars("loss/held_out")
     assert losses[0].value == pytest.approx(summary["val_loss_start"])
-    assert losses[-1].value == pytest.approx(summary["val_loss"])
+    saved = losses[-1:] if summary["best_version"] is None else losses
+    assert min(loss.value for loss in saved) == pytest.approx(summary["val_loss"])
     assert losses[-1].step <= summary["tokens"]
 
 

@@ -33,6 +33,7 @@ STRATEGIES_HELP = (
     "changes of 30 steps is 'script:averaging30' or 'script:diloco30'. 'ddp@0' has a link without a limit."
 )
 MBPS_HELP = "Rate of each machine's link in both directions, in Mbit/s; 0: no limit. Several: 100,20,5."
+LOSS_HELP = "Stop a training at this held-out loss. Default: 2.6 for text, 0.5 for images."
 SIZE_HELP = (
     "Make links slower, as if the model had so many parameters. The small model then shows what a larger one would do."
 )
@@ -77,7 +78,8 @@ def training(
     mbps: Annotated[str, typer.Option(help=MBPS_HELP)] = "20",
     learners: Annotated[int, typer.Option(help="How many machines train, each with one learner.", min=2, max=26)] = 2,
     rounds: Annotated[int, typer.Option(help="How often to train with each strategy. Medians are shown.", min=1)] = 1,
-    until_loss: Annotated[float, typer.Option(help="Stop a training at this held-out loss.")] = 2.6,
+    task: Annotated[str, typer.Option(help="text (a GPT with AdamW) or images (a classifier with SGD).")] = "text",
+    until_loss: Annotated[Optional[float], typer.Option(help=LOSS_HELP)] = None,
     limit_s: Annotated[float, typer.Option(help="Stop a training after this many seconds.", min=1)] = 600.0,
     step_s: Annotated[float, typer.Option(help="Shortest time of a step in seconds; faster steps wait.", min=0)] = 0.27,
     as_parameters: Annotated[Optional[int], typer.Option(help=SIZE_HELP, min=1)] = None,
@@ -93,8 +95,14 @@ def training(
     """
     from plesio.cli.training_bench.cell import Conditions
     from plesio.cli.training_bench.comparison import compare
+    from plesio.cli.training_bench.task import WORKLOADS
 
-    conditions = Conditions(learners=learners, step_s=step_s, until_loss=until_loss, limit_s=limit_s, kill_s=kill_s)
+    if task not in WORKLOADS:
+        raise typer.BadParameter(f"{task!r} is unknown; choose {' or '.join(WORKLOADS)}", param_hint="--task")
+    loss = WORKLOADS[task].good_loss if until_loss is None else until_loss
+    conditions = Conditions(
+        learners=learners, step_s=step_s, until_loss=loss, limit_s=limit_s, kill_s=kill_s, task=task
+    )
     compare(strategies, mbps, conditions, as_parameters, rounds, out, as_json)
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import errno
 import socket
-from ipaddress import ip_address
 from typing import Literal
 
 import msgspec
 
+from plesio.cli.options import is_loopback
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused
 from plesio.training.core.link_settings import START_ROUNDS, choose
 from plesio.training.probe import LinkMeasurement
@@ -259,14 +259,6 @@ def _release(version: str) -> tuple[int, ...]:
 def is_any(host: str) -> bool:
     """Whether this host stands for all addresses of a machine, as 0.0.0.0 does."""
     return host in ("0.0.0.0", "::", "")  # noqa: S104  it is compared, not bound
-
-
-def is_loopback(host: str) -> bool:
-    """Whether only programs on the same machine can reach this host, as with 127.0.0.1."""
-    try:
-        return host == "localhost" or ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def describe(error: BaseException) -> str:

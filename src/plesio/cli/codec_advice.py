@@ -34,12 +34,20 @@ class Advice(NamedTuple):
     """The codecs that a run uses in addition to the user's codec.
 
     gradient_uplink: the codec for the learners' gradients; '' means the user's codec. downlink: the codec for versions.
-    message: what to tell the user; may be empty.
+    message: what to tell the user; may be empty. last_uplink: see RunSpec.
     """
 
     gradient_uplink: str
     downlink: str
     message: str
+    last_uplink: str = ""
+
+
+def default_codec(schedule: Schedule, over_network: bool) -> str:
+    """Return the codec of a run whose user names none. over_network: whether learners on other machines can join."""
+    if schedule.phases[-1].strategy.sends == "gradient":
+        return "none"
+    return "int4" if over_network else "int8"
 
 
 def advise(text: str, schedule: Schedule) -> Advice:
@@ -52,4 +60,7 @@ def advise(text: str, schedule: Schedule) -> Advice:
     gradients_first = {strategy.sends for strategy in strategies} == {"gradient", "delta"}
     if gradients_first:
         message += ", and so are the gradients of the first rounds"
-    return Advice(FALLBACK if gradients_first else "", FALLBACK, message)
+    last = FALLBACK if strategies[-1].kind == "local" else ""
+    if last:
+        message += f"; each learner's last push sends the delayed part as {last}"
+    return Advice(FALLBACK if gradients_first else "", FALLBACK, message, last)

@@ -16,7 +16,7 @@ import msgspec
 
 from plesio import extras
 from plesio.cli import scripts
-from plesio.cli.codec_advice import advise
+from plesio.cli.codec_advice import advise, default_codec
 from plesio.cli.options import check_folder, read_address, writing_to
 from plesio.cli.output import print_json, say
 from plesio.cli.script_output import ScriptOutput
@@ -54,15 +54,20 @@ def make_spec(
     until_tokens: int | None,
     epochs: int | None,
     name: str,
+    over_network: bool = False,
 ) -> RunSpec:
     """Make a run's specification from the options of `plesio run`. Raises UserError if an option is wrong.
 
-    script: what `scripts.find` returned.
+    script: what `scripts.find` returned. over_network: whether learners on other machines can join.
     """
     if "/" in name or name.startswith("."):
         raise UserError(f"--name {name!r} must be a plain folder name, without slashes and without a dot at its start")
+    if over_network and learners == 1 and start_rounds is None:
+        start_rounds = (
+            0  # one learner gains nothing from synchronous rounds, and the next one would have to wait for them
+        )
     schedule = parse_schedule(strategy, every, start_rounds)
-    text = codec or ("none" if schedule.phases[-1].strategy.sends == "gradient" else "int8")
+    text = codec or default_codec(schedule, over_network)
     advice = advise(text, schedule)
     if advice.message:
         say(advice.message)
@@ -73,6 +78,7 @@ def make_spec(
         strategy=strategy,
         uplink=text,
         gradient_uplink=advice.gradient_uplink,
+        last_uplink=advice.last_uplink,
         downlink=advice.downlink,
         until_tokens=until_tokens,
         epochs=epochs,
@@ -224,6 +230,8 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path) -> list[str]:
         lines.append(f"{plural(summary['faults'], 'fault')} survived{slowest}")
     if odd := ", ".join(f"{summary['units'][key]} {what}" for key, what in UNUSUAL.items() if summary["units"][key]):
         lines.append(f"{summary['units']['applied']} units of data were merged; {odd}")
+    if summary["best_version"] is not None:
+        lines.append(summary["setbacks"][-1])
     if (run_dir / MODEL).exists():
         lines.append(f"model:    {run_dir / MODEL}")
     if summary["rounds"]:

@@ -12,7 +12,7 @@ import typer
 from plesio import extras
 from plesio.cli import bench, codecs, map, pool, queue, scripts, tasks
 from plesio.cli import runs as pool_runs
-from plesio.cli.options import TLS_HELP, check_folder, read_address
+from plesio.cli.options import TLS_HELP, check_folder, is_loopback, read_address
 from plesio.cli.scripts import ScriptCommand
 from plesio.errors import PlesioError, UserError
 from plesio.version import VERSION
@@ -30,8 +30,11 @@ STRATEGY_HELP = (
     "every step), async (parameter server). With settings: 'decoupled(every=16, k=2)'. To change it during the run: 'sync "
     "until tokens=200k; decoupled'."
 )
-CODEC_HELP = "Codec for changes of the model; `plesio codecs` lists all. Default: int8; for sync and async, none."
-EVERY_HELP = "Local steps between two pushes. Default: 32; decoupled takes more over a slow link."
+CODEC_HELP = (
+    "Codec for changes of the model; `plesio codecs` lists all. Default: int8, or int4 if other machines can join; for "
+    "sync and async, none."
+)
+EVERY_HELP = "Local steps between two pushes. Default: 32; for decoupled, 8 or as many as the link needs."
 START_HELP = "Synchronous rounds at the start, if the strategy has local steps. Default for decoupled: up to 60."
 TENSORBOARD_HELP = "Write TensorBoard event files to RUN/tensorboard. Needs `pip install 'plesio\\[tensorboard]'`."
 KEEP_HELP = "How many of the newest snapshots to keep. A few older ones, spread over the run, are also kept."
@@ -119,6 +122,7 @@ def run(
         until_tokens=until_tokens,
         epochs=epochs,
         name=name or time.strftime("%Y%m%d-%H%M%S"),
+        over_network=not is_loopback(read_address(listen, "--listen")[0]) if on is None else not Path(on).is_dir(),
     )
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}

@@ -9,6 +9,7 @@ import contextlib
 import inspect
 import json
 from collections.abc import Callable, Iterator
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Optional
 
@@ -115,6 +116,14 @@ def read_address(text: str, what: str) -> tuple[str, int]:
     if not host or not port.isdigit() or int(port) > 65534:
         raise UserError(f"{what} {text!r} is not HOST:PORT, e.g. trainer:7700")
     return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only programs on the same machine can reach this host, as with 127.0.0.1."""
+    try:
+        return host == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def read_amounts(words: list[str] | None, what: str) -> dict[str, float]:

@@ -184,13 +184,14 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
     launcher = socket.socket(fileno=int(sys.argv[1]))
     os.set_inheritable(launcher.fileno(), False)
+    gc.disable()  # the imports create little garbage, but collections would take a quarter of their time
     import torch  # noqa: F401  the reason for this process
 
     with contextlib.suppress(Exception):  # if a module is broken, scripts that import it get the error themselves
         for module in sys.argv[3:]:
             importlib.import_module(module)
-    gc.collect()
     gc.freeze()  # so that a child's garbage collector does not copy memory that it shares with the zygote
+    gc.enable()
     job = Zygote(launcher).serve()
     if job:
         child.enter(job)

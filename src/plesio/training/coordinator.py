@@ -128,7 +128,7 @@ class RunCoordinator:
         self._carry_out(effects)
         for fact in facts:
             if isinstance(fact, f.VersionCommitted):
-                self._send("synchronizer", m.Committed(fact.snapshot))
+                self._send("synchronizer", m.Committed(fact.snapshot, self.state.durable.losses.snapshots))
 
     def _carry_out(self, effects: list[e.Effect]) -> None:
         for effect in effects:

@@ -64,6 +64,7 @@ class Committed(WireMessage, frozen=True):
     """Coordinator to synchronizer: this snapshot is committed, so older ones can be removed. A lost message does no harm."""
 
     snapshot: str
+    needed: tuple[str, ...] = ()  # older snapshots that must stay
 
 
 class WatchStatus(WireMessage, frozen=True):

@@ -96,7 +96,7 @@ def test_the_last_push_counts_as_a_part_of_a_round_although_the_other_learner_ha
 
     def push(name: str, seq: int, number: int) -> s.PushArrived:
         ended = to_spans([unit.id for unit in state.durable.unit_table.leased_to(name, 1)])
-        return s.PushArrived("y", Contribution("r", name, 1, seq, (Version(1, number),), 8, 1, ended))
+        return s.PushArrived("y", Contribution("r", name, 1, seq, (Version(1, number),), 8, 1, ended, last=True))
 
     schedule = parse("decoupled(every=1)", start_rounds=0)
     give(s.TakeLead(1), s.StartRun(RunSpec(run="r", learners=2, schedule=schedule)), s.SynchronizerUp("y", None))
@@ -107,3 +107,4 @@ def test_the_last_push_counts_as_a_part_of_a_round_although_the_other_learner_ha
     give(s.Merged("y", Version(1, 1)))
     (last,) = give(push("b", 1, 0))
     assert (sum(first.factors), sum(last.factors)) == (0.5, 0.5)
+    assert (first.averaging, last.averaging) == (False, True), "no round follows that could correct a step of momentum"

@@ -63,8 +63,10 @@ def write(folder: Path, facts: list[Fact]) -> None:
 
 
 def test_every_fact_is_restored_from_its_line() -> None:
-    assert {type(fact) for fact in FACTS} == set(get_args(f.AnyFact))
-    for fact in FACTS:
+    worse = V1, 3.0, 0, 2.0, "file"
+    facts = [*FACTS, f.MomentumRemoved(V1, "training", 2.0, 3.0), f.WentBack(*worse), f.BestChosen(*worse)]
+    assert {type(fact) for fact in facts} == set(get_args(f.AnyFact))
+    for fact in facts:
         event = parse(event_line(7, 1.5, fact).encode())
         assert event is not None
         assert repr(fact_of(event)) == repr(fact)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from plesio.records import Version
-from plesio.training.core.push_log import PATIENCE, PushLog
+from plesio.training.core.push_log import PATIENCE, SETTLING_STEPS, PushLog
 from plesio.training.strategies.presets import Decoupled
 
 
@@ -33,5 +33,13 @@ def test_by_default_a_learner_pushes_when_its_former_push_is_merged() -> None:
         push_log.add_step(1)
         assert not push_log.is_due(strategy)
     push_log.advance(Version(1, 1), merged_seq=1)
-    assert steps_until_due() == 1
-    assert steps_until_due() == PATIENCE * (2 * strategy.every + 1), "the former push is not merged"
+    assert steps_until_due() == SETTLING_STEPS
+    assert steps_until_due() == PATIENCE * (2 * strategy.every + SETTLING_STEPS), "the former push is not merged"
+
+
+def test_by_default_a_learner_pushes_less_often_if_exchanges_interrupt_its_loop_for_long() -> None:
+    push_log = PushLog(run="r", name="a", generation=1, base=Version(1, 0))
+    for _ in range(30):
+        push_log.add_step(1)
+    assert push_log.is_due(Decoupled(), cost_steps=1.0) and not push_log.is_due(Decoupled(), cost_steps=2.0)
+    assert push_log.is_due(Decoupled(every=8), cost_steps=2.0)

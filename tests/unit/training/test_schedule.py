@@ -15,7 +15,7 @@ def names(text: str, **settings: int) -> list[tuple[str, int, int | None, int | 
 
 
 def test_phases_settings_and_suffixes_are_read() -> None:
-    assert names("sync until tokens=200k; decoupled") == [("sync", 1, None, 200_000), ("decoupled", 32, None, None)]
+    assert names("sync until tokens=200k; decoupled") == [("sync", 1, None, 200_000), ("decoupled", 8, None, None)]
     assert names("sync until rounds=5;localsgd(every=4) until tokens=1.5M; async", every=9) == [
         ("sync", 1, 5, None), ("localsgd", 4, None, 1_500_000), ("async", 1, None, None)
     ]  # fmt: skip
@@ -23,7 +23,7 @@ def test_phases_settings_and_suffixes_are_read() -> None:
 
 
 def test_a_single_strategy_starts_with_its_own_number_of_synchronous_rounds_by_default() -> None:
-    assert names("decoupled") == [("sync", 1, 60, None), ("decoupled", 32, None, None)]
+    assert names("decoupled") == [("sync", 1, 60, None), ("decoupled", 8, None, None)]
     assert names("decoupled", start_rounds=0, every=4) == [("decoupled", 4, None, None)]
     assert names("localsgd", start_rounds=7) == [("sync", 1, 7, None), ("localsgd", 32, None, None)]
     assert names("sync", start_rounds=7) == [("sync", 1, None, None)]

@@ -94,3 +94,11 @@ def test_a_disk_that_takes_no_more_leaves_no_half_file(tmp_path: Path) -> None:
     with pytest.raises(StoreError, match="cannot write"):
         snapshots.write(tmp_path, name(1), b"x")
     assert left(tmp_path) == {name(1)}
+
+
+def test_the_best_version_stays_however_old_it_is(tmp_path: Path) -> None:
+    names = [f"snapshot-1-{number}.safetensors" for number in range(6)]
+    for name in names:
+        (tmp_path / name).touch()
+    snapshots.prune(tmp_path, names[5], snapshots.Keep(last=1), needed=(names[2],))
+    assert {path.name for path in tmp_path.iterdir()} == {names[0], names[2], names[5]}

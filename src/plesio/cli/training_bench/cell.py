@@ -14,18 +14,17 @@ from pathlib import Path
 
 import msgspec
 import torch
-from torch import Tensor
 
-from plesio.cli.training_bench import script, task
+from plesio.cli.training_bench import script
 from plesio.cli.training_bench.checkpoints import PeerCheckpoints, RunCheckpoints
 from plesio.cli.training_bench.methods import TrainingMethod
+from plesio.cli.training_bench.task import WORKLOADS
 from plesio.processes.machines import Machines
 from plesio.wire import token_file
 
 POLL_S = 0.1
 PORT = 7700
 SNAPSHOTS = 20  # so that a snapshot still exists when it is measured
-BATCH_TOKENS = script.BATCH * (task.CONTEXT + 1)
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +36,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     limit_s: float
     kill_s: float | None = None
     slower: float = 1.0
+    task: str = "text"
+    seed: int = 0
 
 
 class Point(msgspec.Struct, frozen=True):
@@ -80,7 +81,7 @@ def run_cell(method: TrainingMethod, mbps: float, conditions: Conditions, folder
             mbps=mbps,
             first_step_s=training.first_step_s(),
             points=points,
-            steps=points[-1].tokens / BATCH_TOKENS / conditions.learners if points else 0.0,
+            steps=points[-1].tokens / training.work.tokens / conditions.learners if points else 0.0,
             reached=next((point for point in points if point.loss <= conditions.until_loss), None),
             error=error,
             sent_mb=(sum(machines.sent_bytes("b")) - sent) / 1e6 if machines else None,
@@ -109,9 +110,17 @@ class Training:
 
     def __init__(self, method: TrainingMethod, machines: Machines | None, conditions: Conditions, folder: Path) -> None:
         self.machines, self.conditions, self.folder = machines, conditions, folder
+        self.work = WORKLOADS[conditions.task]
         self.processes: list[subprocess.Popen[bytes]] = []
         self.began_unix_s = time.time()
-        arguments = [script.__name__, str(folder), str(conditions.step_s), method.peer]
+        arguments = [
+            script.__name__,
+            str(folder),
+            str(conditions.step_s),
+            method.peer,
+            conditions.task,
+            str(conditions.seed),
+        ]
         self.checkpoints: PeerCheckpoints | RunCheckpoints
         if not method.peer:
             self.checkpoints = RunCheckpoints(folder / "runs" / "run")
@@ -120,9 +129,10 @@ class Training:
             self.checkpoints = PeerCheckpoints(folder)
             self._start_peer(arguments)
 
+    @torch.no_grad()
     def measure(self) -> tuple[list[Point], str]:
         """Measure checkpoints until one is good enough, time is up or the training fails. Return them and any error."""
-        model, held_out = task.GPT().eval(), task.read_text()[1]
+        model, held_out = self.work.model().eval(), self.work.data()[1]
         points: list[Point] = []
         error = ""
         while not error and time.time() < self.began_unix_s + self.conditions.limit_s:
@@ -130,7 +140,8 @@ class Training:
             self._kill_when_due()
             error = self._error()
             for unix_s, tokens, state in self.checkpoints.new():
-                loss = measure_loss(model, state, held_out)
+                model.load_state_dict(state)
+                loss = self.work.loss(model, held_out).item()
                 if not math.isfinite(loss):
                     return points, f"a held-out loss of {loss} after {tokens} tokens"
                 points.append(Point(unix_s - self.began_unix_s, tokens, loss))
@@ -197,10 +208,3 @@ class Training:
                 errors = [line for line in lines if "Error: " in line] or lines or ["no output"]
                 return f"exit code {process.returncode}: {errors[-1]}"
         return ""
-
-
-@torch.no_grad()
-def measure_loss(model: task.GPT, state: dict[str, Tensor], held_out: Tensor) -> float:
-    """Return the held-out loss of a checkpoint. `model`: is overwritten."""
-    model.load_state_dict(state)
-    return task.loss_of(model, held_out).item()

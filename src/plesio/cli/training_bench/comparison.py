@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import torch
 
 from plesio.cli.options import writing_to
 from plesio.cli.output import print_json, say
@@ -18,7 +19,7 @@ from plesio.cli.result_files import provenance, write_results
 from plesio.cli.training_bench import results
 from plesio.cli.training_bench.cell import Cell, Conditions, run_cell
 from plesio.cli.training_bench.methods import TrainingMethod, parse_methods
-from plesio.cli.training_bench.task import GPT
+from plesio.cli.training_bench.task import WORKLOADS
 from plesio.errors import UserError
 from plesio.processes.machines import BURST, QUEUE
 from plesio.processes.permission import find_prefix
@@ -62,7 +63,8 @@ def compare(
         raise UserError(
             "--kill-s kills a simulated machine, and only links with a limit have such machines; set --mbps above 0"
         )
-    size = sum(parameter.numel() for parameter in GPT().parameters())
+    torch.set_num_threads(1)  # measuring the checkpoints must leave cores for the learners
+    size = sum(parameter.numel() for parameter in WORKLOADS[conditions.task].model().parameters())
     conditions = msgspec.structs.replace(conditions, slower=(model_size or size) / size)
     what = describe(conditions, size, model_size)
     say(f"{plural(len(planned), 'training')} of at most {conditions.limit_s:g} s; {what}")
@@ -70,7 +72,8 @@ def compare(
     cells: list[Cell] = []
     found: dict[str, Any] = {}
     try:
-        for method, rate in planned:
+        for number, (method, rate) in enumerate(planned):
+            conditions = msgspec.structs.replace(conditions, seed=number * rounds // len(planned))  # one for each round
             with tempfile.TemporaryDirectory(prefix="plesio-bench-") as folder:
                 cells.append(run_cell(method, rate, conditions, Path(folder)))
             say(f"{len(cells)} of {len(planned)}: {results.outcome(cells[-1])}")
@@ -97,8 +100,8 @@ def describe(conditions: Conditions, size: int, model_size: int | None) -> str:
     """Describe the conditions of a comparison. `size`: how many parameters the model has."""
     scaled = f"; links are slower, as if it had {model_size / 1e6:g}M parameters" if model_size else ""
     return (
-        f"{conditions.learners} learners train a GPT with {size / 1e6:.2f}M parameters{scaled}; a step takes at least "
-        f"{conditions.step_s:g} s; links have a burst of {BURST} and a queue of {QUEUE}"
+        f"{conditions.learners} learners train {WORKLOADS[conditions.task].what} with {size / 1e6:.2f}M parameters{scaled}; "
+        f"a step takes at least {conditions.step_s:g} s; links have a burst of {BURST} and a queue of {QUEUE}"
     )
 
 

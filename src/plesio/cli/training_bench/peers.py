@@ -21,20 +21,23 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
+from plesio.cli.training_bench.task import Workload
 from plesio.codecs import Packet, decode, parse
 
 CHECKPOINT_S = 1.0  # seconds between two checkpoints of DDP
 CHECKPOINTS = "checkpoints.jsonl"
 ONE_BUCKET_MB = 1000
-AfterStep = Callable[[Tensor], None]
+AfterStep = Callable[[], None]
 
 
-def join(peer: str, model: nn.Module, data: Dataset[Any], batch: int, folder: Path) -> tuple[nn.Module, Any, AfterStep]:
+def join(
+    peer: str, model: nn.Module, data: Dataset[Any], work: Workload, folder: Path
+) -> tuple[nn.Module, Any, AfterStep]:
     """Connect to the other ranks. Return the model to train, this rank's batches, and what to call after each step."""
     ranks, rank = int(os.environ["WORLD_SIZE"]), int(os.environ["RANK"])
     torch.distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=ranks)
-    batches = DataLoader(data, batch, sampler=DistributedSampler(data))
-    saver = CheckpointWriter(model, folder if rank == 0 else None, ranks)
+    batches = DataLoader(data, work.batch, sampler=DistributedSampler(data, shuffle=False))
+    saver = CheckpointWriter(model, folder if rank == 0 else None, ranks, work.tokens)
     kind, _, setting = peer.partition(":")
     if kind == "ddp":
         return with_hook(model, setting), batches, saver
@@ -64,23 +67,23 @@ def with_hook(model: nn.Module, hook: str) -> nn.Module:
 class CheckpointWriter:
     """Saves the model once in CHECKPOINT_S, and adds a line to CHECKPOINTS: when, after how many tokens, and the file.
 
-    `folder`: None if this rank saves nothing.
+    `folder`: None if this rank saves nothing. `batch_tokens`: the tokens in a batch of one rank.
     """
 
-    def __init__(self, model: nn.Module, folder: Path | None, ranks: int) -> None:
-        self.model, self.folder, self.ranks = model, folder, ranks
+    def __init__(self, model: nn.Module, folder: Path | None, ranks: int, batch_tokens: int) -> None:
+        self.model, self.folder, self.ranks, self.batch_tokens = model, folder, ranks, batch_tokens
         self.tokens = 0
         self.saved_s = time.monotonic()
 
-    def __call__(self, batch: Tensor) -> None:
-        """Count a step of all ranks, and save the model if it is time. `batch`: this rank's batch."""
-        self.count(batch)
+    def __call__(self) -> None:
+        """Count a step of all ranks, and save the model if it is time."""
+        self.count()
         if time.monotonic() >= self.saved_s + CHECKPOINT_S:
             self.save()
 
-    def count(self, batch: Tensor) -> None:
-        """Count the tokens of a step. The batches of the other ranks are equally large."""
-        self.tokens += self.ranks * batch.numel()
+    def count(self) -> None:
+        """Count the tokens of a step of all ranks."""
+        self.tokens += self.ranks * self.batch_tokens
 
     def save(self) -> None:
         """Save the model now."""
@@ -107,10 +110,10 @@ class LocalSteps:
         self.steps = 0
 
     @torch.no_grad()
-    def __call__(self, batch: Tensor) -> None:
+    def __call__(self) -> None:
         """Count an optimizer step. After every `every` steps, average the changes of all ranks."""
         self.steps += 1
-        self.saver.count(batch)
+        self.saver.count()
         if self.steps % self.every:
             return
         change = self.mean(self.base - nn.utils.parameters_to_vector(self.parameters))

@@ -1,7 +1,8 @@
 """The training script of `plesio bench training`. It uses plesio or, if RANK is set, peers.py.
 
-Arguments: FOLDER STEP_S PEER. Each learner writes into FOLDER when its first step began. STEP_S: how long each step
-computes. If the processor needs less time, the script waits, as if a GPU computed. PEER: see peers.py.
+Arguments: FOLDER STEP_S PEER TASK SEED. Each learner writes into FOLDER when its first step began. STEP_S: how long each
+step computes. If the processor needs less time, the script waits, as if a GPU computed. PEER: see peers.py. SEED: of the
+model and of the order of the data, which are the same for all methods.
 """
 
 from __future__ import annotations
@@ -19,32 +20,34 @@ from torch.utils.data import DataLoader, TensorDataset
 import plesio
 from plesio.cli.training_bench import peers, task
 
-BATCH, EPOCHS = 8, 1000
+EPOCHS = 1000
 
 
-def main(folder: Path, step_s: float, peer: str) -> None:
+def main(folder: Path, step_s: float, peer: str, work: task.Workload, seed: int) -> None:
     """Train until the process is killed."""
-    torch.manual_seed(0)
+    torch.manual_seed(seed)
     torch.set_num_threads(1)
-    model: nn.Module = task.GPT()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    data = TensorDataset(task.read_text()[0])
+    model = work.model()
+    optimizer = work.optimizer(model.parameters())
+    samples = work.data()[0]
+    data = TensorDataset(samples[torch.randperm(len(samples))])
     if "RANK" in os.environ:
-        model, loader, after_step = peers.join(peer, model, data, BATCH, folder)
-        train(model, optimizer, loader, folder / f"began-{os.environ['RANK']}", step_s, after_step)
+        model, loader, after_step = peers.join(peer, model, data, work, folder)
+        train(work, model, optimizer, loader, folder / f"began-{os.environ['RANK']}", step_s, after_step)
         return
     run = plesio.join()
-    model, optimizer, loader = run.prepare(model, optimizer, DataLoader(data, BATCH, shuffle=True))
-    train(model, optimizer, loader, folder / f"began-{run.index}", step_s)
+    model, optimizer, loader = run.prepare(model, optimizer, DataLoader(data, work.batch))
+    train(work, model, optimizer, loader, folder / f"began-{run.index}", step_s)
 
 
 def train(
+    work: task.Workload,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     loader: Any,
     began: Path,
     step_s: float,
-    after_step: peers.AfterStep = lambda batch: None,
+    after_step: peers.AfterStep = lambda: None,
 ) -> None:
     """The loop of an ordinary script, with steps of at least `step_s`. `began`: the file for the time of the first step."""
     next_s = 0.0
@@ -53,14 +56,14 @@ def train(
             if not next_s:
                 began.write_text(str(time.time()))
                 next_s = time.monotonic() + step_s
-            torch.autograd.backward(task.loss_of(model, batch))  # DDP also sends the gradients here
+            torch.autograd.backward(work.loss(model, batch))  # DDP also sends the gradients here
             # A step lasts `step_s`. This includes the time for sending, because a GPU would compute while DDP sends.
             time.sleep(max(0.0, next_s - time.monotonic()))
             optimizer.step()
             optimizer.zero_grad()
-            after_step(batch)
+            after_step()
             next_s = time.monotonic() + step_s
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), float(sys.argv[2]), sys.argv[3])
+    main(Path(sys.argv[1]), float(sys.argv[2]), sys.argv[3], task.WORKLOADS[sys.argv[4]], int(sys.argv[5]))

@@ -1,9 +1,12 @@
-"""What is trained: a byte-level GPT with 0.95M parameters learns to write Python. Nothing is downloaded."""
+"""What is trained: a byte-level GPT that writes Python, or a classifier of generated images. Nothing is downloaded."""
 
 from __future__ import annotations
 
 import sysconfig
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -12,6 +15,7 @@ from torch.nn import functional as F
 WIDTH, LAYERS, HEADS, CONTEXT = 192, 2, 4, 64
 HELD_OUT_WINDOWS = 32
 HELD_OUT_FILES = 20  # one file in so many is held out
+SIDE, CLASSES, IMAGES, HELD_OUT_IMAGES = 16, 20, 16384, 512
 
 
 class GPT(nn.Module):
@@ -43,7 +47,7 @@ def loss_of(model: nn.Module, windows: Tensor) -> Tensor:
     return F.cross_entropy(model(windows[:, :-1]).flatten(0, 1), windows[:, 1:].flatten())
 
 
-def read_text() -> tuple[Tensor, Tensor]:
+def read_text(held_out_windows: int = HELD_OUT_WINDOWS) -> tuple[Tensor, Tensor]:
     """Return windows of the standard library's modules: (training, held out), each (windows, CONTEXT + 1)."""
     parts: tuple[list[bytes], list[bytes]] = ([], [])
     for number, path in enumerate(sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))):
@@ -52,5 +56,50 @@ def read_text() -> tuple[Tensor, Tensor]:
         torch.frombuffer(bytearray(b"".join(part)), dtype=torch.uint8).long().unfold(0, CONTEXT + 1, CONTEXT)
         for part in parts
     )
-    spread = torch.linspace(0, len(held_out) - 1, HELD_OUT_WINDOWS).long()
+    spread = torch.linspace(0, len(held_out) - 1, held_out_windows).long()
     return train, held_out[spread]
+
+
+def classifier() -> nn.Module:
+    """Return a convolutional network: (batch, SIDE * SIDE) -> (batch, CLASSES)."""
+    return nn.Sequential(
+        nn.Unflatten(1, (1, SIDE, SIDE)), nn.Conv2d(1, 16, 3, padding=1), nn.GroupNorm(4, 16), nn.ReLU(),
+        nn.Conv2d(16, 32, 3, stride=2, padding=1), nn.GroupNorm(4, 32), nn.ReLU(), nn.Flatten(),
+        nn.Linear(8 * SIDE * SIDE, 384), nn.ReLU(), nn.Linear(384, CLASSES),
+    )  # fmt: skip
+
+
+def make_images() -> tuple[Tensor, Tensor]:
+    """Return noisy copies of one pattern for each class: (training, held out). A row is an image, followed by its class."""
+    dice = torch.Generator().manual_seed(0)
+    patterns = F.interpolate(torch.randn(CLASSES, 1, SIDE // 2, SIDE // 2, generator=dice), scale_factor=2).flatten(1)
+    classes = torch.randint(CLASSES, (IMAGES + HELD_OUT_IMAGES,), generator=dice)
+    images = 0.3 * patterns[classes] + torch.randn(len(classes), SIDE * SIDE, generator=dice)
+    rows = torch.cat([images, classes[:, None]], 1)
+    return rows[:IMAGES], rows[IMAGES:]
+
+
+def _class_loss(model: nn.Module, rows: Tensor) -> Tensor:
+    return F.cross_entropy(model(rows[:, :-1]), rows[:, -1].long())
+
+
+class Workload(NamedTuple):
+    """A model, its data, and how it is trained. tokens: those in a batch. good_loss: the default of --until-loss."""
+
+    what: str
+    model: Callable[[], nn.Module]
+    optimizer: Callable[..., torch.optim.Optimizer]
+    data: Callable[[], tuple[Tensor, Tensor]]
+    loss: Callable[[nn.Module, Tensor], Tensor]
+    batch: int
+    tokens: int
+    good_loss: float
+
+
+WORKLOADS = {
+    "text": Workload("a GPT", GPT, partial(torch.optim.AdamW, lr=1e-3), read_text, loss_of, 8, 8 * (CONTEXT + 1), 2.6),
+    "images": Workload(
+        "an image classifier", classifier, partial(torch.optim.SGD, lr=0.01, momentum=0.9), make_images, _class_loss,
+        32, 32, 0.5,
+    ),
+}  # fmt: skip

@@ -57,6 +57,10 @@ class RunReference:
         self.committed_number = -1
         self.snapshot = ""
         self.finished = ""
+        self.applied_in: dict[UnitId, int] = {}  # unit -> number of the version that contains its last part
+        self.undone: set[UnitId] = (
+            set()
+        )  # applied units that the model lacks, because the run went back to a better one
         self.models: dict[Version, int] = {}  # version -> digest of its model; all learners must have the same
 
     def summary(self) -> str:
@@ -197,6 +201,7 @@ class RunReference:
                     del self.sent[unit]
                     self.holder.pop(unit, None)
                     self._count(self.applied, unit)
+                    self.applied_in[unit] = made
                 for unit in _units(self.accepted[key].begun) & self.leftovers:
                     self.leftovers.discard(unit)
                     self._count(self.partial, unit)
@@ -225,6 +230,11 @@ class RunReference:
         self.rounds.clear()
         self.newest, self.lineage = self.committed_number, fact.lineage
 
+    def _went_back(self, fact: f.WentBack) -> None:
+        assert fact.best <= self.committed_number, "I2: the run went back to a version that is not committed"
+        self.undone |= {unit for unit, number in self.applied_in.items() if number > fact.best}
+        self.snapshot = fact.snapshot
+
     def _run_finished(self, fact: f.RunFinished) -> None:
         assert fact.version.number == self.committed_number == self.newest and not self.finished
         self.finished = fact.reason
@@ -246,7 +256,7 @@ class RunReference:
         seen = Counter(disk[self.snapshot][1])
         twice = [x for x, n in seen.items() if n > 1]
         assert not twice, f"I1: the model learned {twice} more than once"
-        wanted = {(u, k) for u in self.applied for k in range(self.steps)}
+        wanted = {(u, k) for u in self.applied - self.undone for k in range(self.steps)}
         assert wanted <= set(seen), f"I1: {sorted(wanted - set(seen))} are missing in the model"
         extra = {u for u, _ in set(seen) - wanted}
         assert extra <= self.partial, f"the model contains {extra}, which are neither applied nor partial"
@@ -261,5 +271,6 @@ class RunReference:
         f.VersionMerged: _merged,
         f.VersionCommitted: _version_committed,
         f.RolledBack: _rolled_back,
+        f.WentBack: _went_back,
         f.RunFinished: _run_finished,
     }

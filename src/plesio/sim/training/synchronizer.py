@@ -128,9 +128,9 @@ class SimSynchronizer(Process):
         name = order.snapshot or _snapshot_name(Version(order.lineage, 0))
         if not self.versions.start_lineage(order, self.subscribers) or name not in self.disk:
             return
-        saved, self.content = self.disk[name]
-        assert saved.number == (order.version.number if order.version is not None else 0)
-        version, digest = Version(order.lineage, saved.number), str(self.content.digest)
+        self.content = self.disk[name][1]
+        number = order.version.number if order.version is not None else 0
+        version, digest = Version(order.lineage, number), str(self.content.digest)
         self._loaded(version, digest)
         if not order.snapshot:  # a former synchronizer has written and sent version 0, but could not report it
             self._tell(self.versions.written(version, name, digest, 0.02))

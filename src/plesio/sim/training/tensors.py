@@ -28,7 +28,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.arrivals import Advance, LoadVersion
 from plesio.training.core.units import UnitId
 from plesio.training.learner.feedback import Encoder
-from plesio.training.learner.loop import MIN_UNITS
+from plesio.training.learner.loop import units_ahead
 from plesio.training.learner.replica import Replica
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.synchronizer.outer_state import OuterState
@@ -43,12 +43,13 @@ class Script:
     """What a user's script does, in functions.
 
     make: returns the models and their optimizers. train: takes one training step on the samples of a unit, and returns
-    the training loss. held_out: measures the held-out loss.
+    the training loss. held_out: measures the held-out loss. evaluates: whether learners call it during the run.
     """
 
     make: Callable[[], tuple[list[nn.Module], list[Optimizer]]]
     train: Callable[[list[nn.Module], list[Optimizer], UnitId], float]
     held_out: Callable[..., float]
+    evaluates: bool = True
 
 
 class TensorLearner(SimLearner):
@@ -62,7 +63,7 @@ class TensorLearner(SimLearner):
         self._codec = ("", False)  # the codec's text, and whether it encodes deltas
 
     def _units_wanted(self) -> tuple[int, int]:
-        ahead = max(MIN_UNITS, -(-2 * self.arrivals.strategy().every // self.steps_per_unit))
+        ahead = units_ahead(self.arrivals.strategy(), self.steps_per_unit)
         return ahead, ahead // 2
 
     def _train(self, unit: UnitId, step: int) -> float | None:
@@ -92,8 +93,7 @@ class TensorLearner(SimLearner):
         value = codecs.decode(Packet.from_bytes(payload.data))
         self.replica.advance(made.kind, value, made.buffers, made.step, self._in_flight())
         if made.evaluator == self.name:
-            loss = self.replica.measure_loss()
-            self._tell(s.LossMeasured(self.name, self.push_log.generation, made.version, loss, 0.01))
+            self._evaluate(made.version)
         if not order.rejoin:
             self._enter_round()
         super()._advance_to(made, payload, order)
@@ -109,6 +109,12 @@ class TensorLearner(SimLearner):
             self.replica.kind = None
         self._enter_round()
         super()._load(version, content, order)
+        if order.first and version.number == 0 and self.name == "learner-0":
+            self._evaluate(version)
+
+    def _evaluate(self, version: Version) -> None:
+        if self.script.evaluates:
+            self._tell(s.LossMeasured(self.name, self.push_log.generation, version, self.replica.measure_loss(), 0.01))
 
     def _packet(self, seq: int) -> bytes:
         steps = self.pushes[seq][1]
@@ -199,11 +205,11 @@ class TensorCluster(Cluster):
     def _make_synchronizer(self, incarnation: str) -> SimSynchronizer:
         return TensorSynchronizer(self.world, self.network, self.disk, incarnation, self.faults.point)
 
-    def held_out(self) -> float:
-        """Return the held-out loss of the newest committed version; before the run, of the new model."""
+    def held_out(self, snapshot: str = "") -> float:
+        """Return the held-out loss of a snapshot. Default: the newest committed one; before the run, the new model."""
         torch.manual_seed(self.world.seed)
         replica = Replica(*self.script.make(), self.script.held_out)
-        if self.reference.snapshot:
-            _, flat, tensors = unpack_state(self.disk[self.reference.snapshot][1].data)
+        if name := snapshot or self.reference.snapshot:
+            _, flat, tensors = unpack_state(self.disk[name][1].data)
             replica.load(flat, tensors)
         return replica.measure_loss()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
-from plesio.training.core import ledger, recovery, rounds
+from plesio.training.core import guard, ledger, recovery, rounds
 from plesio.training.core.transaction import RunTransaction
 
 UPLOAD_WAIT_S = 10.0  # seconds to wait for a learner's upload before another learner is asked to upload
@@ -37,9 +37,12 @@ def finish_or_commit(tx: RunTransaction, reason: str) -> None:
     if durable.committed != durable.merged:
         commit_now(tx)
         return
+    if guard.awaits_last_loss(tx):
+        return
+    guard.choose_model(tx)
     tx.record_repeated_refusals(at_once=True)
     tx.emit(f.RunFinished(durable.merged, reason))
-    tx.order(e.EndRun(durable.merged, reason))
+    tx.order(recovery.end_effect(durable))
 
 
 def commit_when_due(tx: RunTransaction) -> None:

@@ -15,7 +15,7 @@ import msgspec
 from plesio.core.failure_detector import Heartbeats, process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.records import Version
-from plesio.training.core import commits, evaluations, ledger, recovery, rounds
+from plesio.training.core import commits, evaluations, guard, ledger, recovery, rounds
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
@@ -89,6 +89,9 @@ def _progress(tx: RunTransaction) -> None:
     if reason and tx.durable.merging is None:
         commits.finish_or_commit(tx, reason)
         return
+    if not reason and guard.react(tx):
+        commits.commit_now(tx)
+        return
     commits.commit_when_due(tx)
     rounds.close_when_ready(tx)
 
@@ -142,8 +145,10 @@ def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Membe
     generation = 1 + (former.generation if former else durable.forgotten_generation)
     if not durable.signature:
         tx.emit(f.ModelDeclared(stimulus.signature, stimulus.parameters))
-    known = list(durable.members)
+    known, first = list(durable.members), durable.members.get(durable.first)
     tx.emit(f.MemberJoined(name, generation, stimulus.incarnation))
+    if first is not None and first.live and first.name != durable.first:
+        tx.order(e.SetFirst(first.name, first.generation, False))
     for other in known:
         if other not in durable.members:
             tx.order(e.Forget(other))
@@ -159,8 +164,8 @@ def _report_base(tx: RunTransaction, stimulus: s.ReportBase) -> None:
         return
     durable = tx.durable
     tx.order(e.SetFirst(member.name, member.generation, member.name == durable.first))  # in case a SetFirst was lost
-    if durable.finished and durable.committed is not None:
-        tx.order(e.EndRun(durable.committed, durable.finished))
+    if durable.finished:
+        tx.order(recovery.end_effect(durable))
     elif stimulus.base.lineage < durable.lineage and durable.merged is not None:
         tx.heartbeats(stimulus.name).base = None  # the learner's version was rolled back; it must load another one
         tx.order(recovery.roll_back_effect(tx, member))
@@ -309,6 +314,9 @@ def _merged(tx: RunTransaction, stimulus: s.Merged) -> None:
     tx.emit(f.VersionMerged(stimulus.version))
     spent_s = tx.now_s - tx.volatile.closed_s
     tx.volatile.merge_s += 0.3 * (spent_s - tx.volatile.merge_s)
+    if stimulus.version.number in tx.durable.losses.candidates:  # only a version on disk can become the best one
+        tx.volatile.snapshot_s = tx.now_s
+        tx.order(e.TakeSnapshot(stimulus.version))
 
 
 def _snapshot_written(tx: RunTransaction, stimulus: s.SnapshotWritten) -> None:
@@ -331,7 +339,7 @@ def _loss_measured(tx: RunTransaction, stimulus: s.LossMeasured) -> None:
     if tx.live_member(stimulus.name, stimulus.generation) is not None:
         tx.volatile.evaluation_cost_s = stimulus.seconds
         tx.volatile.evaluated_s = tx.now_s
-        tx.emit(f.Evaluated(stimulus.version, stimulus.loss, stimulus.name))
+        tx.emit(f.Evaluated(stimulus.version, stimulus.loss, stimulus.name, stimulus.comparable))
 
 
 def _ask_part(tx: RunTransaction, stimulus: s.AskPart) -> None:

@@ -101,6 +101,8 @@ class EndRun(Effect, frozen=True):
 
     version: Version
     reason: str
+    snapshot: str = ""  # the file of `version`
+    best: str = ""  # the snapshot of a better version, which is the run's result; '' if there is none
 
 
 class LoadState(Effect, frozen=True):
@@ -142,6 +144,8 @@ class CloseRound(Effect, frozen=True):
     evaluator: str
     ends: tuple[int, ...] = ()
     steps: int = 0
+    averaging: bool = False
+    every: float = 0.0
 
 
 class TakeSnapshot(Effect, frozen=True):

@@ -88,6 +88,8 @@ class RoundClosed(Fact, frozen=True):
     donor: str = ""  # the learner that uploads this version as a state file; '' for none
     evaluator: str = ""  # the learner that measures the held-out loss of this version; '' for none
     ends: tuple[int, ...] = ()  # number of the last version in each finished phase; see Timeline
+    averaging: bool = False  # whether plain averaging replaces the strategy's outer optimizer in this round
+    every: float = 0.0  # how many steps each of the round's learners has contributed, on average
 
 
 class VersionMerged(Fact, frozen=True):
@@ -117,6 +119,7 @@ class RolledBack(Fact, frozen=True):
     reheld: tuple[Span, ...]  # units that stay leased; their learner still has the work, and will push it again
     voided: tuple[tuple[str, int, int], ...]  # (learner, generation, number) of each lost push
     partial: tuple[Span, ...] = ()  # units of which a committed push contains a part; they are never leased again
+    planned: bool = False  # no process was lost: the coordinator has dropped the versions; see WentBack
 
 
 class SynchronizerSeen(Fact, frozen=True):
@@ -131,6 +134,34 @@ class Evaluated(Fact, frozen=True):
     version: Version
     loss: float
     by: str
+    comparable: bool = True  # see LossMeasured
+
+
+class MomentumRemoved(Fact, frozen=True):
+    """A loss has risen from `lowest` to `loss`. After `version`, plain averaging replaces the outer optimizer."""
+
+    version: Version
+    which: str  # 'training' or 'held-out'
+    lowest: float
+    loss: float
+
+
+class WorseThanBest(Fact, frozen=True):
+    """At `version`, the newest held-out `loss` is above that of version number `best`, whose file is `snapshot`."""
+
+    version: Version
+    loss: float
+    best: int
+    best_loss: float
+    snapshot: str
+
+
+class WentBack(WorseThanBest, frozen=True):
+    """The run continues with the model of its best version. Committed units are not leased again. RolledBack follows."""
+
+
+class BestChosen(WorseThanBest, frozen=True):
+    """The run's result is its best version instead of its last one. RunFinished follows."""
 
 
 class IdenticalUpdates(Fact, frozen=True):
@@ -156,4 +187,5 @@ AnyFact = (
     RunStarted | LeaderElected | MemberJoined | MemberEnded | ModelDeclared | DatasetDeclared | UnitsLeased
     | ContributionAccepted | ContributionVoided | RoundClosed | VersionMerged | VersionCommitted | RolledBack
     | SynchronizerSeen | Evaluated | IdenticalUpdates | OtherSamples | PeerRefused | RunFinished
+    | MomentumRemoved | WentBack | BestChosen
 )  # fmt: skip

@@ -11,6 +11,9 @@ from plesio.training.core.units import UnitId, to_spans
 from plesio.training.strategies.base import MAX_IN_FLIGHT, Strategy
 
 PATIENCE = 4
+SETTLING_STEPS = 6  # after a version has moved a learner's model, its next steps mostly correct this move
+COST_SHARE = 0.05  # exchanges may take this share of the time of the learner's loop,
+MOST_STEPS = 128  # unless that needs more steps between two pushes than this
 
 
 class UnsentWork(msgspec.Struct):
@@ -52,6 +55,7 @@ class PushLog(msgspec.Struct):
     unsent: UnsentWork = msgspec.field(default_factory=UnsentWork)
     in_flight: dict[int, UnsentWork] = {}  # by number: pushes that are sent but not merged yet
     partly_pushed: dict[UnitId, list[int]] = {}  # by unit: numbers of the pushes sent in the middle of it
+    merged_at: int = 0  # `unsent.steps` when the version with the learner's newest push arrived
 
     def add_step(
         self, tokens: int, units: Iterable[UnitId] = (), ends: bool = False, loss: float | None = None
@@ -76,16 +80,20 @@ class PushLog(msgspec.Struct):
         self.unsent.begun.discard(unit)
         self.unsent.ended.add(unit)
 
-    def is_due(self, strategy: Strategy) -> bool:
+    def is_due(self, strategy: Strategy, cost_steps: float = 0.0) -> bool:
         """Return whether a push is due: after `strategy.every` steps. If `every` is over 1, also await the unit's end.
 
-        With a self-paced strategy, the former push must be merged, too. If this takes PATIENCE times as many steps as the
-        former push contains, send the next one anyway, so that the learner's work is not lost if it dies.
+        With a self-paced strategy, the former push must have been merged SETTLING_STEPS ago, too. If the merge takes
+        PATIENCE times as many steps as the former push contains, send the next one anyway, so that a kill loses less work.
+        cost_steps: how long an exchange interrupts the learner's loop, in steps.
         """
         if self.unsent.steps < strategy.every or (self.unsent.begun and strategy.every > 1):
             return False
+        if not strategy.self_paced:
+            return True
         former = max((work.steps for work in self.in_flight.values()), default=0)
-        return not strategy.self_paced or not former or self.unsent.steps >= PATIENCE * former
+        for_link = PATIENCE * former or self.merged_at + SETTLING_STEPS
+        return self.unsent.steps >= max(for_link, min(MOST_STEPS, cost_steps / COST_SHARE))
 
     def is_full(self) -> bool:
         """Return whether the learner must not push again until one of its pushes is merged."""
@@ -98,7 +106,7 @@ class PushLog(msgspec.Struct):
         """
         assert self.base is not None
         self.seq += 1
-        work, self.unsent = self.unsent, UnsentWork()
+        work, self.unsent, self.merged_at = self.unsent, UnsentWork(), 0
         self.in_flight[self.seq] = work
         continued = to_spans((work.ended | work.begun) & self.partly_pushed.keys())
         for unit in work.begun:
@@ -112,6 +120,8 @@ class PushLog(msgspec.Struct):
     def advance(self, version: Version, merged_seq: int) -> list[int]:
         """Make `version` the base. It contains this learner's pushes up to `merged_seq`. Returns the newly merged pushes."""
         self.base = version
+        if self.seq in self.in_flight and self.seq <= merged_seq:
+            self.merged_at = self.unsent.steps
         return self._drop([seq for seq in self.in_flight if seq <= merged_seq])
 
     def push_refused(self, seq: int, reason: str) -> list[int]:
@@ -148,7 +158,7 @@ class PushLog(msgspec.Struct):
 
     def restart(self, generation: int) -> None:
         """Start a new generation, and drop all unmerged work. The coordinator leases the units of that work again."""
-        self.generation, self.base, self.seq = generation, None, 0
+        self.generation, self.base, self.seq, self.merged_at = generation, None, 0, 0
         self.unsent, self.in_flight, self.partly_pushed = UnsentWork(), {}, {}
 
     def _drop(self, seqs: list[int]) -> list[int]:

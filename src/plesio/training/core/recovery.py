@@ -5,7 +5,7 @@ from __future__ import annotations
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import ledger
-from plesio.training.core.state import Member
+from plesio.training.core.state import DurableRun, Member
 from plesio.training.core.transaction import RunTransaction
 
 
@@ -27,15 +27,15 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
         tx.order(e.SetFirst(successor.name, successor.generation, True))
 
 
-def roll_back(tx: RunTransaction) -> None:
-    """Continue from the committed version in a new lineage, because the newer versions are lost."""
+def roll_back(tx: RunTransaction, planned: bool = False) -> None:
+    """Continue from the committed version in a new lineage, without the newer versions. planned: see RolledBack."""
     durable = tx.durable
     assert durable.committed is not None
     returned, reheld, partial = ledger.units_after_roll_back(durable)
     voided = tuple(push for closed in durable.provisional for push in closed.pushes)
     if durable.strategy_after_roll_back.sends == "gradient":
         voided += tuple(push.id for push in durable.held)
-    tx.emit(f.RolledBack(durable.committed, durable.lineage + 1, returned, reheld, voided, partial))
+    tx.emit(f.RolledBack(durable.committed, durable.lineage + 1, returned, reheld, voided, partial, planned))
     tx.volatile.quorum_s = None
     tx.volatile.admitting.clear()
     for member in durable.live_members:
@@ -56,8 +56,8 @@ def resend_to_synchronizer(tx: RunTransaction) -> None:
     """Tell the synchronizer how to continue the run, or that the run is finished. Repeated messages do no harm."""
     durable = tx.durable
     assert durable.spec is not None
-    if durable.finished and durable.committed is not None:
-        tx.order(e.EndRun(durable.committed, durable.finished))
+    if durable.finished:
+        tx.order(end_effect(durable))
         return
     learners = tuple((member.name, member.generation) for member in durable.live_members)
     incarnations = tuple(member.incarnation for member in durable.live_members)
@@ -77,9 +77,15 @@ def resend_to_synchronizer(tx: RunTransaction) -> None:
         tx.order(close_round_effect(durable.merging))
 
 
+def end_effect(durable: DurableRun) -> e.EndRun:
+    """Return the message that tells all processes that the run is finished."""
+    assert durable.committed is not None
+    return e.EndRun(durable.committed, durable.finished, durable.snapshot, durable.best_snapshot)
+
+
 def close_round_effect(closed: f.RoundClosed) -> e.CloseRound:
     """Return the message that tells the synchronizer to merge the pushes of a closed round."""
     return e.CloseRound(
         closed.version, closed.pushes, closed.factors, closed.contributors, closed.final, closed.donor,
-        closed.evaluator, closed.ends, closed.steps,
+        closed.evaluator, closed.ends, closed.steps, closed.averaging, closed.every,
     )  # fmt: skip

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from plesio.records import Contribution, PushId, Version
 from plesio.training.core import facts as f
-from plesio.training.core import ledger, recovery, same_data, start
+from plesio.training.core import guard, ledger, recovery, same_data, start
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
 from plesio.training.strategies import merge
@@ -14,7 +14,7 @@ from plesio.training.strategies.schedule import Timeline
 
 SNAPSHOT_SHARE = 40.0  # writing snapshots takes at most 1/40 of the synchronizer's time
 EVALUATION_SHARE = 100.0  # measuring the held-out loss takes at most 1/100 of all learners' time
-EPOCH_SHARE = 20.0  # while learners end a data epoch, measuring may take 1/20 of the time since the last measurement
+URGENT_SHARE = 10.0  # at the ends of data epochs, and while losses are high, measuring may take 1/10 of the time
 START_WAIT_S = 60.0  # the first round waits at most this many seconds for all learners to join
 REFUSED = {  # explains the results of `refusal` that only a faulty learner can cause
     "run": "it belongs to another run",
@@ -120,8 +120,12 @@ def _close(tx: RunTransaction) -> None:
     held = sorted(durable.held, key=lambda c: (c.contributor, c.seq)) if strategy.merge != "each" else durable.held
     pushes = tuple(push.id for push in held)
     factors = merge.weights(strategy.merge, held)
+    senders, last = {push.contributor for push in held}, any(push.last for push in held)
+    every = sum(push.steps for push in held) / len(senders)
     if strategy.kind == "local":
-        share = _share_of_round(tx, {push.contributor for push in held})
+        share = _share_of_round(tx, senders)
+        if number == 1 and strategy.outer.adaptive and not last:
+            share *= start.first_share(every)
         factors = tuple(share * factor for factor in factors)
     names = list(dict.fromkeys(push.contributor for push in durable.held if tx.is_ready(push.contributor)))
     tokens = sum(push.tokens for push in durable.held)
@@ -136,7 +140,7 @@ def _close(tx: RunTransaction) -> None:
             strategy=strategy.name,
             pushes=pushes,
             factors=factors,
-            contributors=len({push[0] for push in pushes} | _recent_contributors(tx, strategy)),
+            contributors=len(senders | _recent_contributors(tx, strategy)),
             live=len(durable.live_members),
             tokens=tokens,
             steps=durable.steps_merged + sum(push.steps for push in held),
@@ -144,6 +148,8 @@ def _close(tx: RunTransaction) -> None:
             donor=_choose_donor(tx, after, number, names, final),
             evaluator=_choose_evaluator(tx, names, frozenset(pushes), final),
             ends=after.ends,
+            averaging=bool(durable.setbacks) or not every or (final and (last or strategy.outer.adaptive)),
+            every=every,
         )
     )
     if not durable.identical:
@@ -196,14 +202,21 @@ def _choose_donor(tx: RunTransaction, after: Timeline, number: int, names: list[
 def _choose_evaluator(tx: RunTransaction, names: list[str], pushes: frozenset[PushId], final: bool) -> str:
     """Choose the learner that measures the held-out loss of the next version; '' if no measurement is due.
 
-    At the end of a data epoch, measurements may be more frequent, because the epoch may be the last one of the script.
-    names: the learners to choose from. pushes: the pushes of the round that closes.
+    Measurements are more frequent while losses are high, and where the script may end: after a data epoch, or after the
+    last pushes of a loop without units. names: the learners to choose from. pushes: the pushes of the round that closes.
     """
-    volatile, epoch = tx.volatile, tx.durable.data_epoch - 1
-    pause_s = max(5.0, EVALUATION_SHARE * volatile.evaluation_cost_s / max(1, len(tx.durable.live_members)))
-    if ledger.epochs_merged(tx.durable, epoch, pushes) and not ledger.epochs_merged(tx.durable, epoch):
-        pause_s = EPOCH_SHARE * volatile.evaluation_cost_s
-    if not names or not (final or tx.now_s - volatile.evaluated_s >= pause_s):
+    durable, volatile, epoch = tx.durable, tx.volatile, tx.durable.data_epoch - 1
+    if not names:
+        return ""
+    cost_s = volatile.evaluation_cost_s
+    pause_s = max(5.0, EVALUATION_SHARE * cost_s / max(1, len(durable.live_members)))
+    if guard.is_alert(durable):
+        pause_s = URGENT_SHARE * cost_s
+    may_end = ledger.epochs_merged(durable, epoch, pushes) and not ledger.epochs_merged(durable, epoch)
+    may_end |= any(push.last and not push.ended for push in durable.held)
+    if may_end and tx.now_s - volatile.end_evaluated_s >= URGENT_SHARE * cost_s:
+        volatile.end_evaluated_s = tx.now_s
+    elif not final and tx.now_s - volatile.evaluated_s < pause_s:
         return ""
     volatile.evaluated_s = tx.now_s
     return names[0]

@@ -17,6 +17,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     strategy: str = ""  # the schedule of strategies, as the user wrote it
     uplink: str = "none"  # codec of the learners' pushes, as the user wrote it
     gradient_uplink: str = ""  # codec of pushes that contain gradients; '': the same as `uplink`
+    last_uplink: str = ""  # codec of each learner's last delta, if `uplink` would leave much of it unsent; otherwise ''
     downlink: str = "none"  # codec of the versions that learners receive
     until_tokens: int | None = None
     epochs: int | None = None

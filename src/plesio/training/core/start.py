@@ -1,7 +1,7 @@
 """Decides when the synchronous rounds at the start of a run end, if the user has not set their number. Pure.
 
-They improve the result, but in each one the learners wait for the network. Over a slow link, this costs more time than the
-better result saves. So the rounds end early there.
+They improve the result, but in each one the learners wait for the network and for each other. With a slow link or a slow
+learner, this costs more time than the better result saves. Then the rounds end early.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from plesio.training.core.transaction import RunTransaction
 
 SHARE_OF_STEPS = 1 / 8  # the synchronous rounds take at most this share of the run's steps
 PATIENCE_S = 3.0  # the rounds go on at least until learners have waited for so many seconds in all
-SLOW = 1.5  # a link is slow if learners wait for it this many times longer than they compute
+SLOW = 0.25  # the rounds are slow if the fastest learner waits for more than this share of the time that it computes
+NOISY_STEPS = 4.0  # see `first_share`
 USUAL_STEPS = 1000.0  # assumed number of steps of each learner, if the run's end is unknown
 
 
@@ -21,12 +22,21 @@ def ends_now(tx: RunTransaction, tokens: int) -> bool:
     assert durable.merged is not None
     if not durable.timeline.schedule.phases[len(durable.ends)].may_end_early:
         return False
-    step_s = max((beats.step_s for beats in volatile.heartbeats.values()), default=0.0)
+    step_s = min((beats.step_s for beats in volatile.heartbeats.values() if beats.step_s), default=0.0)
     if durable.merged.number > 0:  # the wait before the first round is not counted: learners start at different times
         volatile.start_wait_s += max(0.0, tx.now_s - volatile.closed_s - step_s)
     if durable.merged.number + 1 >= SHARE_OF_STEPS * planned_steps(durable, tokens):
         return True
     return volatile.start_wait_s > max(PATIENCE_S, SLOW * step_s * durable.merged.number)
+
+
+def first_share(every: float) -> float:
+    """Return how much of the first round's change to apply in a run without synchronous rounds. every: see RoundClosed.
+
+    The first steps of optimizers such as Adam have full length, but follow the noise of single batches. A smaller share
+    works like a warm-up of the learning rate. It costs at most the progress of NOISY_STEPS steps.
+    """
+    return 1.0 - NOISY_STEPS / max(every, 2 * NOISY_STEPS)
 
 
 def planned_steps(durable: DurableRun, tokens: int) -> float:

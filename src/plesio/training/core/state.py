@@ -15,6 +15,7 @@ from plesio.core.task_states import TaskState
 from plesio.journal.journal import Fold
 from plesio.records import Contribution, Dataset, PushId, Span, Version
 from plesio.training.core import facts as f
+from plesio.training.core.losses import Losses
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.units import UnitRecord, UnitTable, ids_in
 from plesio.training.strategies.base import Strategy
@@ -74,6 +75,9 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     identical: tuple[str, ...] = ()  # learners that compute identical updates, if any were found
     other_samples: tuple[str, ...] = ()  # learners whose data set differs from that of the first learner
     parameters: int = 0  # number of the model's trainable parameters; 0 while it is unknown
+    losses: Losses = msgspec.field(default_factory=Losses)
+    setbacks: list[f.MomentumRemoved | f.WentBack] = []  # what the coordinator did because the run got worse
+    best_snapshot: str = ""  # the result of a finished run if its last version is worse; otherwise ''
 
     @property
     def live_members(self) -> list[Member]:
@@ -217,6 +221,10 @@ def _round_closed(state: DurableRun, fact: f.RoundClosed) -> None:
     state.merging, state.ends = fact, fact.ends
     state.recent_contributors = (*state.recent_contributors, *(push[0] for push in fact.pushes))[-RECENT:]
     state.provisional.append(fact)
+    if known := [(push.loss, push.steps) for push in state.held if push.id in pushes and push.loss is not None]:
+        state.losses.add_training(sum(loss * steps for loss, steps in known), sum(steps for _, steps in known))
+    if fact.evaluator and state.losses.measured and state.timeline.at(fact.version.number).kind == "local":
+        state.losses.candidate(fact.version.number).evaluator = fact.evaluator
     state.held = [push for push in state.held if push.id not in pushes]
     for unit in state.unit_table.units.values():
         if unit.state is TaskState.HELD and (unit.owner, unit.generation, unit.last_seq) in pushes:
@@ -233,6 +241,7 @@ def _version_committed(state: DurableRun, fact: f.VersionCommitted) -> None:
     if state.merged is None:
         state.merged = fact.version
     number = fact.version.number
+    state.losses.add_snapshot(number, fact.snapshot)
     committed = [closed for closed in state.provisional if closed.version.number <= number]
     state.tokens += sum(closed.tokens for closed in committed)
     state.steps = committed[-1].steps if committed else state.steps
@@ -264,8 +273,23 @@ def _rolled_back(state: DurableRun, fact: f.RolledBack) -> None:
         if state.members[name].generation == generation:
             state.members[name].void(seq)
     state.held, state.provisional, state.merging = [], [], None
+    state.losses.candidates = {}
     state.lineage, state.ends = fact.lineage, state.timeline.as_of(fact.to.number).ends
     state.merged = state.committed = Version(fact.lineage, fact.to.number)  # the committed version, in the new lineage
+
+
+def _evaluated(state: DurableRun, fact: f.Evaluated) -> None:
+    if fact.comparable and fact.version.lineage == state.lineage:
+        state.losses.add_held_out(fact.version.number, fact.loss)
+        if fact.version == state.committed:
+            state.losses.add_snapshot(fact.version.number, state.snapshot)
+
+
+def _setback(state: DurableRun, fact: f.MomentumRemoved | f.WentBack) -> None:
+    state.setbacks.append(fact)
+    state.losses.held_out.high = 0  # the next decision needs new measurements
+    if isinstance(fact, f.WentBack):
+        state.snapshot = fact.snapshot
 
 
 def uncommitted_pushes(state: DurableRun) -> set[PushId]:
@@ -287,6 +311,10 @@ _APPLY: dict[type, Callable[[DurableRun, Any], None]] = {
     f.VersionMerged: _version_merged,
     f.VersionCommitted: _version_committed,
     f.RolledBack: _rolled_back,
+    f.Evaluated: _evaluated,
+    f.MomentumRemoved: _setback,
+    f.WentBack: _setback,
+    f.BestChosen: _copy("snapshot", to="best_snapshot"),
     f.SynchronizerSeen: _copy("incarnation", to="synchronizer"),
     f.IdenticalUpdates: _copy("learners", to="identical"),
     f.OtherSamples: _copy("learners", to="other_samples"),

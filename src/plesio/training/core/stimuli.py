@@ -113,6 +113,7 @@ class LossMeasured(FromLearner, frozen=True):
     version: Version
     loss: float
     seconds: float
+    comparable: bool = True  # false if the script chose when and on which data to measure; then the loss is only shown
 
 
 class AskPart(FromLearner, frozen=True):

@@ -34,6 +34,9 @@ class VolatileRun(msgspec.Struct):
     snapshot_s: float = 0.0  # when the last snapshot or upload of a state file was ordered
     snapshot_cost_s: float = 0.1  # average seconds that the synchronizer needs to write a snapshot
     evaluated_s: float = float("-inf")  # when a measurement of the held-out loss was last ordered or finished
+    end_evaluated_s: float = float(
+        "-inf"
+    )  # when a version at a possible end of the run was last chosen for a measurement
     evaluation_cost_s: float = 0.5  # how many seconds the last measurement of the held-out loss took
     started_s: float | None = None  # when the first learner joined
     gathering: bool = False  # whether the run was resumed and still waits for its learners

@@ -133,7 +133,7 @@ class CodecThread:
         if self.encoder.codec.varies and self._encoded_s and (bytes_per_s := self.connection.bytes_per_s()):
             link = codecs.LinkEstimate(bytes_per_s, began_s - self._encoded_s)
         self._encoded_s = began_s
-        packet, residual = self.encoder.encode(value, link)
+        packet, residual = self.encoder.encode(value, link, push.codec)
         if not codecs.is_finite(packet):  # the synchronizer would refuse this packet
             raise CodecError("the model's change contains NaN or Inf; check the loss")
         data = packet.to_bytes()

@@ -26,6 +26,7 @@ class Encoder:
     """
 
     def __init__(self, text: str, deltas: bool, layout: Layout) -> None:
+        self.text, self.deltas, self.layout = text, deltas, layout
         codec = with_feedback(layout.bound(parse(text)))
         # decay: this share of the residual goes back into the model, the rest is dropped. 0: the codec keeps all of it
         self.codec, self.decay = codec, 0.0
@@ -33,12 +34,14 @@ class Encoder:
             self.codec, self.decay = codec.codec, codec.decay
         self.state: Any = None
 
-    def encode(self, value: Tensor, link: LinkEstimate | None = None) -> tuple[Packet, Tensor | None]:
+    def encode(self, value: Tensor, link: LinkEstimate | None = None, text: str = "") -> tuple[Packet, Tensor | None]:
         """Return (packet, residual). The caller must put the residual back into the model, unless it is None.
 
         value: (n,), a delta or gradient; it is overwritten. link: the measured speed, for codecs that adapt to it.
-        Raises CodecError if the codec cannot encode the value.
+        text: another codec, for this value only. Raises CodecError if the codec cannot encode the value.
         """
+        if text not in ("", self.text):
+            return Encoder(text, self.deltas, self.layout).encode(value)
         if self.state is None:
             self.state = self.codec.init(value)
         if link is not None:

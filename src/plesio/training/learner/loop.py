@@ -16,9 +16,11 @@ import torch
 from plesio.records import Dataset
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
+from plesio.training.core.push_log import PATIENCE
 from plesio.training.core.units import UnitId
 from plesio.training.learner.meter import to_number
 from plesio.training.learner.participant import Participant, Settings
+from plesio.training.strategies.base import Strategy
 from plesio.training.tracing import Kind
 
 MIN_UNITS = 8  # fewest units in one request
@@ -26,6 +28,12 @@ ASK_AGAIN_S = 2.0  # seconds until a learner repeats a request for a part of an 
 ANSWER_S = 1.0  # seconds that a learner waits for a unit that it wants in advance
 LEAVE_S = 20.0  # seconds that a leaving learner waits for the coordinator's permission
 FINAL_S = 30.0  # seconds that a learner waits for the run's final version
+
+
+def units_ahead(strategy: Strategy, steps: int) -> int:
+    """Return how many units a learner requests at once: enough for two pushes. steps: optimizer steps in one unit."""
+    every = strategy.every * (PATIENCE if strategy.self_paced else 1)
+    return max(MIN_UNITS, -(-2 * every // steps))
 
 
 class LearnerEngine:
@@ -65,7 +73,8 @@ class LearnerEngine:
         until_s = time.monotonic() + LEAVE_S
         if not self.arrivals.run_over and self.push_log.base is not None:
             participant.units.end()  # forget unfinished units; `_push_rest` would report them as finished
-            self._push_rest()
+            if not self._push_rest() and self.replica.kind == "local":
+                participant.push_residual()
             participant.handle_until(lambda: not self.push_log.in_flight or participant.may_exit, until_s - LEAVE_S / 2)
             participant.connection.leave(s.Leave(self.settings.name, self.push_log.generation))
             participant.handle_until(lambda: participant.may_exit, until_s)
@@ -138,12 +147,9 @@ class LearnerEngine:
             self.replica.show_base()
 
     def _request_ahead(self, dataset: Dataset, steps: int, until_epoch: int | None) -> None:
-        """Request units before the learner needs them: enough for twice the steps between two pushes.
-
-        So the learner can continue for a while without the coordinator.
-        """
+        """Request units before the learner needs them, so that it can continue for a while without the coordinator."""
         units = self.participant.units
-        ahead = max(MIN_UNITS, -(-2 * self.arrivals.strategy().every // steps))
+        ahead = units_ahead(self.arrivals.strategy(), steps)
         if len(units.waiting) <= ahead // 2 and units.open_request is None and units.over is None:
             self.participant.request_units(dataset, ahead, until_epoch)
 
@@ -261,15 +267,25 @@ class LearnerEngine:
 
     def _push_delta_when_due(self) -> None:
         strategy = self.arrivals.strategy()
-        if not self.push_log.is_due(strategy):
+        if not self.push_log.is_due(strategy, self.meter.exchange_steps):
             return
         self.meter.phase = "waiting"
         self.participant.handle_until(lambda: not self.push_log.is_full())
         if not self.arrivals.run_over and self.push_log.unsent.steps:
-            self.participant.push_delta(last=False)
+            self.participant.push_delta(last=False, ending=self._is_ending())
         if strategy.overlap == 0:
             self.participant.handle_until(lambda: not self.push_log.in_flight)
         self.meter.phase = "training"
+
+    def _is_ending(self) -> bool:
+        """Return whether the next push is probably the last one, because the script, the data or the run's tokens end."""
+        spec, units = self.arrivals.spec, self.participant.units
+        assert spec is not None
+        if self.participant.leaving or (units.none_free and not units.waiting and self.meter.epoch in (0, spec.epochs)):
+            return True
+        own = self.push_log.unsent.steps + sum(work.steps for work in self.push_log.in_flight.values())
+        tokens = (self.arrivals.steps + spec.learners * own) * self.meter.tokens / max(1, self.meter.steps)
+        return spec.until_tokens is not None and tokens >= spec.until_tokens
 
     def _push_rest(self) -> bool:
         """Push the unsent changes, because no further steps follow for now. Returns whether there were any.
@@ -282,7 +298,7 @@ class LearnerEngine:
             self.participant.units.end()
         if self.arrivals.strategy().sends == "delta":
             if self.push_log.unsent.steps or unstepped:
-                self.participant.push_delta(last=True)
+                self.participant.push_delta(last=True, ending=self._is_ending())
                 return True
         elif unstepped:
             self.replica.optimizers.record_nothing()

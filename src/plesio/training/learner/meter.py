@@ -60,9 +60,15 @@ class Meter(msgspec.Struct):
     backwards: int = 0  # how often gradients were computed since the last step
     epoch: int = 0  # the pass over a prepared loader, counted from 1; 0: there is none
     step_s: float = 0.0  # seconds of one step in the user's code, as a moving average
+    push_s: float = 0.0  # the shortest time for which a push of a delta has interrupted the user's loop; 0: unknown
     tokens_per_s: float = 0.0
     logged: LoggedValues = msgspec.field(default_factory=LoggedValues)
     left_s: float = msgspec.field(default_factory=time.monotonic)  # the time of the last `enter` or `leave`
+
+    @property
+    def exchange_steps(self) -> float:
+        """How long an exchange interrupts the user's loop, in steps. Applying a version takes twice as long as a push."""
+        return 3 * self.push_s / self.step_s if self.step_s else 0.0
 
     def enter(self) -> float:
         """Record that the user's code has called plesio. Returns the seconds since the last `enter` or `leave`."""

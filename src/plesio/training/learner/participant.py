@@ -107,19 +107,37 @@ class Participant:
         gradient, step = self.replica.take_gradient()
         self._push(gradient, last=False, step=step, weight=weight)
 
-    def push_delta(self, last: bool) -> None:
-        """Push all unsent changes of the model. last: whether the learner has no more work for now."""
+    def push_delta(self, last: bool, ending: bool = False) -> None:
+        """Push all unsent changes of the model. last: whether the learner has no more work for now.
+
+        ending: whether no further push may follow, which would carry this one's encoding error.
+        """
+        assert self.arrivals.spec is not None
+        began_s, codec = time.monotonic(), self.arrivals.spec.last_uplink if ending else ""
+        if codec:
+            self.codec_thread.wait()  # for the residual of the former push
         self.replica.check_frozen()
         self.replica.add_residual(self.codec_thread.take_residual())
-        self._push(self.replica.take_delta(), last)
+        delta = self.replica.take_delta()
+        self.meter.push_s = min(self.meter.push_s or math.inf, time.monotonic() - began_s)
+        self._push(delta, last, codec=codec)
 
-    def _push(self, value: Tensor, last: bool, step: bytes = b"", weight: float = 0.0) -> None:
+    def push_residual(self) -> None:
+        """After the script's last epoch, push the part of its work that a coarse codec has not sent yet."""
+        assert self.arrivals.spec is not None
+        if (codec := self.arrivals.spec.last_uplink) and self.replica.shows_base and self.replica.residual is not None:
+            residual, self.replica.residual = self.replica.residual, None
+            self.replica.reset_buffers()  # the script may have changed its model after the training
+            self._push(residual, last=True, codec=codec)
+
+    def _push(self, value: Tensor, last: bool, step: bytes = b"", weight: float = 0.0, codec: str = "") -> None:
         """Let the codec thread encode `value`, (n,), and send it as a push. This overwrites `value`.
 
-        step: with a gradient, the settings of the optimizer's step; see protocol.Push.
+        step: with a gradient, the settings of the optimizer's step; see protocol.Push. codec: replaces the usual one.
         """
         assert self.arrivals.spec is not None and self.replica.kind is not None
-        push = self.push_log.make_push(self.arrivals.spec.uplink_of(self.replica.kind), self.meter.step_s, last, weight)
+        codec = codec or self.arrivals.spec.uplink_of(self.replica.kind)
+        push = self.push_log.make_push(codec, self.meter.step_s, last, weight)
         self.codec_thread.push(push, value, self.replica.changed_buffers(), step)
 
     def _upload(self, version: Version) -> None:
@@ -337,7 +355,7 @@ class Participant:
         """Report a held-out loss that the script has measured itself. Do nothing if the model differs from the base."""
         if self.push_log.base is not None and self.replica.shows_base:
             name, generation = self.settings.name, self.push_log.generation
-            self.connection.send(s.LossMeasured(name, generation, self.push_log.base, loss, spent_s))
+            self.connection.send(s.LossMeasured(name, generation, self.push_log.base, loss, spent_s, comparable=False))
 
     def _metrics(self) -> m.Metrics:
         """Return the current metrics. Called on the connection's thread."""

@@ -31,9 +31,12 @@ _SEQ = re.compile(rb'\{"seq":(\d+),')
 
 def event_line(seq: int, unix_s: float, fact: Fact) -> str:
     """Return a fact as a line, without the newline. `seq`: the number of the journal entry that contains the fact."""
-    event: Event = {"seq": seq, "unix_s": unix_s, "type": type(fact).__name__}
-    event.update((name, _plain(value)) for name, value in msgspec.structs.asdict(fact).items())
-    return msgspec.json.encode(event).decode()
+    return msgspec.json.encode({"seq": seq, "unix_s": unix_s, **event_of(fact)}).decode()
+
+
+def event_of(fact: Fact) -> Event:
+    """Return a fact's type and fields, by name."""
+    return {"type": type(fact).__name__} | {name: _plain(x) for name, x in msgspec.structs.asdict(fact).items()}
 
 
 def _plain(value: Any) -> Any:

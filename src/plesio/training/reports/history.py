@@ -22,6 +22,7 @@ FAULTY_ENDS = {
     "silent": "sent no heartbeats",
     "replaced": "was replaced by a new process",
 }
+SETBACKS = ("MomentumRemoved", "WentBack", "BestChosen")  # the events of a run that gets worse
 MAX_FAULTS = 1000  # faults that a history lists; older ones are only counted
 MAX_EVALUATIONS = 1000  # if there are more, half of them are removed
 
@@ -71,6 +72,7 @@ class RunHistory(msgspec.Struct, forbid_unknown_fields=True):
     finished: str | None = None  # why the run has finished; None if it has not
     identical: list[str] = []  # learners that compute identical updates, because they train on the same data
     other_samples: list[str] = []  # learners whose data set differs from that of the first learner
+    setbacks: list[Event] = []
     units: UnitCount = msgspec.field(default_factory=UnitCount)
     left_out: int = 0  # how many lines thinning has removed from events.jsonl
     skip: int = 0  # how many of the next events to skip, because this history already contains them
@@ -211,6 +213,8 @@ def _rolled_back(history: RunHistory, event: Event) -> None:
     history.rolled_back += rounds
     history.open_pushes = {}
     history.evaluations = [e for e in history.evaluations if e.number <= number]
+    if event.get("planned"):
+        return
     what = f"was lost; {rounds} rounds were rolled back, {count(event['returned'])} units were returned"
     _add_fault(history, ObservedFault(event["unix_s"], "synchronizer", what))
 
@@ -223,6 +227,12 @@ def _evaluated(history: RunHistory, event: Event) -> None:
     history.evaluations.append(HeldOutLoss(event["unix_s"], number, tokens, event["loss"]))
     if len(history.evaluations) > MAX_EVALUATIONS:
         del history.evaluations[1:-1:2]  # remove one of every two, but never the first or the newest
+
+
+def _setback(history: RunHistory, event: Event) -> None:
+    history.setbacks.append(event)
+    if event["type"] == "WentBack":  # the newest version is now the model of the best one
+        _evaluated(history, {**event, "loss": event["best_loss"]})
 
 
 def _tokens_of(history: RunHistory, lineage: int, number: int) -> int | None:
@@ -277,5 +287,6 @@ _HANDLERS: dict[str, Callable[[RunHistory, Event], None]] = {
     "Evaluated": _evaluated,
     "IdenticalUpdates": lambda history, event: setattr(history, "identical", event["learners"]),
     "OtherSamples": lambda history, event: setattr(history, "other_samples", event["learners"]),
+    **dict.fromkeys(SETBACKS, _setback),
     "RunFinished": _run_finished,
 }

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from plesio.training.reports.events import Event, count, read_events
-from plesio.training.reports.history import FAULTY_ENDS
+from plesio.training.reports.history import FAULTY_ENDS, SETBACKS
 
 
 def lines(run_dir: Path) -> Iterator[str]:
@@ -53,6 +53,25 @@ def data_warnings(identical: Sequence[str], others: Sequence[str]) -> tuple[str,
     return (*([identical_updates(identical)] if identical else []), *([other_samples(others)] if others else []))
 
 
+def setback(event: Event) -> str:
+    """Describe what a run did because it got worse. event: MomentumRemoved, WentBack or BestChosen."""
+    if event["type"] == "MomentumRemoved":
+        return (
+            f"the {event['which']} loss has risen from {event['lowest']:.4g} to {event['loss']:.4g}, so after version "
+            f"{event['version'][1]} the run averages the learners' models without outer momentum; if the loss keeps rising, "
+            "lower the learning rate"
+        )
+    best = f"version {event['best']}" + ("" if event["best"] else " (the model before the training)")
+    rise = f"the held-out loss has risen from {event['best_loss']:.5g} at {best} to {event['loss']:.5g}"
+    check = "" if event["best"] else "; check that `evaluate` returns a loss, for which lower is better"
+    if event["type"] == "WentBack":
+        return (
+            f"{rise} at version {event['version'][1]}, so the run goes back to the better model; it does not repeat the "
+            f"data in between; if this happens again, lower the learning rate{check}"
+        )
+    return f"{rise}, so model.safetensors is that better version; the last version is last-model.safetensors{check}"
+
+
 def _units(spans: Any) -> str:
     return plural(count(spans), "unit")
 
@@ -83,6 +102,8 @@ def _closed(event: Event) -> str:
 
 def _rolled_back(event: Event) -> str:
     units = f"{_units(event['returned'])} returned, {_units(event['reheld'])} still with their learners"
+    if event.get("planned"):
+        return f"the run continues in lineage {event['lineage']}; {_units(event['returned'])} returned"
     return f"the synchronizer was lost: rolled back to {_version(event['to'])}, new lineage {event['lineage']}; {units}"
 
 
@@ -118,5 +139,6 @@ _DESCRIPTIONS: dict[str, Callable[[Event], str]] = {
     ),
     "IdenticalUpdates": lambda e: f"warning: {identical_updates(e['learners'])}",
     "OtherSamples": lambda e: f"warning: {other_samples(e['learners'])}",
+    **dict.fromkeys(SETBACKS, lambda e: f"warning: {setback(e)}"),
     "RunFinished": lambda e: f"the run finished at {_version(e['version'])}: {e['reason']}",
 }

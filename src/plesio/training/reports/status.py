@@ -12,7 +12,8 @@ from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.training import protocol as m
 from plesio.training.core import facts as f
 from plesio.training.core.transaction import RunState
-from plesio.training.reports.log import data_warnings
+from plesio.training.reports.events import event_of
+from plesio.training.reports.log import data_warnings, setback
 
 
 class StatusBoard:
@@ -42,8 +43,10 @@ class StatusBoard:
                 self.pushed_unix_s[fact.contribution.contributor] = unix_s
             elif isinstance(fact, f.Evaluated):
                 self.losses.append((fact.version.number, fact.loss))
-            elif isinstance(fact, f.RolledBack) or (isinstance(fact, f.MemberEnded) and fact.reason != "left"):
-                self.faults += 1
+            elif isinstance(fact, f.RolledBack):
+                self.faults += not fact.planned
+            elif isinstance(fact, f.MemberEnded):
+                self.faults += fact.reason != "left"
             elif isinstance(fact, LeaderElected):
                 self.elections += 1
                 self.faults += self.elections > 1
@@ -66,6 +69,7 @@ class StatusBoard:
         newest = durable.merged
         chosen = durable.timeline.at((newest.number if newest else 0) + 1)
         total = durable.dataset.units * durable.dataset.epochs if durable.dataset else 0
+        setbacks = [setback(event_of(fact)) for fact in durable.setbacks]
         return m.Status(
             version=newest,
             committed=durable.committed,
@@ -80,7 +84,7 @@ class StatusBoard:
             learners=tuple(self._learner(state, name, now_s) for name in sorted(durable.members)),
             finished=durable.finished,
             faults=self.faults,
-            warnings=data_warnings(durable.identical, durable.other_samples),
+            warnings=(*data_warnings(durable.identical, durable.other_samples), *setbacks),
             stopping=self.stopping,
             trouble=self.trouble,
         )

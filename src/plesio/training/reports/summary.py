@@ -8,12 +8,14 @@ from plesio.training.reports.charts import smoothed
 from plesio.training.reports.counters import final, learner_curve, wire_curve
 from plesio.training.reports.events import Event
 from plesio.training.reports.history import RunHistory
+from plesio.training.reports.log import setback
 
 
 def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
     """Return the content of summary.json. `metrics`: the lines of metrics.jsonl."""
     rounds, staleness = history.committed_rounds, history.staleness
     losses = [e.loss for e in history.evaluations]
+    chosen = next((event for event in history.setbacks if event["type"] == "BestChosen"), None)
     training = smoothed(history.training_losses())
     return {
         "run": history.spec.get("run", ""),
@@ -26,7 +28,7 @@ def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
         "wire_bytes": {key: int(final(wire_curve(metrics, key))) for key in ("up", "down", "control")},
         "rounds": rounds.rounds,
         "effective_participants": {"min": rounds.effective.minimum, "mean": round(rounds.effective.mean, 4)},
-        "val_loss": losses[-1] if losses else None,
+        "val_loss": chosen["best_loss"] if chosen else losses[-1] if losses else None,
         "val_loss_start": losses[0] if losses else None,
         "train_loss": training[-1][1] if training else None,
         "train_loss_start": training[0][1] if training else None,
@@ -39,6 +41,8 @@ def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
         "identical_learners": history.identical,
         "learners_with_other_samples": history.other_samples,
         "committed_version": history.committed_version,
+        "best_version": chosen["best"] if chosen else None,
+        "setbacks": [setback(event) for event in history.setbacks],
         "events_left_out": history.left_out,
     }
 

@@ -194,7 +194,9 @@ def _facts(events: Sequence[Event], zero_us: int) -> list[TraceEvent]:
 
 
 def _is_fault(event: Event) -> bool:
-    return event["type"] == "RolledBack" or (event["type"] == "MemberEnded" and event["reason"] in FAULTY_ENDS)
+    if event["type"] == "RolledBack":
+        return not event.get("planned")
+    return event["type"] == "MemberEnded" and event["reason"] in FAULTY_ENDS
 
 
 def _arrows(

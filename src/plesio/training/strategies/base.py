@@ -47,8 +47,8 @@ class Strategy(msgspec.Struct, frozen=True, kw_only=True):
     """How learners train in one phase of a run. Raises ValueError for a setting that is out of range.
 
     every: number of steps between two pushes of a learner (H in papers).
-    self_paced: whether `every` is only the smallest number. A learner then also waits with its next push until the former
-        one is merged, so that the number of steps fits the speed of the link.
+    self_paced: whether `every` is only the smallest number. Each learner then chooses a number that fits its link and
+        its machine; see `PushLog.is_due`.
     sends: what a push contains: 'gradient', or 'delta': the learner's parameters at its last push minus its current ones.
     optimizer: who applies gradients. 'learner': each learner applies the mean gradient with its own optimizer.
         'server': the synchronizer applies each gradient, with the settings of the learner's optimizer.

@@ -44,14 +44,14 @@ def Decoupled(  # noqa: N802
 ) -> Strategy:
     """Learners train at their own speed. A round closes when a quorum has pushed; later pushes join the next round.
 
-    every: steps between two pushes; None: at least 32, and as many as the link needs. k: number of learners in a quorum; 0:
+    every: steps between two pushes; None: at least 8, and as many as the link needs. k: number of learners in a quorum; 0:
     half of the live ones, rounded up. overlap: with 0, a learner waits for the merged version after each push; with any
     other value, or None, it continues. lr, momentum: settings of the outer optimizer; if neither is given, the momentum
     adapts to the run. The run starts with synchronous rounds if the link is fast, because the results are better.
     Source: arXiv 2604.21428.
     """
     outer = Outer(0.9 if lr is None else lr, 0.9 if momentum is None else momentum, lr is None and momentum is None)
-    steps = 32 if every is None else every
+    steps = 8 if every is None else every
     overlap = steps if overlap is None else overlap
     return Strategy(
         name="decoupled", every=steps, self_paced=every is None, barrier=Quorum(k=k), merge="token-weighted", outer=outer,

@@ -43,6 +43,7 @@ from plesio.wire.reconnect import keep_connected
 from plesio.wire.tls import Tls, from_environment
 
 FROZEN_FILE = "frozen.safetensors"  # the frozen parameters, which are the same in all snapshots
+LAST = "last-"
 
 
 class SendState(msgspec.Struct, frozen=True):
@@ -172,9 +173,9 @@ class Synchronizer:
             elif isinstance(order, TakeUpload):
                 await self._take_upload(order.upload, order.payload)
             elif isinstance(order, m.Committed):
-                await self._in_thread(snapshots.prune, self.run_dir, order.snapshot, self.keep)
+                await self._in_thread(snapshots.prune, self.run_dir, order.snapshot, self.keep, order.needed)
             elif isinstance(order, e.EndRun):
-                await self._write_model()
+                await self._in_thread(self._write_model, order)
 
     async def _in_thread(self, function: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self.tensors, function, *args)
@@ -182,8 +183,7 @@ class Synchronizer:
     async def _load(self, order: e.LoadState) -> None:
         for (name, generation), incarnation in zip(order.learners, order.incarnations, strict=True):
             self.learners.admit(name, generation, incarnation)
-        path = self.run_dir / FROZEN_FILE
-        frozen = await self._in_thread(path.read_bytes) if path.exists() else b""
+        frozen = await self._in_thread(self._read_frozen)
         if not self.versions.start_lineage(order, self.subscribers.connected):
             return
         self.subscribers.start_lineage()
@@ -276,12 +276,23 @@ class Synchronizer:
         self._tell(self.versions.written(version, name, code, spent_s))
         self.work.add(Kind.SNAPSHOT, began_s, spent_s, version.number)
 
-    async def _write_model(self) -> None:
-        if self.outer.layout is None:
-            return
-        files = await self._in_thread(self.outer.model_files)
+    def _write_model(self, order: e.EndRun) -> None:
+        """Write the run's result. If that is not the last version, write this one, too, with the prefix LAST."""
+        files = self._model_files(order.snapshot) if self.outer.layout is None else self.outer.model_files()
+        if order.best:
+            last = {LAST + name: data for name, data in files.items() if name.endswith(".safetensors")}
+            files = last | self._model_files(order.best)
         for name in sorted(files, key="model.safetensors".__eq__):  # this file last: the launcher waits for it
-            await self._in_thread(snapshots.write, self.run_dir, name, files[name])
+            snapshots.write(self.run_dir, name, files[name])
+
+    def _model_files(self, snapshot: str) -> dict[str, bytes]:
+        state = OuterState("none", self._read_frozen())
+        state.load((self.run_dir / snapshot).read_bytes())
+        return state.model_files()
+
+    def _read_frozen(self) -> bytes:
+        path = self.run_dir / FROZEN_FILE
+        return path.read_bytes() if path.exists() else b""
 
     async def _measure(self) -> None:
         while True:

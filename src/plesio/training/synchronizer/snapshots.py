@@ -66,15 +66,15 @@ def clean(folder: Path, committed: str) -> None:
             (folder / name).unlink(missing_ok=True)
 
 
-def prune(folder: Path, committed: str, keep: Keep) -> None:
-    """Delete old snapshots as `keep` says. The committed snapshot and newer ones always stay."""
+def prune(folder: Path, committed: str, keep: Keep, needed: tuple[str, ...] = ()) -> None:
+    """Delete old snapshots as `keep` says. The committed snapshot, newer ones and those in `needed` always stay."""
     newest = number_of(committed)
     if newest is None:
         return
     older = [(number, name) for number, name in _found(folder) if number <= newest]
     kept = chosen([number[0] for number, _ in older], keep)
     for number, name in older:
-        if number[0] not in kept and name != committed:
+        if number[0] not in kept and name not in (committed, *needed):
             (folder / name).unlink(missing_ok=True)
 
 

@@ -1,0 +1,94 @@
+"""Decides what a run with local steps does when it gets worse, and which version it saves (invariant I9). Pure.
+
+If losses rise over several rounds, plain averaging replaces the outer optimizer. If the held-out loss stays high, the run
+goes back to its best version. docs/decisions/0017 has the reasons.
+"""
+
+from __future__ import annotations
+
+from plesio.training.core import effects as e
+from plesio.training.core import facts as f
+from plesio.training.core import recovery
+from plesio.training.core.losses import Losses
+from plesio.training.core.state import DurableRun
+from plesio.training.core.transaction import RunTransaction
+
+HIGH_TRAINING, HIGH_HELD_OUT = 4, 2  # the run gets worse if this many losses in a row are high
+MOST_RETURNS = 2  # a script that gets worse a third time would do so for ever
+MEASURE_WAIT_S = 10.0  # a run waits at least this long for the held-out loss of its last version
+
+
+def react(tx: RunTransaction) -> bool:
+    """Take the momentum away, or go back to the best version, if the losses require it.
+
+    Returns True if the run must go back, but its newest version must be committed first. Otherwise, units of a data epoch
+    that the scripts have already ended would be free again.
+    """
+    durable, losses = tx.durable, tx.durable.losses
+    assert durable.merged is not None
+    if tx.strategy().kind != "local" or durable.strategy_after_roll_back.kind != "local":
+        return False
+    worse = _held_out_is_worse(losses)
+    if not durable.setbacks and (worse or losses.training.high >= HIGH_TRAINING):
+        name, trend = ("held-out", losses.held_out) if worse else ("training", losses.training)
+        tx.emit(f.MomentumRemoved(durable.merged, name, trend.lowest, trend.newest))
+    elif worse and len(durable.setbacks) <= MOST_RETURNS and durable.live_members and not tx.volatile.leaving:
+        if durable.provisional:
+            return True
+        _go_back(tx)
+    return False
+
+
+def is_alert(durable: DurableRun) -> bool:
+    """Return whether a loss has just become high, so that the held-out loss should be measured soon."""
+    losses = durable.losses
+    return 0 < losses.training.high <= 4 * HIGH_TRAINING or 0 < losses.held_out.high < HIGH_HELD_OUT
+
+
+def _held_out_is_worse(losses: Losses) -> bool:
+    """Return whether the held-out loss stays high, and overfitting does not explain this."""
+    held_out, training, best = losses.held_out, losses.training, losses.best
+    if held_out.high < HIGH_HELD_OUT or held_out.first is None or best is None:
+        return False
+    if training.first is None:
+        return held_out.newest > held_out.first
+    return training.newest > (training.first if best.training_loss is None else best.training_loss)
+
+
+def _go_back(tx: RunTransaction) -> None:
+    """Continue with the best version's model. All learners join again, so that they drop their work on the worse one."""
+    durable, best = tx.durable, tx.durable.losses.best
+    assert durable.merged is not None and best is not None and best.loss is not None
+    members = durable.live_members
+    tx.emit(f.WentBack(durable.merged, durable.losses.held_out.newest, best.number, best.loss, best.snapshot))
+    for member in members:
+        recovery.end_member(tx, member, "left")
+    recovery.roll_back(tx, planned=True)
+    recovery.resend_to_synchronizer(tx)
+    for member in members:
+        tx.order(e.Rejoin(member.name, member.generation))
+
+
+def awaits_last_loss(tx: RunTransaction) -> bool:
+    """Return whether a run that is over still waits for a learner that measures its last version."""
+    assert tx.durable.merged is not None
+    last = tx.durable.losses.candidates.get(tx.durable.merged.number)
+    until_s = tx.volatile.closed_s + MEASURE_WAIT_S + 4 * tx.volatile.evaluation_cost_s
+    if last is None or last.loss is not None or not tx.is_ready(last.evaluator) or tx.now_s >= until_s:
+        return False
+    tx.volatile.recheck_s = until_s
+    return True
+
+
+def choose_model(tx: RunTransaction) -> None:
+    """Make the best version the run's result if the last version is worse.
+
+    If no learner has measured the last version, it counts as worse only if the newest measured loss was high.
+    """
+    durable, losses, best = tx.durable, tx.durable.losses, tx.durable.losses.best
+    assert durable.merged is not None
+    if tx.strategy().kind != "local" or best is None or best.loss is None or best.snapshot == durable.snapshot:
+        return
+    last = losses.candidates.get(durable.merged.number)
+    if losses.held_out.high if last is None or last.loss is None else last.loss > best.loss:
+        tx.emit(f.BestChosen(durable.merged, losses.held_out.newest, best.number, best.loss, best.snapshot))

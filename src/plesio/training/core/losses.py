@@ -1,0 +1,100 @@
+"""What the coordinator remembers about a run's losses: their trends, and the best version on disk. Pure.
+
+This is a part of the durable state, so only `state.apply` changes it. guard.py makes the decisions.
+"""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+WINDOW_STEPS = 32  # training losses are averaged over at least this many steps, because single batches are noisy
+SMOOTHING = 0.25
+RISE = 0.25  # a high loss exceeds the lowest loss by this share of it,
+LOST_PROGRESS = 0.1  # and by this share of the run's progress. So noise around a loss of almost 0 is not high.
+CANDIDATES = 3  # how many versions may wait for their snapshot or their measurement
+
+
+class Trend(msgspec.Struct):
+    """A series of losses. `high`: how many of the newest losses in a row were clearly above the lowest one."""
+
+    first: float | None = None
+    lowest: float = 0.0
+    newest: float = 0.0
+    high: int = 0
+
+    def add(self, loss: float, smoothing: float = 1.0) -> None:
+        """Add a loss. smoothing: its weight in the moving average `newest`."""
+        if not math.isfinite(loss):
+            self.high += self.first is not None
+            return
+        if self.first is None:
+            self.first = self.lowest = self.newest = loss
+        self.newest += smoothing * (loss - self.newest)
+        self.lowest = min(self.lowest, self.newest)
+        margin = max(RISE * abs(self.lowest), LOST_PROGRESS * (self.first - self.lowest))
+        self.high = self.high + 1 if loss > self.lowest + margin else 0
+
+
+class Candidate(msgspec.Struct):
+    """A version that can become the best one when its snapshot is on disk and its held-out loss is measured."""
+
+    number: int
+    evaluator: str = ""
+    snapshot: str = ""
+    loss: float | None = None
+    training_loss: float | None = None  # the run's training loss when `loss` was measured
+
+
+class Losses(msgspec.Struct):
+    """The trends of a run's losses, and its best version."""
+
+    training: Trend = msgspec.field(default_factory=Trend)
+    held_out: Trend = msgspec.field(default_factory=Trend)
+    window: tuple[float, int] = (0.0, 0)  # (sum, steps) of the training losses that `training` does not contain yet
+    candidates: dict[int, Candidate] = {}  # by the version's number
+    best: Candidate | None = None
+
+    @property
+    def measured(self) -> bool:
+        """Whether the script has a function that measures the held-out loss."""
+        return self.held_out.first is not None
+
+    @property
+    def snapshots(self) -> tuple[str, ...]:
+        """The snapshots that must stay on disk, because one of them is the best version."""
+        waiting = [candidate for candidate in self.candidates.values() if candidate.loss is None]
+        return tuple(x.snapshot for x in (self.best, *waiting) if x is not None and x.snapshot)
+
+    def add_training(self, loss_sum: float, steps: int) -> None:
+        """Add the sum of the training losses of a round's steps."""
+        total, count = self.window = self.window[0] + loss_sum, self.window[1] + steps
+        if count >= WINDOW_STEPS:
+            self.training.add(total / count, SMOOTHING)
+            self.window = 0.0, 0
+
+    def candidate(self, number: int) -> Candidate:
+        """Return the record of a version. If it is new, forget the oldest one."""
+        found = self.candidates.setdefault(number, Candidate(number))
+        self.candidates = dict(sorted(self.candidates.items())[-CANDIDATES:])
+        return found
+
+    def add_held_out(self, number: int, loss: float) -> None:
+        """Add the held-out loss of a version."""
+        self.held_out.add(loss)
+        found = self.candidate(number)
+        found.loss = loss if math.isfinite(loss) else math.inf
+        found.training_loss = None if self.training.first is None else self.training.newest
+        self._compare(found)
+
+    def add_snapshot(self, number: int, snapshot: str) -> None:
+        """Record that a version is committed."""
+        if number == 0 or number in self.candidates:
+            self.candidate(number).snapshot = snapshot
+            self._compare(self.candidate(number))
+
+    def _compare(self, found: Candidate) -> None:
+        lowest = math.inf if self.best is None or self.best.loss is None else self.best.loss
+        if found.snapshot and found.loss is not None and found.loss < lowest:
+            self.best = msgspec.structs.replace(found)
