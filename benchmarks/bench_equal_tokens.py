@@ -7,6 +7,7 @@ Each of the 18 trainings takes three minutes. Those that benchmarks/results/equa
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import json
 from pathlib import Path
@@ -72,6 +73,7 @@ def main() -> None:
         key = {"strategy": strategy, "learners": learners, "seed": seed}
         if not any(key.items() <= row.items() for row in found):
             found.append({**key, "loss": round(train(strategy, learners, seed), 4)})
+            gc.collect()  # the simulated disk has gigabytes of snapshots
             print(found[-1], flush=True)
             write_results(args.out, {"tokens": TOKENS, "above_sync": above_sync(found), "rows": found, **provenance()})
     print("the default strategy above sync, by number of learners:", above_sync(found))

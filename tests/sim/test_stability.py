@@ -9,15 +9,12 @@ import pytest
 import torch
 
 from benchmarks import stability_tasks as tasks
-from benchmarks.stability_cases import AVERAGING, CASES, DEFAULT, Case, measure, problems
+from benchmarks.stability_cases import AVERAGING, CASES, DEFAULT, compare, measure, problems
 from plesio.sim.training.tensors import TensorCluster
 from plesio.training.strategies.text import parse
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 FAST = ("toy, H=4, blocking", "logistic, blocking", "six speeds")
-OPEN = (
-    "GAN",
-)  # with most seeds, this one gets worse in synchronous training, too, so it says nothing about a strategy
 
 
 @pytest.mark.parametrize("codec", ["none", "int8"])
@@ -50,7 +47,10 @@ def test_default_settings_are_stable(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", [case for case in CASES if case.name not in FAST + OPEN], ids=lambda case: case.name)
-def test_no_model_needs_tuning(case: Case) -> None:
-    """`benchmarks/bench_stability.py` measures all cases with three seeds, and more fixed choices."""
-    assert not problems(measure(case, [0], [DEFAULT, AVERAGING]))
+@pytest.mark.timeout(1800)
+def test_no_model_needs_tuning() -> None:
+    """(.9, .5) is the best fixed choice; `benchmarks/bench_stability.py` also measures (.7, .9)."""
+    results = [measure(case, range(3), [AVERAGING, "(.9, .5)"]) for case in CASES]
+    assert not [problem for result in results for problem in problems(result)]
+    means = compare(results)
+    assert means[DEFAULT] <= min(means[AVERAGING], means["(.9, .5)"]), means

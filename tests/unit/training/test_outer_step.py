@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from plesio.training.core.start import chance_cosine
 from plesio.training.strategies import outer
 from plesio.training.strategies.base import Outer
 
@@ -19,13 +20,13 @@ def test_deltas_that_agree_gain_momentum_and_deltas_that_turn_round_lose_it() ->
     moved = []
     for _ in range(40):
         before = theta.clone()
-        outer.adaptive_step(RULE, theta, momentum, torch.ones(64), 32, 1.0, agreement)
+        outer.adaptive_step(RULE, theta, momentum, torch.ones(64), 0.0, 1.0, agreement)
         moved.append(float((before - theta).mean()))
     assert abs(moved[0] - 0.9) < 1e-6  # the first step is plain averaging
     assert moved == sorted(moved)
     assert 3.0 < moved[-1] < 9.0  # 9 is the limit with a fixed momentum of .9
     before = theta.clone()
-    outer.adaptive_step(RULE, theta, momentum, -torch.ones(64), 32, 1.0, agreement)
+    outer.adaptive_step(RULE, theta, momentum, -torch.ones(64), 0.0, 1.0, agreement)
     torch.testing.assert_close(theta - before, torch.full((64,), 0.9))
 
 
@@ -36,7 +37,7 @@ def test_random_deltas_are_only_averaged() -> None:
     for _ in range(50):
         delta = torch.randn(8000, generator=generator)
         total += delta
-        outer.adaptive_step(RULE, theta, momentum, delta, 32, 1.0, agreement)
+        outer.adaptive_step(RULE, theta, momentum, delta, 0.0, 1.0, agreement)
     assert (theta + 0.9 * total).norm() < 0.1 * theta.norm()
 
 
@@ -48,14 +49,14 @@ def test_two_halves_of_a_round_move_the_model_about_as_far_as_the_whole_round() 
             for _ in range(20 * parts):
                 delta = torch.ones(64) / parts
                 if rule.adaptive:
-                    outer.adaptive_step(rule, theta, momentum, delta, 32, 1.0 / parts, agreement)
+                    outer.adaptive_step(rule, theta, momentum, delta, 0.0, 1.0 / parts, agreement)
                 else:
                     outer.step(rule, theta, momentum, delta, 2, 1.0 / parts)
             ends.append(float(theta.mean()))
         assert abs(ends[0] / ends[1] - 1.0) < 0.25
 
 
-def test_noise_that_the_inner_momentum_repeats_gains_little_outer_momentum() -> None:
+def test_at_the_start_noise_that_the_inner_momentum_repeats_gains_little_outer_momentum() -> None:
     theta, momentum, agreement = state(8000)
     inner, total = torch.zeros(8000), torch.zeros(8000)
     generator = torch.Generator().manual_seed(0)
@@ -64,5 +65,5 @@ def test_noise_that_the_inner_momentum_repeats_gains_little_outer_momentum() -> 
         for _ in range(8):
             delta += inner.mul_(0.9).add_(torch.randn(8000, generator=generator))
         total += delta
-        outer.adaptive_step(RULE, theta, momentum, delta, 8, 1.0, agreement)
-    assert theta.norm() < 1.5 * total.norm()  # 2.5 times, if the deltas' similarity counted in full
+        outer.adaptive_step(RULE, theta, momentum, delta, chance_cosine(8, 0), 1.0, agreement)
+    assert theta.norm() < 1.5 * total.norm()

@@ -19,7 +19,7 @@ class Content:
     def __init__(self, parent: Content | None, steps: tuple[Step, ...], data: bytes = b"", seed: int = 0) -> None:
         """seed: of a model without a parent. Models with different seeds have different digests."""
         self.parent = parent
-        self.steps = steps
+        self.steps = tuple(steps)  # without the bytes of `Packed`, which would stay in memory for the whole run
         self.data = data
         self.seed = seed
         self.digest: int = hash((parent.digest if parent else seed, tuple(sorted(steps))))

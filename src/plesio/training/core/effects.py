@@ -145,7 +145,7 @@ class CloseRound(Effect, frozen=True):
     ends: tuple[int, ...] = ()
     steps: int = 0
     averaging: bool = False
-    every: float = 0.0
+    chance: float = 0.0
 
 
 class TakeSnapshot(Effect, frozen=True):

@@ -89,7 +89,7 @@ class RoundClosed(Fact, frozen=True):
     evaluator: str = ""  # the learner that measures the held-out loss of this version; '' for none
     ends: tuple[int, ...] = ()  # number of the last version in each finished phase; see Timeline
     averaging: bool = False  # whether plain averaging replaces the strategy's outer optimizer in this round
-    every: float = 0.0  # how many steps each of the round's learners has contributed, on average
+    chance: float = 0.0  # for the adaptive outer step; see `start.chance_cosine`
 
 
 class VersionMerged(Fact, frozen=True):

@@ -87,5 +87,5 @@ def close_round_effect(closed: f.RoundClosed) -> e.CloseRound:
     """Return the message that tells the synchronizer to merge the pushes of a closed round."""
     return e.CloseRound(
         closed.version, closed.pushes, closed.factors, closed.contributors, closed.final, closed.donor,
-        closed.evaluator, closed.ends, closed.steps, closed.averaging, closed.every,
+        closed.evaluator, closed.ends, closed.steps, closed.averaging, closed.chance,
     )  # fmt: skip

@@ -149,7 +149,7 @@ def _close(tx: RunTransaction) -> None:
             evaluator=_choose_evaluator(tx, names, frozenset(pushes), final),
             ends=after.ends,
             averaging=bool(durable.setbacks) or not every or (final and (last or strategy.outer.adaptive)),
-            every=every,
+            chance=start.chance_cosine(every, durable.steps_merged / max(1, len(durable.live_members))),
         )
     )
     if not durable.identical:

@@ -1,10 +1,12 @@
-"""Decides when the synchronous rounds at the start of a run end, if the user has not set their number. Pure.
+"""How the default strategy begins: when its synchronous rounds end, and how careful its first outer steps are. Pure.
 
-They improve the result, but in each one the learners wait for the network and for each other. With a slow link or a slow
+Synchronous rounds improve the result, but the learners wait for the network and for each other. With a slow link or a slow
 learner, this costs more time than the better result saves. Then the rounds end early.
 """
 
 from __future__ import annotations
+
+import math
 
 from plesio.training.core.state import DurableRun
 from plesio.training.core.transaction import RunTransaction
@@ -13,6 +15,7 @@ SHARE_OF_STEPS = 1 / 8  # the synchronous rounds take at most this share of the 
 PATIENCE_S = 3.0  # the rounds go on at least until learners have waited for so many seconds in all
 SLOW = 0.25  # the rounds are slow if the fastest learner waits for more than this share of the time that it computes
 NOISY_STEPS = 4.0  # see `first_share`
+CAREFUL_STEPS, INDEPENDENT_STEPS = 100, 32  # see `chance_cosine`
 USUAL_STEPS = 1000.0  # assumed number of steps of each learner, if the run's end is unknown
 
 
@@ -31,12 +34,25 @@ def ends_now(tx: RunTransaction, tokens: int) -> bool:
 
 
 def first_share(every: float) -> float:
-    """Return how much of the first round's change to apply in a run without synchronous rounds. every: see RoundClosed.
+    """Return how much of the first round's change to apply in a run without synchronous rounds.
 
     The first steps of optimizers such as Adam have full length, but follow the noise of single batches. A smaller share
     works like a warm-up of the learning rate. It costs at most the progress of NOISY_STEPS steps.
+    every: how many steps each learner has contributed to the round, on average.
     """
     return 1.0 - NOISY_STEPS / max(every, 2 * NOISY_STEPS)
+
+
+def chance_cosine(every: float, steps: float) -> float:
+    """Return the cosine between successive deltas below which the outer step takes no momentum.
+
+    An inner momentum of .9 repeats each gradient's noise in the next steps. So deltas of fewer than INDEPENDENT_STEPS
+    are similar by chance: the cosine is about .4 higher for 8 steps, and .2 for 16. Outer momentum from this similarity
+    works like a higher learning rate, which harms the first CAREFUL_STEPS steps but helps later. So the result then fades.
+    every: see `first_share`. steps: how many steps of each learner are merged.
+    """
+    fading = min(1.0, max(0.0, 2.0 - steps / CAREFUL_STEPS))
+    return fading * 0.2 * math.log2(INDEPENDENT_STEPS / min(max(every, 2.0), INDEPENDENT_STEPS))
 
 
 def planned_steps(durable: DurableRun, tokens: int) -> float:

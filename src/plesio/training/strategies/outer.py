@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import math
-
 import torch
 from torch import Tensor
 
 from plesio.training.strategies.base import Outer
 
 BLOCKS = 8  # the adaptive step divides the parameters into this many blocks, each with its own momentum
-INDEPENDENT_STEPS = 32  # deltas of fewer steps are similar even if all gradients are noise; see `_chance_cosine`
 
 
 def step(outer: Outer, theta: Tensor, momentum: Tensor, delta: Tensor, contributors: int, share: float = 1.0) -> None:
@@ -34,17 +31,16 @@ def step(outer: Outer, theta: Tensor, momentum: Tensor, delta: Tensor, contribut
 
 
 def adaptive_step(
-    outer: Outer, theta: Tensor, momentum: Tensor, delta: Tensor, every: float, share: float, agreement: Tensor
+    outer: Outer, theta: Tensor, momentum: Tensor, delta: Tensor, chance: float, share: float, agreement: Tensor
 ) -> None:
     """Take one step. The more similar the directions of successive deltas, the more momentum, up to `outer.momentum`.
 
     With too much momentum, training can diverge: for small models, in short runs, or when pushes come late.
     agreement: (BLOCKS, 2), the optimizer's state beside the momentum: for each block, the rounds since its last reset,
-    and the mean cosine between momentum and delta. every: the mean number of steps in the round's pushes. The other
+    and the mean cosine between momentum and delta. chance: only a cosine above this counts as similar. The other
     parameters are those of `step`.
     """
     assert outer.lr is not None
-    chance = _chance_cosine(every)
     parts = zip(*(t.tensor_split(BLOCKS) for t in (theta, momentum, delta)), agreement, strict=True)
     for part, m, d, state in parts:
         scale = float(m.norm().double() * d.norm().double())
@@ -58,15 +54,6 @@ def adaptive_step(
         beta = outer.momentum * rounds / (rounds + 2.0) * min(1.0, max(0.0, 2.0 * min(cosine, float(state[1]))))
         state[0] += 1.0
         _step(part, m, d, outer.lr, beta, share)
-
-
-def _chance_cosine(every: float) -> float:
-    """Return the part of the cosine between successive deltas that the learners' own optimizers can explain.
-
-    An inner momentum of .9 repeats each gradient's noise in the next steps. The result approximates the correlation
-    that this causes, minus that of INDEPENDENT_STEPS steps: .4 for deltas of 8 steps, and .2 for 16.
-    """
-    return 0.2 * math.log2(INDEPENDENT_STEPS / min(max(every, 2.0), INDEPENDENT_STEPS))
 
 
 def _step(theta: Tensor, momentum: Tensor, delta: Tensor, rate: float, beta: float, share: float) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
@@ -150,23 +149,18 @@ class OuterState:
         if strategy.kind == "replicated":
             return "gradient", self._encode_gradient(self._average(packets, order.factors).to(self.theta.dtype))
         rule = Outer() if order.averaging else strategy.outer
-        self.step(rule, packets, order.factors, order.contributors, order.every or strategy.every)
+        self.step(rule, packets, order.factors, order.contributors, order.chance)
         return self._encode_change()
 
     def step(
-        self,
-        rule: Outer,
-        packets: Sequence[Packet],
-        factors: Sequence[float],
-        contributors: int,
-        every: float = math.inf,
+        self, rule: Outer, packets: Sequence[Packet], factors: Sequence[float], contributors: int, chance: float = 0.0
     ) -> None:
-        """Let the outer optimizer apply the weighted sum of the packets. every: see RoundClosed."""
+        """Let the outer optimizer apply the weighted sum of the packets. chance: see RoundClosed."""
         share = min(1.0, sum(factors))
         share = 1.0 if share > 1.0 - 1e-9 else share
         if rule.adaptive:
             mean = self._average(packets, factors)
-            outer.adaptive_step(rule, self.theta, self.momentum, mean, every, share, self.agreement)
+            outer.adaptive_step(rule, self.theta, self.momentum, mean, chance, share, self.agreement)
             return
         self._mean = torch.empty(0)
         for start, sums in codecs.merged(packets, factors):  # in pieces that fit the processor's cache
