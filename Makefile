@@ -28,6 +28,9 @@ lint: setup
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+# tests run side by side, so torch's idle threads must sleep; by default, they keep a core busy
+test test-latest test-stalled test-slow: export OMP_WAIT_POLICY = PASSIVE
+
 test: lint
 	$(BIN)/pytest -m "not slow and not gpu and not network" -n 4 --dist worksteal -rf --durations 12
 
@@ -46,7 +49,7 @@ test-stalled: setup
 	PYTHONPATH=$(CURDIR)/tests/stalls $(BIN)/pytest -m "not slow and not gpu and not network" -n 4 --dist worksteal -rf --timeout 600 $(STALLED)
 
 test-slow: setup
-	$(BIN)/pytest -m "slow" --timeout 900 -n 2 -rf --durations 12
+	$(BIN)/pytest -m "slow" --timeout 900 -n 3 --dist worksteal -rf --durations 12
 
 # on a machine with a CUDA device; GPU_PYTHON: a Python whose torch supports it (`make setup` installs torch for CPUs)
 GPU_PYTHON ?= python3
@@ -95,8 +98,9 @@ acceptance: setup
 test-network: setup
 	.ci/with-namespaces $(BIN)/pytest -m network -n 2 -p no:cacheprovider --timeout 600
 
-# several hours; the last three need what test-network needs
-METHODS = default,ddp,ddp:fp16,ddp:powersgd4,script:averaging30,script:diloco30,ddp@0
+# several hours; the last four need what test-network needs
+METHODS = default,ddp:fp16,ddp:powersgd4,script:averaging30,script:diloco30,default@0,ddp@0
+LINKS = $(BIN)/plesio bench training --mbps 100,20,5 --as-parameters 3300000 --strategies $(METHODS) --rounds 3
 bench: setup
 	$(BIN)/pip install -q -c constraints.txt -e ".[bench]"
 	$(BIN)/python benchmarks/bench_overhead.py
@@ -109,8 +113,11 @@ bench: setup
 	$(BIN)/python benchmarks/bench_aggregate.py
 	$(BIN)/python benchmarks/bench_codec_feedback.py
 	$(BIN)/python benchmarks/bench_stability.py
+	rm -f $(RESULTS)/equal_tokens.json && $(BIN)/python benchmarks/bench_equal_tokens.py
+	$(BIN)/python benchmarks/bench_churn.py
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_tls.py
-	$(BIN)/plesio bench training --mbps 100,20,5 --as-parameters 3300000 --strategies $(METHODS) --rounds 3 --out $(RESULTS)/training
+	$(LINKS) --out $(RESULTS)/links_text
+	$(LINKS) --task images --out $(RESULTS)/links_images
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_slow_link.py
 
 # 20 minutes: does anything grow with a run's length?

@@ -86,7 +86,7 @@ def test_a_run_of_higher_priority_takes_a_slot_and_gives_it_back_at_its_end(pool
         units = units_of(pool, run)
         assert units["applied"] == applied and units["lost"] == units["duplicated"] == units["partial"] == 0
     log = pool.command("log", str(pool.folder)).communicate(timeout=60)[0]
-    assert " left here." in log
+    assert " was interrupted on here." in log
 
 
 def test_a_script_that_raises_fails_its_run_with_its_message(pool: PoolCommand) -> None:

@@ -79,7 +79,7 @@ def _check_scalars(run_dir: Path) -> None:
     losses = read.Scalars("loss/held_out")
     assert losses[0].value == pytest.approx(summary["val_loss_start"])
     saved = losses[-1:] if summary["best_version"] is None else losses
-    assert min(loss.value for loss in saved) == pytest.approx(summary["val_loss"])
+    assert pytest.approx(summary["val_loss"]) in [loss.value for loss in saved]
     assert losses[-1].step <= summary["tokens"]
 
 

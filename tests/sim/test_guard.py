@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import json
 import math
 import random
 from collections.abc import Callable
@@ -14,10 +16,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks import stability_tasks as tasks
+from plesio.records import Version
 from plesio.sim.training.tensors import Script, TensorCluster
+from plesio.training.core import facts as f
 from plesio.training.core.guard import HIGH_TRAINING
 from plesio.training.core.losses import Losses
 from plesio.training.core.state import DurableRun
+from plesio.training.reports.events import event_line
+from plesio.training.reports.log import describe
 from plesio.training.strategies.text import parse
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -89,6 +95,21 @@ def test_a_run_that_overfits_trains_on_and_saves_its_best_version() -> None:
     script = tasks.toy(0)
     _, state = run(replace(script, held_out=lambda model: abs(math.log(script.held_out(model) / 0.3))))
     assert state.losses.held_out.high >= 2 and not setbacks(state) and state.best_snapshot
+
+
+def test_a_held_out_loss_that_becomes_nan_is_worse_than_any_other() -> None:
+    script, calls = tasks.toy(0), itertools.count()
+    _, state = run(replace(script, held_out=lambda model: script.held_out(model) if next(calls) < 4 else math.nan))
+    assert state.best_snapshot
+    fact = f.BestChosen(Version(1, 9), state.losses.held_out.newest, 1, 0.5, "")
+    assert "to NaN or Inf" in describe(json.loads(event_line(1, 0.0, fact)))
+
+
+def test_an_accuracy_instead_of_a_loss_does_not_disturb_the_training() -> None:
+    toy = tasks.toy(0)
+    silent = replace(toy, train=lambda *args: toy.train(*args) and None)  # logs no training loss
+    for script in (toy, silent):
+        assert not setbacks(run(replace(script, held_out=lambda model: math.exp(-toy.held_out(model))))[1])
 
 
 @given(st.floats(-100, 100), st.floats(0.01, 1000), st.floats(0.5, 1), st.integers())

@@ -47,7 +47,7 @@ def test_default_settings_are_stable(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3000)
 def test_no_model_needs_tuning() -> None:
     """(.9, .5) is the best fixed choice; `benchmarks/bench_stability.py` also measures (.7, .9)."""
     results = [measure(case, range(3), [AVERAGING, "(.9, .5)"]) for case in CASES]

@@ -242,6 +242,7 @@ def settings(link: LinkMeasurement, parameters: int, step_s: float) -> Check:
     if best.start_rounds:
         return Check(name, "ok", found, "this link is fast enough for the default settings")
     mend = (
+        "the default strategy adapts to this link; to use at most half of the link, "
         f"start the run with --codec {best.codec} --every {best.every} --start-rounds 0: then learners train while their "
         f"changes travel. {START_ROUNDS} synchronous rounds would wait {best.start_s:.0f} s for this link"
     )

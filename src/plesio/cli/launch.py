@@ -245,4 +245,6 @@ def _loss(name: str, summary: dict[str, Any], key: str, advice: str) -> str:
     """Return e.g. 'training loss: 2.3 -> 1.1'. If the loss is unknown, return `advice`, which says how to measure it."""
     last = summary[key]
     change = f"unknown; {advice}" if last is None else f"{summary[f'{key}_start']:.4g} -> {last:.4g}"
+    if last is not None and summary["best_version"] is not None:
+        change += " (best version)" if key == "val_loss" else " (last version)"
     return f"{name}: {change}"

@@ -111,6 +111,7 @@ class Run:
         Give all models and their optimizers to the first call. Later calls can add loaders. Each returned loader yields
         only this learner's part of the batches. Optimizer steps count for the run, and learning-rate schedules follow it.
         evaluate: gets the models, and returns a held-out loss. One learner sometimes calls it with the newest version.
+        Lower must be better: a run with local steps saves the version with the lowest loss.
         Raises UserError if an object does not fit, or if the run trains another model.
         """
         from torch.utils.data import DataLoader

@@ -11,8 +11,9 @@ import pytest
 import torch
 
 from plesio.cli.training_bench import comparison, peers, results
-from plesio.cli.training_bench.cell import BATCH_TOKENS, Cell, Conditions, Point
+from plesio.cli.training_bench.cell import Cell, Conditions, Point
 from plesio.cli.training_bench.methods import parse_method, parse_methods
+from plesio.cli.training_bench.task import WORKLOADS
 from plesio.errors import UserError
 
 CONDITIONS = Conditions(learners=2, step_s=0.1, until_loss=2.6, limit_s=600)
@@ -20,7 +21,7 @@ CONDITIONS = Conditions(learners=2, step_s=0.1, until_loss=2.6, limit_s=600)
 
 def cell(method: str, reached_s: float | None, mbps: float = 20.0, error: str = "", load: float = 0.0) -> Cell:
     """A training of 100 steps of one learner, whose first step began after 10 s."""
-    points = [Point(10.0, 0, 5.5), Point(reached_s or 600.0, 100 * BATCH_TOKENS, 2.5 if reached_s else 3.0)]
+    points = [Point(10.0, 0, 5.5), Point(reached_s or 600.0, 100 * WORKLOADS["text"].tokens, 2.5 if reached_s else 3.0)]
     reached = points[-1] if reached_s else None
     return Cell(
         method=method, mbps=mbps, first_step_s=10.0, points=points, steps=100.0, reached=reached, error=error,
@@ -70,7 +71,11 @@ def test_the_table_has_medians_and_begins_with_the_fastest() -> None:
     fast, slow = results.table(cells, CONDITIONS)
     assert (fast["method"], fast["to a loss of 2.6"], fast["from the first step"]) == ("fast", "50 s", "40 s")
     assert slow["to a loss of 2.6"] == "80 s"
-    assert (fast["steps/s"], fast["MB/step"], fast["tokens"]) == ("2.50", "0.50", f"{100 * BATCH_TOKENS / 1e3:.0f}k")
+    assert (fast["steps/s"], fast["MB/step"], fast["tokens"]) == (
+        "2.50",
+        "0.50",
+        f"{100 * WORKLOADS['text'].tokens / 1e3:.0f}k",
+    )
 
 
 def test_a_training_that_takes_too_long_or_fails_says_so_and_comes_last() -> None:
@@ -98,11 +103,11 @@ def test_a_script_merges_changes_after_its_local_steps_only(
     monkeypatch.setattr(peers.LocalSteps, "mean", lambda self, change: change)  # one rank
     model = torch.nn.Linear(3, 1, bias=False)
     start = model.weight.detach().clone()
-    merge = peers.LocalSteps(model, 2, lr, momentum, peers.CheckpointWriter(model, None, 1))
+    merge = peers.LocalSteps(model, 2, lr, momentum, peers.CheckpointWriter(model, None, 1, 520))
     for steps in (1, 2):
         with torch.no_grad():
             model.weight += 1
-        merge(torch.zeros(8, 65))
+        merge()
         torch.testing.assert_close(model.weight.detach(), start + (1 if steps == 1 else 2 * moved))
 
 

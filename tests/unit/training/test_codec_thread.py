@@ -10,9 +10,10 @@ import pytest
 import torch
 
 from plesio import codecs
-from plesio.records import Version
+from plesio.records import Contribution, Version
 from plesio.training import protocol as m
 from plesio.training.learner.codec_thread import CodecThread, NewestParameters
+from plesio.training.tensors.flat import Layout
 
 Events = queue.SimpleQueue[tuple[Any, Any]]
 
@@ -72,3 +73,11 @@ def test_versions_after_a_reset_do_not_overtake_earlier_ones(codec_thread: Codec
     arrive(codec_thread, "delta", 1, 7)
     arrive(codec_thread, "params", 1, 8)
     assert waiting(codec_thread) == [(5, 5.0), (7, 7.0), (8, 8.0)]
+
+
+@pytest.mark.parametrize("codec", ["none", "int8", "int4"])
+def test_a_change_with_nan_is_reported_as_a_diverged_training(codec: str, codec_thread: CodecThread) -> None:
+    value = torch.full((8,), torch.nan)
+    codec_thread.set_codec(codec, True, Layout.of({"weight": value}))
+    codec_thread.push(Contribution("r", "a", 1, 1, (Version(1, 0),), 1, 1, codec=codec), value, b"", b"")
+    assert "the training has diverged" in str(codec_thread.events.get(timeout=150)[0])

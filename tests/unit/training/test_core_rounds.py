@@ -108,3 +108,14 @@ def test_the_last_push_counts_as_a_part_of_a_round_although_the_other_learner_ha
     (last,) = give(push("b", 1, 0))
     assert (sum(first.factors), sum(last.factors)) == (0.5, 0.5)
     assert (first.averaging, last.averaging) == (False, True), "no round follows that could correct a step of momentum"
+
+
+@pytest.mark.parametrize(("newcomer", "ends"), [("learner-1", ()), ("far", (1,))])
+def test_the_synchronous_start_ends_when_another_machine_joins(newcomer: str, ends: tuple[int, ...]) -> None:
+    state, first = RunState(), Version(1, 0)
+    stimuli = [
+        s.TakeLead(1), s.StartRun(RunSpec(run="r", learners=1, schedule=parse("decoupled"))), s.SynchronizerUp("y", None),
+        s.Join("learner-0", "x", "m", 10), s.SnapshotWritten("y", first, "0", "digest"), s.ReportBase("learner-0", 1, first),
+        s.Join(newcomer, "z", "m", 10), s.PushArrived("y", Contribution("r", "learner-0", 1, 1, (first,), 8, 1)),
+    ]  # fmt: skip
+    assert [x.ends for x in core.handle_all(state, 0.0, stimuli)[0] if isinstance(x, f.RoundClosed)] == [ends]

@@ -91,6 +91,8 @@ class RollBack(ToLearner, frozen=True):
 class Rejoin(ToLearner, frozen=True):
     """To a learner: your generation is over; drop your work and join again."""
 
+    reason: str = "its generation was ended"
+
 
 class Goodbye(ToLearner, frozen=True):
     """To a learner that asked to leave: you may exit."""

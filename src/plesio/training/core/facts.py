@@ -119,7 +119,7 @@ class RolledBack(Fact, frozen=True):
     reheld: tuple[Span, ...]  # units that stay leased; their learner still has the work, and will push it again
     voided: tuple[tuple[str, int, int], ...]  # (learner, generation, number) of each lost push
     partial: tuple[Span, ...] = ()  # units of which a committed push contains a part; they are never leased again
-    planned: bool = False  # no process was lost: the coordinator has dropped the versions; see WentBack
+    planned: bool = False  # no process was lost: the new lineage begins because of WentBack
 
 
 class SynchronizerSeen(Fact, frozen=True):

@@ -21,8 +21,8 @@ MEASURE_WAIT_S = 10.0  # a run waits at least this long for the held-out loss of
 def react(tx: RunTransaction) -> bool:
     """Take the momentum away, or go back to the best version, if the losses require it.
 
-    Returns True if the run must go back, but its newest version must be committed first. Otherwise, units of a data epoch
-    that the scripts have already ended would be free again.
+    Returns True if the run must go back, but its newest version must be committed first. Dropping that version could free
+    units of a data epoch that the scripts have already ended.
     """
     durable, losses = tx.durable, tx.durable.losses
     assert durable.merged is not None
@@ -48,10 +48,12 @@ def is_alert(durable: DurableRun) -> bool:
 def _held_out_is_worse(losses: Losses) -> bool:
     """Return whether the held-out loss stays high, and overfitting does not explain this."""
     held_out, training, best = losses.held_out, losses.training, losses.best
-    if held_out.high < HIGH_HELD_OUT or held_out.first is None or best is None:
+    if held_out.high < HIGH_HELD_OUT or held_out.first is None or best is None or best.loss is None:
         return False
-    if training.first is None:
-        return held_out.newest > held_out.first
+    if not held_out.is_above(held_out.newest, best.loss):
+        return False
+    if training.first is None:  # a value that has never fallen may be an accuracy
+        return best.number > 0 and held_out.newest > held_out.first
     return training.newest > (training.first if best.training_loss is None else best.training_loss)
 
 
@@ -66,7 +68,7 @@ def _go_back(tx: RunTransaction) -> None:
     recovery.roll_back(tx, planned=True)
     recovery.resend_to_synchronizer(tx)
     for member in members:
-        tx.order(e.Rejoin(member.name, member.generation))
+        tx.order(e.Rejoin(member.name, member.generation, "the run goes back to its best version"))
 
 
 def awaits_last_loss(tx: RunTransaction) -> bool:
@@ -90,5 +92,6 @@ def choose_model(tx: RunTransaction) -> None:
     if tx.strategy().kind != "local" or best is None or best.loss is None or best.snapshot == durable.snapshot:
         return
     last = losses.candidates.get(durable.merged.number)
-    if losses.held_out.high if last is None or last.loss is None else last.loss > best.loss:
-        tx.emit(f.BestChosen(durable.merged, losses.held_out.newest, best.number, best.loss, best.snapshot))
+    loss = losses.held_out.newest if last is None or last.loss is None else last.loss
+    if losses.held_out.is_above(loss, best.loss) or (last is not None and last.loss == loss > best.loss):
+        tx.emit(f.BestChosen(durable.merged, loss, best.number, best.loss, best.snapshot))

@@ -25,16 +25,17 @@ class Trend(msgspec.Struct):
     high: int = 0
 
     def add(self, loss: float, smoothing: float = 1.0) -> None:
-        """Add a loss. smoothing: its weight in the moving average `newest`."""
-        if not math.isfinite(loss):
-            self.high += self.first is not None
-            return
-        if self.first is None:
+        """Add a loss. smoothing: its weight in the moving average `newest`. NaN counts as infinite."""
+        loss = loss if math.isfinite(loss) else math.inf
+        if self.first is None and loss < math.inf:
             self.first = self.lowest = self.newest = loss
-        self.newest += smoothing * (loss - self.newest)
+        self.newest = loss if self.newest == math.inf else smoothing * loss + (1.0 - smoothing) * self.newest
         self.lowest = min(self.lowest, self.newest)
-        margin = max(RISE * abs(self.lowest), LOST_PROGRESS * (self.first - self.lowest))
-        self.high = self.high + 1 if loss > self.lowest + margin else 0
+        self.high = self.high + 1 if self.is_above(loss, self.lowest) else 0
+
+    def is_above(self, loss: float, other: float) -> bool:
+        """Return whether a loss is clearly above another one."""
+        return self.first is not None and loss > other + max(RISE * abs(other), LOST_PROGRESS * (self.first - other))
 
 
 class Candidate(msgspec.Struct):
@@ -63,7 +64,7 @@ class Losses(msgspec.Struct):
 
     @property
     def snapshots(self) -> tuple[str, ...]:
-        """The snapshots that must stay on disk, because one of them is the best version."""
+        """The snapshots that must stay on disk, because each is the best version or can become it."""
         waiting = [candidate for candidate in self.candidates.values() if candidate.loss is None]
         return tuple(x.snapshot for x in (self.best, *waiting) if x is not None and x.snapshot)
 
@@ -84,7 +85,7 @@ class Losses(msgspec.Struct):
         """Add the held-out loss of a version."""
         self.held_out.add(loss)
         found = self.candidate(number)
-        found.loss = loss if math.isfinite(loss) else math.inf
+        found.loss = self.held_out.newest
         found.training_loss = None if self.training.first is None else self.training.newest
         self._compare(found)
 

@@ -213,7 +213,7 @@ def _choose_evaluator(tx: RunTransaction, names: list[str], pushes: frozenset[Pu
     if guard.is_alert(durable):
         pause_s = URGENT_SHARE * cost_s
     may_end = ledger.epochs_merged(durable, epoch, pushes) and not ledger.epochs_merged(durable, epoch)
-    may_end |= any(push.last and not push.ended for push in durable.held)
+    may_end |= any(push.last and push.steps and not push.ended for push in durable.held)
     if may_end and tx.now_s - volatile.end_evaluated_s >= URGENT_SHARE * cost_s:
         volatile.end_evaluated_s = tx.now_s
     elif not final and tx.now_s - volatile.evaluated_s < pause_s:

@@ -25,6 +25,8 @@ def ends_now(tx: RunTransaction, tokens: int) -> bool:
     assert durable.merged is not None
     if not durable.timeline.schedule.phases[len(durable.ends)].may_end_early:
         return False
+    if any(not name.startswith("learner-") for name in tx.learners_without_state()):
+        return True  # otherwise all learners would wait until another machine has downloaded the model
     step_s = min((beats.step_s for beats in volatile.heartbeats.values() if beats.step_s), default=0.0)
     if durable.merged.number > 0:  # the wait before the first round is not counted: learners start at different times
         volatile.start_wait_s += max(0.0, tx.now_s - volatile.closed_s - step_s)
@@ -47,8 +49,9 @@ def chance_cosine(every: float, steps: float) -> float:
     """Return the cosine between successive deltas below which the outer step takes no momentum.
 
     An inner momentum of .9 repeats each gradient's noise in the next steps. So deltas of fewer than INDEPENDENT_STEPS
-    are similar by chance: the cosine is about .4 higher for 8 steps, and .2 for 16. Outer momentum from this similarity
-    works like a higher learning rate, which harms the first CAREFUL_STEPS steps but helps later. So the result then fades.
+    are similar by chance. This adds about .4 to their cosine for 8 steps, and .2 for 16. Outer momentum from this
+    similarity works like a higher learning rate: it harms at the start, but helps later. So the returned value falls to 0
+    between CAREFUL_STEPS steps and twice as many.
     every: see `first_share`. steps: how many steps of each learner are merged.
     """
     fading = min(1.0, max(0.0, 2.0 - steps / CAREFUL_STEPS))

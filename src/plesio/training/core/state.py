@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from plesio.core.failure_detector import process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.core.task_states import TaskState
 from plesio.journal.journal import Fold
@@ -40,6 +41,7 @@ class Member(msgspec.Struct):
     granted: tuple[Span, ...] = ()  # the units in the answer to request number `request`
     joined: int = 0  # number of the run's newest version when this generation joined
     ended_at: int = 0  # the run's `fact_count` when the member ended
+    sent_back: bool = False  # whether this generation ended only because the run went back to its best version
 
     def void(self, seq: int) -> None:
         """Record that push number `seq` was refused or rolled back."""
@@ -137,6 +139,9 @@ def _model_declared(state: DurableRun, fact: f.ModelDeclared) -> None:
 
 def _member_joined(state: DurableRun, fact: f.MemberJoined) -> None:
     joined = state.merged.number if state.merged is not None else 0
+    former = state.members.get(fact.name)
+    if former is not None and former.sent_back and process_of(former.incarnation) == process_of(fact.incarnation):
+        joined = former.joined  # so that the same learner goes on saving for the run; see `DurableRun.first`
     state.members[fact.name] = Member(fact.name, fact.generation, fact.incarnation, joined=joined)
     _forget_ended_members(state)
 
@@ -289,7 +294,9 @@ def _setback(state: DurableRun, fact: f.MomentumRemoved | f.WentBack) -> None:
     state.setbacks.append(fact)
     state.losses.held_out.high = 0  # the next decision needs new measurements
     if isinstance(fact, f.WentBack):
-        state.snapshot = fact.snapshot
+        state.snapshot, state.losses.held_out.newest = fact.snapshot, fact.best_loss
+        for member in state.live_members:
+            member.sent_back = True
 
 
 def uncommitted_pushes(state: DurableRun) -> set[PushId]:

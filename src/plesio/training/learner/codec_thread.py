@@ -24,6 +24,10 @@ from plesio.training.tensors.compression import compress, decompress
 from plesio.training.tensors.flat import Layout, unpack_state
 from plesio.training.tracing import Kind, SpanRecorder
 
+DIVERGED = (
+    "the training has diverged: the model's change contains NaN or Inf; check the loss, and lower the learning rate; the "
+    "run's snapshots have earlier versions, and `plesio log` shows their losses"
+)
 FAST_BYTES_PER_S = 20e6  # over a faster link, a state file arrives earlier if it is not compressed
 
 
@@ -133,9 +137,14 @@ class CodecThread:
         if self.encoder.codec.varies and self._encoded_s and (bytes_per_s := self.connection.bytes_per_s()):
             link = codecs.LinkEstimate(bytes_per_s, began_s - self._encoded_s)
         self._encoded_s = began_s
-        packet, residual = self.encoder.encode(value, link, push.codec)
+        try:
+            packet, residual = self.encoder.encode(value, link, push.codec)
+        except CodecError as error:
+            if bool(value.isfinite().all()):
+                raise
+            raise CodecError(DIVERGED) from error
         if not codecs.is_finite(packet):  # the synchronizer would refuse this packet
-            raise CodecError("the model's change contains NaN or Inf; check the loss")
+            raise CodecError(DIVERGED)
         data = packet.to_bytes()
         if residual is not None:
             with self._lock:

@@ -281,7 +281,9 @@ class LearnerEngine:
         """Return whether the next push is probably the last one, because the script, the data or the run's tokens end."""
         spec, units = self.arrivals.spec, self.participant.units
         assert spec is not None
-        if self.participant.leaving or (units.none_free and not units.waiting and self.meter.epoch in (0, spec.epochs)):
+        if self.participant.leaving or (
+            units.open_request and not units.waiting and self.meter.epoch in (0, spec.epochs)
+        ):
             return True
         own = self.push_log.unsent.steps + sum(work.steps for work in self.push_log.in_flight.values())
         tokens = (self.arrivals.steps + spec.learners * own) * self.meter.tokens / max(1, self.meter.steps)
@@ -313,8 +315,8 @@ class LearnerEngine:
             return
         self.finished = True
         until_s = time.monotonic() + FINAL_S
-        while self.push_log.base is not None and self.push_log.base < final:
-            if time.monotonic() > until_s:
+        while self.push_log.base is None or self.push_log.base < final:
+            if self.push_log.base is None or time.monotonic() > until_s:
                 advice = "so this model is an earlier one; load model.safetensors from the run's folder instead"
                 print(f"plesio: the final version did not arrive, {advice}", file=sys.stderr)
                 break

@@ -110,7 +110,7 @@ class Participant:
     def push_delta(self, last: bool, ending: bool = False) -> None:
         """Push all unsent changes of the model. last: whether the learner has no more work for now.
 
-        ending: whether no further push may follow, which would carry this one's encoding error.
+        ending: whether the training probably ends with this push. Then a coarse codec must not leave a part unsent.
         """
         assert self.arrivals.spec is not None
         began_s, codec = time.monotonic(), self.arrivals.spec.last_uplink if ending else ""
@@ -123,9 +123,11 @@ class Participant:
         self._push(delta, last, codec=codec)
 
     def push_residual(self) -> None:
-        """After the script's last epoch, push the part of its work that a coarse codec has not sent yet."""
+        """At the end of the script, push the part of its work that a coarse codec has not sent yet."""
         assert self.arrivals.spec is not None
-        if (codec := self.arrivals.spec.last_uplink) and self.replica.shows_base and self.replica.residual is not None:
+        self.codec_thread.wait()
+        self.replica.add_residual(self.codec_thread.take_residual())
+        if (codec := self.arrivals.spec.last_uplink) and self.replica.residual is not None:
             residual, self.replica.residual = self.replica.residual, None
             self.replica.reset_buffers()  # the script may have changed its model after the training
             self._push(residual, last=True, codec=codec)
@@ -223,7 +225,7 @@ class Participant:
 
     def _generation_ended(self, message: e.Rejoin, _: Any) -> None:
         if message.generation == self.push_log.generation:
-            self._rejoin("its generation was ended")
+            self._rejoin(message.reason)
 
     def _rejoin(self, reason: str) -> None:
         """Drop the unmerged work, the leased units and the residual. Print how many steps were dropped, and join again."""
@@ -345,7 +347,13 @@ class Participant:
             return
         began_s, phase = time.monotonic(), self.meter.phase
         self.meter.phase = "evaluating"
-        loss = self.replica.measure_loss()
+        try:
+            loss = self.replica.measure_loss()
+        except Exception as error:  # the user's function may need files that the script has closed at its end
+            if not self.leaving:
+                raise
+            self._print(f"could not measure the held-out loss after the end of the script: {error!r}")
+            return
         self.meter.phase = phase
         spent_s = time.monotonic() - began_s
         self.spans.add(Kind.EVALUATE, began_s, spent_s, version.number)

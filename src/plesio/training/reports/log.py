@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -55,21 +56,22 @@ def data_warnings(identical: Sequence[str], others: Sequence[str]) -> tuple[str,
 
 def setback(event: Event) -> str:
     """Describe what a run did because it got worse. event: MomentumRemoved, WentBack or BestChosen."""
+    loss = "NaN or Inf" if event["loss"] in (None, math.inf) else f"{event['loss']:.5g}"
     if event["type"] == "MomentumRemoved":
         return (
-            f"the {event['which']} loss has risen from {event['lowest']:.4g} to {event['loss']:.4g}, so after version "
+            f"the {event['which']} loss has risen from {event['lowest']:.5g} to {loss}, so after version "
             f"{event['version'][1]} the run averages the learners' models without outer momentum; if the loss keeps rising, "
             "lower the learning rate"
         )
     best = f"version {event['best']}" + ("" if event["best"] else " (the model before the training)")
-    rise = f"the held-out loss has risen from {event['best_loss']:.5g} at {best} to {event['loss']:.5g}"
+    rise = f"the held-out loss has risen from {event['best_loss']:.5g} at {best} to {loss}"
     check = "" if event["best"] else "; check that `evaluate` returns a loss, for which lower is better"
     if event["type"] == "WentBack":
         return (
             f"{rise} at version {event['version'][1]}, so the run goes back to the better model; it does not repeat the "
-            f"data in between; if this happens again, lower the learning rate{check}"
+            f"data in between; it goes back at most twice, so lower the learning rate if this happens again{check}"
         )
-    return f"{rise}, so model.safetensors is that better version; the last version is last-model.safetensors{check}"
+    return f"model.safetensors is the best version, and last-model.safetensors is the last one: {rise}{check}"
 
 
 def _units(spans: Any) -> str:

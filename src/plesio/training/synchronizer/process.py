@@ -192,7 +192,8 @@ class Synchronizer:
         name = order.snapshot or snapshot_name(version)
         if not order.snapshot and not (self.run_dir / name).exists():
             return  # the run has no version yet
-        snapshots.clean(self.run_dir, name)
+        if name.endswith(f"-{version.number}.safetensors"):  # after WentBack, newer snapshots are committed ones
+            snapshots.clean(self.run_dir, name)
         data = await self._in_thread((self.run_dir / name).read_bytes)
         await self._in_thread(self.outer.load, data)
         code = "" if version.number else await self._in_thread(digest, data)
@@ -278,7 +279,9 @@ class Synchronizer:
 
     def _write_model(self, order: e.EndRun) -> None:
         """Write the run's result. If that is not the last version, write this one, too, with the prefix LAST."""
-        files = self._model_files(order.snapshot) if self.outer.layout is None else self.outer.model_files()
+        files = (
+            self.outer.model_files() if self.versions.state_of == order.version else self._model_files(order.snapshot)
+        )
         if order.best:
             last = {LAST + name: data for name, data in files.items() if name.endswith(".safetensors")}
             files = last | self._model_files(order.best)

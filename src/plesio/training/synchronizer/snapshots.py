@@ -72,7 +72,8 @@ def prune(folder: Path, committed: str, keep: Keep, needed: tuple[str, ...] = ()
     if newest is None:
         return
     older = [(number, name) for number, name in _found(folder) if number <= newest]
-    kept = chosen([number[0] for number, _ in older], keep)
+    taken = sum(name in needed for _, name in older[: -keep.last])  # these count as a part of `keep.older`
+    kept = chosen([number[0] for number, _ in older], msgspec.structs.replace(keep, older=max(1, keep.older - taken)))
     for number, name in older:
         if number[0] not in kept and name not in (committed, *needed):
             (folder / name).unlink(missing_ok=True)
