@@ -47,7 +47,7 @@ def test_a_fine_codec_is_used_in_both_directions_without_a_message(
 
 
 def test_a_run_of_gradients_uses_the_codec_in_both_directions() -> None:
-    assert advise("sign", parse_schedule("sync")) == ("", "sign", "")
+    assert advise("sign", parse_schedule("sync")) == ("", "sign", "", "")
     assert advise("sign", parse_schedule("async"))[:2] == ("", "int8")
 
 

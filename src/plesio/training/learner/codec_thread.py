@@ -67,9 +67,12 @@ class CodecThread:
             self._codec = text, deltas
             self._thread.call(setattr, self, "encoder", Encoder(text, deltas, layout))
 
-    def push(self, push: Contribution, value: Tensor, own_buffers: bytes, rule: bytes) -> None:
-        """Encode and send a push. value: (n,), a gradient or delta; it is overwritten. For the rest, see protocol.Push."""
-        self._submit(self._push, push, value, own_buffers, rule)
+    def push(self, push: Contribution, value: Tensor, own_buffers: bytes, rule: bytes, codec: str = "") -> None:
+        """Encode and send a push. value: (n,), a gradient or delta; it is overwritten.
+
+        codec: replaces the usual codec, for this push only. For the rest, see protocol.Push.
+        """
+        self._submit(self._push, push, value, own_buffers, rule, codec)
 
     def upload(self, version: Version, pack: Callable[[], bytes], width: int) -> None:
         """Send a state file of `version` to the synchronizer. pack: returns its bytes; runs on the codec thread.
@@ -130,7 +133,7 @@ class CodecThread:
         """Let the thread do all work that it was given, and then end it. Returns when it has ended."""
         self._thread.stop(timeout_s=None)
 
-    def _push(self, push: Contribution, value: Tensor, own_buffers: bytes, rule: bytes) -> None:
+    def _push(self, push: Contribution, value: Tensor, own_buffers: bytes, rule: bytes, codec: str = "") -> None:
         assert self.encoder is not None
         began_s = time.monotonic()
         link = None
@@ -138,7 +141,7 @@ class CodecThread:
             link = codecs.LinkEstimate(bytes_per_s, began_s - self._encoded_s)
         self._encoded_s = began_s
         try:
-            packet, residual = self.encoder.encode(value, link, push.codec)
+            packet, residual = self.encoder.encode(value, link, codec)
         except CodecError as error:
             if bool(value.isfinite().all()):
                 raise

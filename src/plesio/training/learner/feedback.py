@@ -26,7 +26,7 @@ class Encoder:
     """
 
     def __init__(self, text: str, deltas: bool, layout: Layout) -> None:
-        self.text, self.deltas, self.layout = text, deltas, layout
+        self.deltas, self.layout = deltas, layout
         codec = with_feedback(layout.bound(parse(text)))
         # decay: this share of the residual goes back into the model, the rest is dropped. 0: the codec keeps all of it
         self.codec, self.decay = codec, 0.0
@@ -40,7 +40,7 @@ class Encoder:
         value: (n,), a delta or gradient; it is overwritten. link: the measured speed, for codecs that adapt to it.
         text: another codec, for this value only. Raises CodecError if the codec cannot encode the value.
         """
-        if text not in ("", self.text):
+        if text:
             return Encoder(text, self.deltas, self.layout).encode(value)
         if self.state is None:
             self.state = self.codec.init(value)

@@ -138,9 +138,9 @@ class Participant:
         step: with a gradient, the settings of the optimizer's step; see protocol.Push. codec: replaces the usual one.
         """
         assert self.arrivals.spec is not None and self.replica.kind is not None
-        codec = codec or self.arrivals.spec.uplink_of(self.replica.kind)
-        push = self.push_log.make_push(codec, self.meter.step_s, last, weight)
-        self.codec_thread.push(push, value, self.replica.changed_buffers(), step)
+        text = codec or self.arrivals.spec.uplink_of(self.replica.kind)
+        push = self.push_log.make_push(text, self.meter.step_s, last, weight)
+        self.codec_thread.push(push, value, self.replica.changed_buffers(), step, codec)
 
     def _upload(self, version: Version) -> None:
         """Send a state file of the base, which is `version`, to the synchronizer."""
