@@ -6,6 +6,7 @@ import pytest
 
 from plesio.records import Contribution, Dataset, Version
 from plesio.training.core import coordinator as core
+from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
@@ -119,3 +120,11 @@ def test_the_synchronous_start_ends_when_another_machine_joins(newcomer: str, en
         s.Join(newcomer, "z", "m", 10), s.PushArrived("y", Contribution("r", "learner-0", 1, 1, (first,), 8, 1)),
     ]  # fmt: skip
     assert [x.ends for x in core.handle_all(state, 0.0, stimuli)[0] if isinstance(x, f.RoundClosed)] == [ends]
+
+
+@pytest.mark.parametrize(("now_s", "then"), [(1.0, s.Join("learner-0", "x", "m", 10)), (61.0, s.Beat("far", 1))])
+def test_another_machine_uploads_the_first_version_only_if_no_own_learner_comes(now_s: float, then: s.Join) -> None:
+    state, spec = RunState(), RunSpec(run="r", learners=1, schedule=parse("decoupled"), own_learners=True)
+    first = [s.TakeLead(1), s.StartRun(spec), s.SynchronizerUp("y", None), s.Join("far", "z", "m", 10)]
+    assert not [x for x in core.handle_all(state, 0.0, first)[1] if isinstance(x, e.DonateState)]
+    assert [x.to for x in core.handle(state, now_s, then)[1] if isinstance(x, e.DonateState)] == [then.name]

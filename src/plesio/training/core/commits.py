@@ -9,6 +9,7 @@ from __future__ import annotations
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import guard, ledger, recovery, rounds
+from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
 
 UPLOAD_WAIT_S = 10.0  # seconds to wait for a learner's upload before another learner is asked to upload
@@ -82,7 +83,7 @@ def commit_now(tx: RunTransaction) -> None:
     asked_recently = tx.now_s - volatile.snapshot_s < UPLOAD_WAIT_S
     if volatile.donor and asked_recently and not tx.heartbeats(volatile.donor).suspected(tx.now_s):
         return
-    for member in durable.live_members:
+    for member in _first_donors(tx) if initial else durable.live_members:
         if tx.is_ready(member.name) or (initial and not tx.heartbeats(member.name).suspected(tx.now_s)):
             volatile.donor, volatile.snapshot_s = member.name, tx.now_s
             tx.order(e.DonateState(member.name, member.generation, initial))
@@ -90,6 +91,15 @@ def commit_now(tx: RunTransaction) -> None:
     if not initial and not _newest_can_return(tx):
         recovery.roll_back(tx)
         recovery.resend_to_synchronizer(tx)
+
+
+def _first_donors(tx: RunTransaction) -> list[Member]:
+    """Return the learners that may upload the first version, in order. Other machines come later: links can be slow."""
+    assert tx.durable.spec is not None
+    own = [member for member in tx.durable.live_members if member.name.startswith("learner-")]
+    if tx.durable.spec.own_learners and tx.now_s < (tx.volatile.started_s or 0.0) + rounds.START_WAIT_S:
+        return own
+    return own + [member for member in tx.durable.live_members if member not in own]
 
 
 def _newest_can_return(tx: RunTransaction) -> bool:

@@ -25,6 +25,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     script: str = ""  # absolute path of a Python file, or "-m MODULE"
     argv: tuple[str, ...] = ()
     started_unix_s: float = 0.0
+    own_learners: bool = False  # whether learners are started on the synchronizer's machine
 
     def uplink_of(self, kind: Kind) -> str:
         """Return the codec of the learners' pushes in rounds of this kind; see Strategy.kind."""

@@ -93,6 +93,7 @@ class Supervisor(ProcessGroup):
         env, spec = self.environment(child, self._coordinator()), self.plan.spec
         sockets = {"listener": self.sockets[child.name].fileno()} if child.name in self.sockets else {}
         if child.name == "coordinator":
+            spec = msgspec.structs.replace(spec, own_learners=self.plan.local)
             env["PLESIO_SPEC"] = msgspec.json.encode(spec).decode()
             if child.restarts.failures == 0:  # the user has just started or resumed the run
                 env["PLESIO_GATHER"] = "1"
