@@ -54,4 +54,4 @@ def test_the_guide_for_slow_links_compares_plesio_with_ddp_which_sends_more(tmp_
     [command] = [step.text for step in steps(GUIDE) if "bench training" in step.text]
     found = compare(tmp_path, *shlex.split(command)[3:], "--out", "out", "--mbps", "100")
     sent = {row["method"]: float(row["MB/step"]) for row in found["table"]}
-    assert sent["default --start-rounds 0"] < sent["ddp:fp16"] < sent["ddp"]
+    assert sent["default"] < sent["ddp:fp16"] < sent["ddp"]
