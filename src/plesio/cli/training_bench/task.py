@@ -1,4 +1,4 @@
-"""What is trained: a byte-level GPT that writes Python, or a classifier of generated images. Nothing is downloaded."""
+"""The tasks of the benchmark: a byte-level GPT that writes Python, and a classifier of generated images."""
 
 from __future__ import annotations
 
