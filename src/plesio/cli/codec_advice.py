@@ -62,5 +62,5 @@ def advise(text: str, schedule: Schedule) -> Advice:
         message += ", and so are the gradients of the first rounds"
     last = FALLBACK if strategies[-1].kind == "local" else ""
     if last:
-        message += f"; each learner's last push is {last}, so that no work stays unsent"
+        message += f"; each learner's last push is {last}, too"
     return Advice(FALLBACK if gradients_first else "", FALLBACK, message, last)

@@ -63,9 +63,7 @@ def make_spec(
     if "/" in name or name.startswith("."):
         raise UserError(f"--name {name!r} must be a plain folder name, without slashes and without a dot at its start")
     if over_network and learners == 1 and start_rounds is None:
-        start_rounds = (
-            0  # one learner gains nothing from synchronous rounds, and the next one would have to wait for them
-        )
+        start_rounds = 0  # a single learner gains nothing from synchronous rounds
     schedule = parse_schedule(strategy, every, start_rounds)
     text = codec or default_codec(schedule, over_network)
     advice = advise(text, schedule)
@@ -231,7 +229,7 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path) -> list[str]:
     if odd := ", ".join(f"{summary['units'][key]} {what}" for key, what in UNUSUAL.items() if summary["units"][key]):
         lines.append(f"{summary['units']['applied']} units of data were merged; {odd}")
     if summary["best_version"] is not None:
-        lines.append(summary["setbacks"][-1])
+        lines.append(f"warning: {summary['setbacks'][-1]}")
     if (run_dir / MODEL).exists():
         lines.append(f"model:    {run_dir / MODEL}")
     if summary["rounds"]:
