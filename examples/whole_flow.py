@@ -6,6 +6,7 @@ It trains a small CNN on scikit-learn's digits. This file is the main program, t
 workers call. The results are in `flow/`, which must not exist before.
 """
 
+import atexit
 import json
 import os
 import signal
@@ -110,6 +111,7 @@ def flow() -> None:
     FLOW.mkdir()
     pool_folder = str(FLOW / "pool")
     pool = subprocess.Popen(command("up", "--dir", pool_folder, "--workers", "2"), stderr=subprocess.DEVNULL)
+    atexit.register(pool.kill)  # in case this program fails
     while pool.poll() is None and not (FLOW / "pool" / "address.json").exists():
         time.sleep(0.05)
     client = plesio.attach(pool_folder)
@@ -119,6 +121,7 @@ def flow() -> None:
     here = Path(__file__).resolve()
     words = ("run", "--on", str(FLOW.resolve() / "pool"), "--name", "digits", "--learners", "2", "--start-rounds", "8")
     run = subprocess.Popen(command(*words, "--every", "8", here.name), cwd=here.parent, stderr=subprocess.DEVNULL)
+    atexit.register(run.kill)
     divisor = client.submit("math:gcd", 12, 18).result()
     print(f"2. a training run of two learners is submitted; a task beside it returns {divisor}")
     while run.poll() is None and not has_tokens(client, 4000):

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import json
 import shutil
+import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from chaos.pool_command import PoolCommand
+from plesio.clock import SystemClock
+from plesio.errors import UserError
+from plesio.pool.client.client import open_client
+from plesio.pool.client.dial import Address
+from plesio.pool.client.embedded import connect
+from plesio.pool.coordinator import PoolCoordinator
+from plesio.runs import requests
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 STRATEGY = ("--strategy", "decoupled(every=8)", "--start-rounds", "4")
@@ -146,3 +156,27 @@ def test_unknown_runs_and_files_are_refused(pool: PoolCommand, typed_in: Callabl
         for run in ("../..", ".", "a/../..", ""):
             error = client.submit("plesio.runs.storage:files", run, requires=own).exception(60)
             assert error is not None and "is not a valid name" in str(error)
+
+
+def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) -> None:
+    def check(port: int) -> None:
+        with open_client(Address("127.0.0.1", port, "token", None)) as client:
+            assert client.ask("workers") == []
+            requests.check_host(client)
+
+    async def serve(listener: socket.socket) -> None:
+        coordinator = PoolCoordinator(tmp_path, "token", SystemClock(), None, "normal", embedded=False)
+        serving = asyncio.create_task(coordinator.run(listener))
+        try:
+            await asyncio.to_thread(check, listener.getsockname()[1])
+        finally:
+            coordinator.stopping.set()
+            await serving
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, mock.patch("plesio.pool.coordinator.gc"):
+        asyncio.run(serve(listener))
+
+
+def test_an_embedded_pool_refuses_runs(tmp_path: Path) -> None:
+    with connect(folder=tmp_path, workers=1) as client, pytest.raises(UserError, match="cannot host training runs"):
+        requests.check_host(client)

@@ -133,7 +133,7 @@ class PoolCoordinator:
                 if batch:
                     self._handle(batch)
                 for channel, question in questions:  # after the commit, so that answers show only durable facts
-                    self._put(channel, answer(self.state, question))
+                    self._put(channel, answer(self.state, question, self.embedded))
         except Exception as error:  # asyncio would only log the error and go on
             self.failure = error
             self.stopping.set()

@@ -66,8 +66,8 @@ def resume(client: Client, run: str) -> Future:
 
 
 def check_host(client: Client) -> None:
-    """Raise UserError if the pool cannot host runs."""
-    if not any("@host" in worker["tags"] for worker in client.ask("workers")):
+    """Raise UserError if the pool cannot host runs. A pool whose slots are still starting can."""
+    if client.ask("embedded"):
         raise UserError("this pool cannot host training runs; use a pool that `plesio up` has started")
 
 
