@@ -62,7 +62,8 @@ def long_import(hollow_torch: Path) -> Path:
     """Make the import of torch last as long as this file exists."""
     hold = hollow_torch.with_name("hold")
     hold.touch()
-    hollow_torch.write_text(f"import os, time\nwhile os.path.exists({str(hold)!r}): time.sleep(0.01)\n")
+    wait = f"import os, time\nwhile os.path.exists({str(hold)!r}): time.sleep(0.01)\n"
+    hollow_torch.write_text(wait + hollow_torch.read_text())
     return hold
 
 
@@ -378,5 +379,21 @@ def test_on_a_full_disk_printed_text_is_lost_and_the_script_goes_on(
     async def scene(launcher: Launcher) -> None:
         await launcher.start(ProcessSpec(name="a", script=path, fresh=fresh))
         assert (await launcher.wait_exit()).code == 0
+
+    play(scene)
+
+
+@linux
+def test_a_zygote_that_is_killed_while_it_imports_torch_is_started_again(play, long_import):
+    async def scene(launcher: Launcher) -> None:
+        known = set(descendants(os.getpid()))
+        starting = asyncio.create_task(launcher.start(ProcessSpec(name="d", target="os:getpid")))
+        for _ in range(2):
+            await until(lambda: bool(set(descendants(os.getpid())) - known) or starting.done())
+            (zygote,) = set(descendants(os.getpid())) - known
+            os.kill(zygote, signal.SIGKILL)
+            known.add(zygote)
+        long_import.unlink()
+        assert Exit(await starting, "d", 0) == await launcher.wait_exit()
 
     play(scene)

@@ -20,9 +20,11 @@ from typing import BinaryIO
 
 import msgspec
 
+from plesio.errors import PlesioError
 from plesio.processes import logs
 from plesio.processes.child import ProcessJob
 from plesio.processes.launcher import Exit, ProcessSpec
+from plesio.processes.restarts import RestartPolicy
 from plesio.processes.zygote_link import ZygoteLink, open_link
 
 
@@ -103,14 +105,28 @@ class LocalLauncher:
         if self._log_cutter:
             self._log_cutter.cancel()
             self._log_cutter = None
-        if self._zygote:
-            await self._zygote.close()
-            self._zygote = None
+        zygote, self._zygote = self._zygote, None
+        if zygote:
+            await zygote.close()
         for process in list(self._running.values()):
             process.send(signal.SIGKILL)
         await asyncio.gather(*self._waits)
 
     async def _fork(self, id: str, job: ProcessJob) -> None:
+        """Fork a process. If the zygote is killed meanwhile, start a new zygote, and try again."""
+        restarts = RestartPolicy()
+        while True:
+            try:
+                return await self._fork_once(id, job)
+            except PlesioError:
+                zygote, pause_s = self._zygote, restarts.pause_s(0.0)
+                if zygote is None or restarts.exhausted or not await zygote.was_killed():
+                    raise
+                await asyncio.sleep(pause_s)
+                if self._zygote is not zygote:  # `close` was called
+                    raise
+
+    async def _fork_once(self, id: str, job: ProcessJob) -> None:
         if not (self._zygote and self._zygote.alive):
             if self._zygote:
                 await self._zygote.close()

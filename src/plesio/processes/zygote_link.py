@@ -64,6 +64,10 @@ class ZygoteLink:
         self._kill()
         await self._process.wait()
 
+    async def was_killed(self) -> bool:
+        """Return whether a signal has ended the zygote."""
+        return not self.alive and await self._process.wait() < 0
+
     def listen(self) -> None:
         """Start to receive the zygote's notices on the running event loop."""
         asyncio.get_running_loop().add_reader(self._end, self._receive)
