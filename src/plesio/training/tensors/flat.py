@@ -121,9 +121,12 @@ def pack_state(
     The layout is a uint8 tensor instead of metadata, because safetensors' `load` does not return metadata.
     """
     header = torch.frombuffer(bytearray(layout.to_json().encode()), dtype=torch.uint8)
-    tensors = {k: v.contiguous() for k, v in {**layout.named(flat), **optimizer, **(extra or {})}.items()}
-    # the tensors are cloned, because safetensors refuses views that share memory
-    return save_tensors({"plesio.layout": header, **{k: v.clone() for k, v in tensors.items()}})
+    tensors, storages = {"plesio.layout": header, **layout.named(flat)}, {flat.untyped_storage().data_ptr()}
+    for name, tensor in {**optimizer, **(extra or {})}.items():
+        storage = tensor.untyped_storage().data_ptr()
+        tensors[name] = (tensor.clone() if storage in storages else tensor).contiguous()  # safetensors refuses overlaps
+        storages.add(storage)
+    return save_tensors(tensors)
 
 
 def unpack_state(data: bytes | memoryview) -> tuple[Layout, Tensor, dict[str, Tensor]]:
