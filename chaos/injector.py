@@ -12,7 +12,7 @@ import msgspec
 
 from chaos import training_script
 from chaos.processes import is_running, is_stopped, send_signal
-from chaos.run_processes import Command, EventWatcher
+from chaos.run_processes import END_S, Command, EventWatcher
 from chaos.schedules import LEARNERS, PlannedFault
 from chaos.tcp_relay import Cut, Relay
 from chaos.waiting import wait_for
@@ -94,7 +94,7 @@ class RunUnderTest:
     def inject(self, fault: PlannedFault) -> InjectionRecord:
         """Inject the fault when the run has made the planned progress. Raises FaultMissed, or Hung after a long wait."""
         at_tokens = fault.at * self.tokens
-        wait_for(lambda: self.watcher.merged_tokens() >= at_tokens or self.is_over(), f"{at_tokens:.0f} tokens", 90)
+        wait_for(lambda: self.watcher.merged_tokens() >= at_tokens or self.is_over(), f"{at_tokens:.0f} tokens", END_S)
         if self.is_over():
             raise FaultMissed(f"{fault.kind}: the run ended before the fault was due")
         record = _INJECTORS[fault.kind](self, fault)
@@ -143,6 +143,18 @@ def _suspend(run: RunUnderTest, fault: PlannedFault) -> InjectionRecord:
         raise FaultMissed(f"{fault.kind}: {name} was not suspended for all of the {fault.lasts_s} s")
     what = f"SIGSTOP to {name} for {fault.lasts_s} s"
     return InjectionRecord(kind=fault.kind, unix_s=unix_s, until_unix_s=time.time(), what=what)
+
+
+def _hang(run: RunUnderTest, fault: PlannedFault) -> InjectionRecord:
+    (name,) = fault.victims
+    request = run.folder / f"hang-{name}"
+    with run.slowed_down():
+        request.write_text(fault.way)
+        wait_for(lambda: not request.exists() or run.is_over(), f"{name} hangs", START_S)
+    if request.exists():
+        raise FaultMissed(f"{fault.kind}: the run ended before {name} took another step")
+    unix_s = time.time()
+    return InjectionRecord(kind=fault.kind, unix_s=unix_s, until_unix_s=unix_s, what=f"{name} hangs in {fault.way}")
 
 
 def _kill_all_and_resume(run: RunUnderTest, fault: PlannedFault) -> InjectionRecord:
@@ -268,6 +280,7 @@ _INJECTORS: dict[str, Callable[[RunUnderTest, PlannedFault], InjectionRecord]] =
     "stop learner": _suspend,
     "stop synchronizer": _suspend,
     "stop coordinator": _suspend,
+    "hang": _hang,
     "several at once": _kill,
     "all and resume": _kill_all_and_resume,
     "reset in a chunk": _reset_connection,

@@ -18,7 +18,7 @@ from plesio.training.reports.events import Event
 from plesio.training.reports.follow import Tail
 
 MARK = "PLESIO_CHAOS_MARK"
-END_S = 90.0  # how long a run may take after its last fault
+END_S = 240.0  # how long a run may take after a fault; a script that hangs on its first step is given up after 120 s
 
 
 class Command:

@@ -18,7 +18,7 @@ from plesio.training.core.state import RUN, DurableRun
 from plesio.training.reports.events import Event, fact_of, read_events
 from plesio.training.reports.history import fold
 from plesio.training.reports.summary import summarise
-from plesio.training.synchronizer.outer_state import digest
+from plesio.training.synchronizer.snapshots import digest
 
 Batches = list[list[Fact]]
 

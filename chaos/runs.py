@@ -4,7 +4,7 @@ Each seed injects three of these faults (see schedules.py): kill learner; kill s
 learner; stop synchronizer; stop coordinator; several at once (kill two to four processes); reset in a chunk (break a
 connection during a transfer); all and resume (kill all processes, then resume the run); joiner killed while it pulls
 state; newcomer that restarts twice; stale generation comes back (a suspended learner continues after it was replaced).
-Seeds 0 to 3 inject each once; so do 4 to 7, ...
+Seeds 0 to 3 inject each once; so do 4 to 7, ... Near the end of every run, one learner's script also hangs for ever.
 
 Afterwards every unit of data must be applied exactly once, no version may be committed twice, and no process may still
 run. The held-out loss must be within 5 % of the loss of a run without faults.

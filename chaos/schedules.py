@@ -2,6 +2,7 @@
 
 Four consecutive seeds (0 to 3, 4 to 7, ...) form a block. Together they have every kind of fault once, and all four use the
 same training strategy. Each seed has three faults: one of the four kinds that take long, and two of the other kinds.
+In addition, the script of one learner hangs for ever near the end of each run.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ SHORT, LONG = KINDS[:-BLOCK], KINDS[-BLOCK:]
 STRATEGIES = ("decoupled", "decoupled", "sync", "diloco", "localsgd")  # for the first BLOCK seeds, the next BLOCK, ...
 PROGRESS = ((0.02, 0.15), (0.25, 0.4), (0.5, 0.62))  # in which part of the run the first, second and third fault comes
 LATE = 0.93  # share of the run after which a late fault comes: so late that other learners then run out of work
+HANG_AT, HANGS = 0.85, ("a loop that sleeps for ever", "a lock that is never released")
 
 
 class PlannedFault(msgspec.Struct, frozen=True):
@@ -62,6 +64,9 @@ def schedule(seed: int) -> FaultSchedule:
         rng.shuffle(kinds)
     late = block % 2 == 1
     faults = [_fault(rng, kind, progress, late) for kind, progress in zip(kinds, PROGRESS, strict=True)]
+    suspended = {name for fault in faults if fault.at == LATE for name in fault.victims}
+    victim = rng.choice([name for i in range(LEARNERS) if (name := f"learner-{i}") not in suspended])
+    faults.append(PlannedFault("hang", HANG_AT, (victim,), way=HANGS[seed % 2]))
     strategy = STRATEGIES[block % len(STRATEGIES)]
     return FaultSchedule(seed, strategy, tuple(sorted(faults, key=lambda fault: fault.at)))
 

@@ -23,7 +23,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> float:
 
 
 def test_the_schedules_hold_every_kind_of_fault() -> None:
-    assert {fault.kind for seed in RUNS for fault in schedule(seed).faults} == set(KINDS)
+    assert {fault.kind for seed in RUNS for fault in schedule(seed).faults} == {*KINDS, "hang"}
 
 
 @pytest.mark.slow

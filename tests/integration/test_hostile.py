@@ -27,7 +27,7 @@ from plesio.records import Contribution, Dataset, Span, Version
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.reports.events import read_events
-from plesio.training.synchronizer.outer_state import digest
+from plesio.training.synchronizer.snapshots import digest
 from plesio.wire import channel as wire
 from plesio.wire.frames import header
 from plesio.wire.resumable import MessagePart, OutgoingMessage, PartialMessage
@@ -226,7 +226,11 @@ async def strangers(it: Mallory) -> None:
 
 
 async def roles(it: Mallory) -> None:
-    """Messages that the sender's role may not send."""
+    """Messages that the sender's role may not send, and roles that a learner's token does not grant."""
+    for role in ("synchronizer", "launcher"):
+        with pytest.raises(TokenRefused):
+            async with it.connected(role=role):
+                pass
     await it.say(s.ProcessEnded("learner-0", "x", "killed"))
     await it.refused("may not send ProcessEnded")
     await it.say(s.AllEnded(), role="joiner")

@@ -24,11 +24,12 @@ from plesio.cli.table import LiveTable
 from plesio.errors import UserError
 from plesio.pool.worker.context import pool
 from plesio.training.core.spec import RunSpec
-from plesio.training.launch import faults
+from plesio.training.launch import faults, run_lock
 from plesio.training.launch.joiner import LOST_S, Joiner, Joining
 from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.reports import tensorboard
 from plesio.training.reports.events import is_finished
+from plesio.training.reports.files import replace
 from plesio.training.reports.log import plural
 from plesio.training.strategies.text import parse as parse_schedule
 from plesio.training.synchronizer import snapshots
@@ -89,7 +90,20 @@ def make_spec(
 def read_spec(run_dir: Path) -> RunSpec:
     """Read the specification of an earlier run. Raises UserError if the folder has none."""
     check_folder(run_dir, "a run's folder", SPEC_FILE)
-    return msgspec.json.decode((run_dir / SPEC_FILE).read_bytes(), type=RunSpec)
+    try:
+        return msgspec.json.decode((run_dir / SPEC_FILE).read_bytes(), type=RunSpec)
+    except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
+        raise UserError(f"{run_dir / SPEC_FILE} cannot be read ({error}); {snapshots.RESTORE}") from error
+
+
+def _check_resumable(run_dir: Path) -> None:
+    """Raise UserError if the run is finished, or if it has lost its journal and would begin again."""
+    if is_finished(run_dir):
+        model = f"its model is {run_dir / MODEL}" if (run_dir / MODEL).exists() else f"its {MODEL} was removed"
+        raise UserError(f"{run_dir} is finished; {model}; start a new run instead")
+    journal = run_dir / "journal.db"
+    if any(run_dir.glob("snapshot-*.safetensors")) and not (journal.exists() and journal.stat().st_size):
+        raise UserError(f"{journal} is missing or empty, so the run's progress is unknown; {snapshots.RESTORE}")
 
 
 class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,14 +117,20 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     tensorboard: bool = False
     keep_snapshots: int = snapshots.DEFAULT.last
     as_json: bool = False
+    take_over: bool = False
 
 
 def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) -> None:
     """Run the training to its end, then write the report and print a summary."""
+    with contextlib.ExitStack() as stack:
+        _execute(spec, run_dir, options, resume, stack)
+
+
+def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, stack: contextlib.ExitStack) -> None:
     if not resume and run_dir.exists():
         raise UserError(f"{run_dir} exists already; choose another --name, or continue it: `plesio resume {run_dir}`")
-    if resume and is_finished(run_dir):
-        raise UserError(f"{run_dir} is finished; its model is {run_dir / 'model.safetensors'}; start a new run instead")
+    if resume:
+        _check_resumable(run_dir)
     scripts.check(spec.script)
     address = read_address(options.listen, "--listen")
     tls = load_tls(options.tls, serves=True) if options.tls else None
@@ -119,7 +139,8 @@ def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) 
         extras.require("--tensorboard", "tensorboard", "tensorboard")
     with writing_to(run_dir, "make it writable" if resume else "choose another folder with --runs"):
         run_dir.mkdir(parents=True, exist_ok=True)
-        (run_dir / SPEC_FILE).write_bytes(msgspec.json.encode(spec))
+        stack.enter_context(run_lock.holding(run_dir, options.listen if address[1] else "", say, options.take_over))
+        replace(run_dir / SPEC_FILE, msgspec.json.encode(spec))
     logs, token_file = run_dir / "logs", options.token_file
     if token_file is None and address[1]:
         token_file = run_dir / "token"
@@ -228,6 +249,7 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path) -> list[str]:
         lines.append(f"{plural(summary['faults'], 'fault')} survived{slowest}")
     if odd := ", ".join(f"{summary['units'][key]} {what}" for key, what in UNUSUAL.items() if summary["units"][key]):
         lines.append(f"{summary['units']['applied']} units of data were merged; {odd}")
+    lines += [f"warning: {text}" for text in summary["incidents"][-1:]]
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
     if (run_dir / MODEL).exists():

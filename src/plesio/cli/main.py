@@ -171,13 +171,14 @@ def resume(
     tensorboard: Annotated[bool, typer.Option("--tensorboard", help=TENSORBOARD_HELP)] = False,
     keep_snapshots: Annotated[int, typer.Option(help=KEEP_HELP, min=1)] = 3,
     as_json: Annotated[bool, typer.Option("--json", help=SUMMARY_HELP)] = False,
+    take_over: Annotated[bool, typer.Option("--take-over", help="If the run is still running, stop it first.")] = False,
 ) -> None:
     """Continue a run that was stopped or killed."""
     from plesio.cli import launch
 
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard, keep_snapshots=keep_snapshots,
-        as_json=as_json,
+        as_json=as_json, take_over=take_over,
     )  # fmt: skip
     launch.execute(launch.read_spec(run_dir), run_dir, options, resume=True)
 

@@ -18,6 +18,7 @@ from plesio.cli.options import check_folder, missing_token, read_address
 from plesio.cli.output import print_json, say
 from plesio.cli.table import LiveTable
 from plesio.errors import UserError
+from plesio.training.launch import run_lock
 from plesio.training.protocol import Status
 from plesio.training.reports.follow import RunFolder
 from plesio.training.viewer import Target, Viewer
@@ -113,13 +114,16 @@ def newest_run(runs: Path) -> Path:
 
 
 def follow(run_dir: Path, screen: Screen, once: bool) -> None:
-    """Show a run from its files until it is finished. Raises UserError if the run has written nothing after START_S."""
+    """Show a run from its files until it has ended. Raises UserError if the run has written nothing after START_S."""
     folder, until_s, quiet = RunFolder(run_dir), time.monotonic() + START_S, False
     while True:
+        abandoned = run_lock.is_abandoned(run_dir)  # first, because the run may finish while its files are read
         status = folder.status(time.time())
         if status is not None:
-            last = once or bool(status.finished)
+            last = once or bool(status.finished) or abandoned
             screen.show(status, last)
+            if abandoned and not status.finished:
+                screen.say(f"the run was stopped or has crashed; continue it with `plesio resume {run_dir}`")
             if last:
                 return
         elif time.monotonic() > until_s:

@@ -26,6 +26,7 @@ from plesio.runs import learner_task, storage
 from plesio.runs.run_task import Reach
 from plesio.training import protocol as m
 from plesio.training.core.spec import RunSpec
+from plesio.training.launch import run_lock
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
 from plesio.wire.tls import load
@@ -138,7 +139,8 @@ def _supervise(folder: Path, pool: Reach) -> None:
     client = open_client(Address(pool.host, pool.port, pool.token, load(pool.tls) if pool.tls else None))
     plan = Plan(spec=spec, run_dir=folder, token=pool.token, listen=(host, record.port), tls=tls, local=False)
     try:
-        asyncio.run(PoolSupervisor(plan, record, client).run())
+        with run_lock.holding(folder, f"{host}:{record.port}", partial(print, flush=True), take_over=True):
+            asyncio.run(PoolSupervisor(plan, record, client).run())
     finally:
         if (folder / "events.jsonl").exists():
             from plesio.training.reports.report import write_results

@@ -49,6 +49,7 @@ INBOX = 100_000  # how many stimuli can wait for the core
 COMPACTION = Compaction(batches=2000)
 METRICS_S = 1.0  # seconds between two lines of metrics.jsonl
 STATUS_S = 0.5  # seconds between two Status messages to a viewer
+JUMP_S = 10.0  # smaller changes of the machine's clock are not journaled
 LIMITS = {  # role of a peer -> largest body and largest payload of its messages, in bytes
     "learner": Limits(1 << 20, 0),
     "synchronizer": Limits(16 << 20, 0),
@@ -88,9 +89,10 @@ class RunCoordinator:
         self.synchronizer_at: m.SynchronizerAt | None = None
         self.inbox: asyncio.Queue[s.Stimulus] = asyncio.Queue(maxsize=INBOX)
         self.stopping = asyncio.Event()
+        self.unix_offset_s: float | None = None  # the date minus the monotonic time; it changes if the clock is set
 
-    async def run(self, listener: socket.socket) -> None:
-        """Recover the run's state from the journal, and serve the peers until `stopping` is set."""
+    async def run(self, listener: socket.socket, secret: str) -> None:
+        """Recover the run's state from the journal, and serve the peers until `stopping` is set. secret: see protocol.py."""
         batches = await self.driver.open(time.time())
         self.events.open(batches, self.journal.seq)
         for _, unix_s, facts in batches:
@@ -100,6 +102,7 @@ class RunCoordinator:
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
             on_close=self._on_close, on_refused=self._on_refused, tls=self.tls,
+            role_tokens=dict.fromkeys(m.TRUSTED_ROLES, secret),
         )  # fmt: skip
         self._carry_out(effects)
         try:
@@ -117,7 +120,11 @@ class RunCoordinator:
             await self._handle(batch)
 
     async def _handle(self, batch: list[s.Stimulus]) -> None:
-        unix_s = time.time()
+        unix_s, now_s = time.time(), time.monotonic()
+        jump_s = 0.0 if self.unix_offset_s is None else unix_s - now_s - self.unix_offset_s
+        self.unix_offset_s = unix_s - now_s
+        if abs(jump_s) > JUMP_S:
+            batch = [s.ClockSet(jump_s), *batch]
         facts, effects = await self.driver.handle(batch, unix_s)
         if facts:
             self.events.add(self.journal.seq, unix_s, facts)
@@ -321,7 +328,7 @@ def main() -> None:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, coordinator.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        await coordinator.run(listener)
+        await coordinator.run(listener, os.environ.pop(m.SECRET_VARIABLE))
 
     try:
         asyncio.run(serve())

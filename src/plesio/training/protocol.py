@@ -20,6 +20,7 @@ from plesio.wire.resumable import MessagePart, PartialMessage
 from plesio.wire.typed import MessageTables, WireMessage
 
 NAME_LENGTH, VALUES = 64, 32  # limits of `run.log`: characters in a name, and number of names
+STACK_LENGTH = 4000
 ValueName = Annotated[str, msgspec.Meta(pattern=r"\A[\w ./-]+\Z", max_length=NAME_LENGTH)]
 LoggedNumbers = Annotated[dict[ValueName, float], msgspec.Meta(max_length=VALUES)]
 
@@ -44,6 +45,8 @@ class Metrics(WireMessage, frozen=True):
     backwards: int = 0  # how often gradients were computed since the last step
     epoch: int = 0  # the pass over a prepared loader, counted from 1; 0: there is none
     values: LoggedNumbers = {}  # what the script has logged with `run.log`
+    pause_s: float = 0.0  # for how long the script has not called plesio
+    stack: Annotated[str, msgspec.Meta(max_length=STACK_LENGTH)] = ""  # where the script is, if the pause is too long
 
 
 class SynchronizerListening(WireMessage, frozen=True):
@@ -115,6 +118,8 @@ class LearnerStatus(msgspec.Struct, frozen=True, array_like=True):
     backwards: int = 0
     epoch: int = 0
     values: dict[str, float] = {}  # what the script has logged with `run.log`
+    pause_s: float = 0.0  # this field and the next one: see Metrics
+    stack: str = ""
 
 
 class Status(WireMessage, frozen=True):
@@ -136,6 +141,7 @@ class Status(WireMessage, frozen=True):
     warnings: tuple[str, ...] = ()  # what the user should change in the script
     stopping: bool = False  # whether the run is being stopped, so that all learners must leave
     trouble: str = ""  # why files in the run's folder are incomplete; '' if they are complete
+    saving: bool = False  # whether the training is over, and the run is writing its model
 
 
 class SubscribeVersions(WireMessage, frozen=True):
@@ -201,10 +207,13 @@ def is_upload(id: str) -> bool:
     return ".state." in id
 
 
+# These roles need the run's secret instead of its token. The secret is new for each command, and no learner gets it.
+TRUSTED_ROLES, SECRET_VARIABLE = ("synchronizer", "launcher"), "PLESIO_RUN_SECRET"
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "learner": (s.Join, s.ReportBase, s.Beat, s.AskUnits, s.Leave, s.LossMeasured, s.AskPart, Metrics),
     "synchronizer": (
-        s.SynchronizerUp, s.PushArrived, s.Merged, s.SnapshotWritten, s.Refused, SynchronizerListening, Metrics
+        s.SynchronizerUp, s.PushArrived, s.Merged, s.SnapshotWritten, s.Refused, s.PushTooLarge, s.SnapshotUnusable,
+        s.ModelWritten, SynchronizerListening, Metrics,
     ),
     "launcher": (s.ProcessEnded, s.Drain, s.AllEnded, WatchStatus, Stopping),
     "joiner": (s.ProcessEnded, WatchStatus),

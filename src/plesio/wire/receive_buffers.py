@@ -45,6 +45,10 @@ class BufferPool:
         self._blocks = [*unused[:KEPT], *used, block]
         return memoryview(block)
 
+    def clear(self) -> None:
+        """Reuse none of the present blocks. Each is freed as soon as no view of it is left."""
+        self._blocks = []
+
 
 def _unused(block: mmap.mmap) -> bool:
     """Has the block no views? Python refuses to resize a mapping that has views, even to the same size."""

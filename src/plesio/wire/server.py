@@ -28,6 +28,7 @@ class Server:
         on_refused: Callable[[str, str], None], max_connections: int, auth_deadline_s: float,
     ) -> None:  # fmt: skip
         self.token = token
+        self.role_tokens: dict[str, str] = {}
         self.on_channel = on_channel
         self.on_message = on_message
         self.on_close = on_close
@@ -75,7 +76,7 @@ class Server:
             self._refuse(channel, str(error))
             return
         channel.version = agree(greeting.v, greeting.oldest)
-        if not hmac.compare_digest(greeting.token.encode(), self.token.encode()):
+        if not hmac.compare_digest(greeting.token.encode(), self.role_tokens.get(greeting.role, self.token).encode()):
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
             return
@@ -172,16 +173,18 @@ async def serve(
     max_connections: int = MAX_SILENT,
     auth_deadline_s: float = AUTH_DEADLINE_S,
     tls: Tls | None = None,
+    role_tokens: dict[str, str] | None = None,
 ) -> Server:
     """Start a server on `where`: a bound socket, or (host, port). Port 0 means any free port, see `Server.address`.
 
     `on_channel` gets each authenticated channel. `on_message` and `on_close`: see `Channel`. If `tls` is given, all
     connections must use TLS. `on_refused(peer, reason)` is called when a client is refused, and when its connection
-    ends with a WireError. The reason never contains the token.
+    ends with a WireError. The reason never contains the token. `role_tokens`: for these roles, it replaces `token`.
 
     Raises PortInUse when the port is in use, and UserError for other problems with the address.
     """
     server = Server(token, on_channel, on_message, on_close, on_refused, max_connections, auth_deadline_s)
+    server.role_tokens = role_tokens or {}
     loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
         server.listener = _tls_listener(where, server, tls) or await loop.create_server(server.accept, sock=where)

@@ -11,7 +11,7 @@ import pytest
 
 from chaos import run_verdict, runs
 from chaos.injector import InjectionRecord
-from chaos.schedules import BLOCK, KINDS, STRATEGIES, schedule
+from chaos.schedules import BLOCK, HANGS, KINDS, STRATEGIES, schedule
 from chaos.tcp_relay import Cut, Relay
 from chaos.waiting import wait_for
 from plesio.core.shared_facts import Fact, LeaderElected
@@ -33,14 +33,14 @@ def test_the_same_seed_gives_the_same_schedule_and_another_one_another() -> None
 @pytest.mark.parametrize("block", range(5))
 def test_four_seeds_hold_every_kind_of_fault(block: int) -> None:
     plans = [schedule(seed) for seed in range(BLOCK * block, BLOCK * (block + 1))]
-    assert sorted(fault.kind for plan in plans for fault in plan.faults) == sorted(KINDS)
+    assert sorted(fault.kind for plan in plans for fault in plan.faults) == sorted([*KINDS, *["hang"] * BLOCK])
 
 
 def test_twenty_seeds_hold_every_strategy_and_every_variant() -> None:
     plans = [schedule(seed) for seed in range(20)]
     assert {plan.strategy for plan in plans} == set(STRATEGIES)
     ways = {(fault.kind, fault.way) for plan in plans for fault in plan.faults if fault.way}
-    assert {way for _, way in ways} == {"up", "down", "process", "machine", "replaced", "silent"}
+    assert {way for _, way in ways} == {"up", "down", "process", "machine", "replaced", "silent", *HANGS}
 
 
 def test_faults_come_in_order_and_before_the_end() -> None:

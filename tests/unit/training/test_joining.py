@@ -23,8 +23,9 @@ from plesio.training.core.versions import MISSED_FACTOR
 from plesio.training.learner.replica import Replica
 from plesio.training.strategies.presets import DiLoCo
 from plesio.training.strategies.schedule import Schedule
-from plesio.training.synchronizer.outer_state import OuterState, digest, snapshot_name
+from plesio.training.synchronizer.outer_state import OuterState, snapshot_name
 from plesio.training.synchronizer.process import Synchronizer
+from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.compression import decompress
 from plesio.training.tensors.flat import unpack_state
 
@@ -196,3 +197,16 @@ def test_a_new_synchronizer_continues_with_a_first_version_that_was_saved_but_no
         server.tensors.shutdown()
 
     asyncio.run(main())
+
+
+def test_a_late_learner_does_not_download_the_optimizer_state_of_the_synchronous_start(tmp_path: Path) -> None:
+    server, first, late = synchronizer(tmp_path), Learner(0), Learner(5)
+    first.work(0)
+    first.optimizer.param_groups[0]["lr"] = 0.005
+    server.outer.load(first.copy_state()())
+    first.start(None)
+    with_state = len(server._packed_state())
+    merge(server.outer, [first], 1)
+    late.start(state := server._packed_state())
+    assert len(state) < with_state / 2 and not late.optimizer.state and torch.equal(late.base, first.base)
+    assert late.optimizer.param_groups[0]["lr"] == 0.005

@@ -28,7 +28,7 @@ from plesio.training.tensors.optimizers import MeanStep
 class NoConnection:
     """Replaces LearnerConnection."""
 
-    def __init__(self, coordinator: Any, token: str, identity: Any, on_event: Any, metrics: Any, tls: Any) -> None:
+    def __init__(self, coordinator: Any, token: str, identity: Any, *others: Any) -> None:
         self.identity = identity
         self.asked_to_leave = self.stopped = False
 

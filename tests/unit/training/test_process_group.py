@@ -28,7 +28,7 @@ class FakeGroup(ProcessGroup):
     """A group that receives status messages from the test."""
 
     def receive(self, trouble: str) -> None:
-        status = m.Status(*(getattr(STATUS, name) for name in STATUS.__struct_fields__[:-1]), trouble)
+        status = msgspec.structs.replace(STATUS, trouble=trouble)
         self._on_message(Channel.__new__(Channel), m.encode(status), None)
 
 

@@ -21,10 +21,10 @@ SPEC = RunSpec(run="r", learners=1, schedule=Sync(), script=__file__)
 def test_neither_run_nor_resume_starts(
     resume: bool, mend: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(path: Path, data: bytes) -> int:
+    def refuse(descriptor: int) -> None:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
-    monkeypatch.setattr(Path, "write_bytes", refuse)
+    monkeypatch.setattr(os, "fsync", refuse)
     run_dir = tmp_path if resume else tmp_path / "new"
     with pytest.raises(UserError, match=f"cannot write to .*Read-only file system; {mend}"):
         launch.execute(SPEC, run_dir, launch.RunOptions(), resume=resume)

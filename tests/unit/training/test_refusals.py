@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import json
 import math
+import weakref
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -25,6 +29,7 @@ from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import ledger
 from plesio.training.core import stimuli as s
+from plesio.training.core.effects import CloseRound
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
@@ -32,12 +37,15 @@ from plesio.training.core.versions import MAX_HELD_PER_LEARNER
 from plesio.training.identities import LearnerGenerations, LearnerNames
 from plesio.training.reports.status import StatusBoard
 from plesio.training.strategies.base import Strategy
+from plesio.training.strategies.presets import LocalSGD
 from plesio.training.strategies.schedule import Schedule
-from plesio.training.synchronizer.outer_state import OuterState, digest
+from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.synchronizer.process import Synchronizer
+from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout, pack_state
 from plesio.training.tensors.models import tensors_of
+from plesio.wire.resumable import MessagePart
 
 SPEC = RunSpec(run="r", learners=1, schedule=Schedule.of(Strategy(name="decoupled", every=8)))
 PUSH = Contribution("r", "a", 1, 1, (Version(1, 0),), 8, 1)
@@ -299,3 +307,45 @@ def test_a_client_may_report_short_refusals_and_a_slot_none() -> None:
     for long in (stimuli.Refused("w" * (WHO_LENGTH + 1), ""), stimuli.Refused("", "r" * (REASON_LENGTH + 1))):
         with pytest.raises(WireError, match="does not contain a message"):
             poolmessages.decode("to", poolmessages.encode(long))
+
+
+def packet_of(value: float, codec: str = "none") -> Packet:
+    return codecs.parse(codec).encode(torch.tensor([0.0, value, 0.0]), None)[0]
+
+
+@pytest.mark.parametrize("codec", ["none", "int8"])
+def test_a_finite_push_that_would_destroy_the_model_is_too_large(codec: str) -> None:
+    outer, state = model_of(torch.nn.Linear(2, 1))
+    outer.load(state)
+    assert all(outer.excess(packet_of(-3e38, codec), kind) for kind in ("local", "served", "replicated"))
+    assert not outer.excess(packet_of(1e5, codec), "local"), "a regression on large numbers begins like this"
+    assert not outer.excess(packet_of(1e6, codec), "local")
+    assert outer.excess(packet_of(1e10, codec), "local")
+    assert not outer.excess(packet_of(1e10, codec), "replicated"), "optimizers such as Adam normalize gradients"
+
+
+def test_a_merge_that_overflows_does_not_become_a_version() -> None:
+    outer, state = model_of(torch.nn.Linear(2, 1))
+    outer.load(state)
+    order = CloseRound(Version(1, 1), (), (1.0, 1.0), 1, False, "", "")
+    with pytest.raises(CodecError, match="the merged model contains NaN or Inf"):
+        outer.merge(order, [packet_of(3.4e38)] * 2, (), LocalSGD())
+
+
+def test_the_memory_of_unfinished_messages_is_freed_after_their_learners_have_left() -> None:
+    async def main() -> None:
+        server, channel = Synchronizer(Path(), "token", "y"), mock.Mock(bytes_sent=0, bytes_received=0)
+        server.versions.spec = SPEC
+        server.learners.admit("a", 1, "x")
+        server.receiver.receive(channel, m.encode(m.SubscribeVersions("a", 1, None, "x")), None)
+        buffer_for = channel.receive_into.call_args.args[0]
+        memory = weakref.ref(buffer_for(m.encode(MessagePart("1.1", 0, 64 << 20)), 10).obj)
+        server._on_close(channel, None)
+        del buffer_for
+        channel.reset_mock()
+        for later_s, freed in ((0.0, False), (1000.0, True)):
+            server.forget_absent(server.subscribers.left_s["a"] + later_s)
+            gc.collect()
+            assert (memory() is None) is freed
+
+    asyncio.run(main())

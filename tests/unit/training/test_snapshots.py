@@ -102,3 +102,22 @@ def test_the_best_version_stays_however_old_it_is(tmp_path: Path) -> None:
         (tmp_path / name).touch()
     snapshots.prune(tmp_path, names[5], snapshots.Keep(last=1), needed=(names[2],))
     assert {path.name for path in tmp_path.iterdir()} == {names[0], names[2], names[5]}
+
+
+def test_a_snapshot_that_is_missing_or_differs_from_its_digest_gives_way_to_an_earlier_one(tmp_path: Path) -> None:
+    good, foreign, missing, later = names = [f"snapshot-1-{number}.safetensors" for number in range(4)]
+    for name in (good, foreign, later):
+        snapshots.write(tmp_path, name, b"of another run" if name == foreign else name.encode())
+    digests = {name: snapshots.digest(name.encode()) for name in names}
+    assert snapshots.read_or_earlier(tmp_path, missing, digests) == (good, good.encode())
+    (tmp_path / "run").mkdir()
+    with pytest.raises(StoreError, match="damaged or missing"):
+        snapshots.read_or_earlier(tmp_path / "run", f"../{good}", {})
+
+
+def test_damaged_frozen_parameters_are_not_loaded(tmp_path: Path) -> None:
+    snapshots.write_frozen(tmp_path, b"weights")
+    assert snapshots.read_frozen(tmp_path) == b"weights"
+    (tmp_path / snapshots.FROZEN_FILE).write_bytes(b"weighty")
+    with pytest.raises(StoreError, match="damaged or missing"):
+        snapshots.read_frozen(tmp_path)

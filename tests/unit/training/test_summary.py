@@ -30,6 +30,6 @@ def test_a_run_whose_script_took_no_step_does_not_look_like_a_success(tmp_path: 
     summary = {
         "finished": "all scripts ended", "rounds": 8, "tokens": 0, "learners": [{"steps": 0}, {"steps": 0}], "faults": 0,
         "units": {"applied": 4, "reissued": 0, "partial": 0, "lost": 0, "duplicated": 0},
-        "effective_participants": {"mean": 2.0}, "recovery_s": [], "wall_s": 6.0, "best_version": None,
+        "effective_participants": {"mean": 2.0}, "recovery_s": [], "wall_s": 6.0, "best_version": None, "incidents": [],
     }  # fmt: skip
     assert any("has not called `optimizer.step()`" in line for line in _closing_lines(summary, tmp_path))

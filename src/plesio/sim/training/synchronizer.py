@@ -185,6 +185,10 @@ class SimSynchronizer(Process):
         elif due is not None:
             self._tell(due)
 
+    def _write_model(self, connection: SimConnection, order: e.WriteModel, _: Any) -> None:
+        if self.versions.state_of == order.version:
+            self._tell(s.ModelWritten(order.version, order.best))
+
     def _send_state(self) -> None:
         """Send the whole model to the learners that wait for it, if the synchronizer has it."""
         made = self.versions.whole_state()
@@ -214,5 +218,6 @@ class SimSynchronizer(Process):
         e.LoadState: _load,
         e.CloseRound: _close_round,
         e.TakeSnapshot: _take_snapshot,
+        e.WriteModel: _write_model,
         e.EndRun: lambda *_: None,  # nothing to do: the run's result is already on disk
     }

@@ -9,6 +9,7 @@ from __future__ import annotations
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import guard, ledger, recovery, rounds
+from plesio.training.core import stimuli as s
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
 
@@ -32,18 +33,32 @@ def why_over(tx: RunTransaction) -> str:
 
 
 def finish_or_commit(tx: RunTransaction, reason: str) -> None:
-    """Finish the run if its newest version is committed; otherwise commit that version first."""
-    durable = tx.durable
+    """Finish the run. First commit its newest version, and wait until its model is on disk (invariant I2)."""
+    durable, volatile = tx.durable, tx.volatile
     assert durable.merged is not None
     if durable.committed != durable.merged:
         commit_now(tx)
         return
     if guard.awaits_last_loss(tx):
         return
-    guard.choose_model(tx)
+    chosen = guard.choose_model(tx)
+    best = chosen.snapshot if chosen is not None else ""
+    order = e.WriteModel(durable.merged, best, durable.digests.get(best, ""))
+    if order != volatile.ordered_model:
+        volatile.ordered_model, volatile.model_written = order, False
+        tx.order(order)
+    if not volatile.model_written:
+        return
+    if chosen is not None:
+        tx.emit(chosen)
     tx.record_repeated_refusals(at_once=True)
     tx.emit(f.RunFinished(durable.merged, reason))
     tx.order(recovery.end_effect(durable))
+
+
+def on_model_written(tx: RunTransaction, stimulus: s.ModelWritten) -> None:
+    order = tx.volatile.ordered_model
+    tx.volatile.model_written = order is not None and (order.version, order.best) == (stimulus.version, stimulus.best)
 
 
 def commit_when_due(tx: RunTransaction) -> None:

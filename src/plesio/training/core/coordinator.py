@@ -15,7 +15,7 @@ import msgspec
 from plesio.core.failure_detector import Heartbeats, process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.records import Version
-from plesio.training.core import commits, evaluations, guard, ledger, recovery, rounds
+from plesio.training.core import commits, evaluations, guard, hangs, ledger, plausibility, recovery, rounds
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
@@ -152,6 +152,8 @@ def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Membe
     for other in known:
         if other not in durable.members:
             tx.order(e.Forget(other))
+            tx.volatile.rejections.pop(other, None)
+    tx.volatile.hung.pop(name, None)
     tx.volatile.heartbeats[name] = Heartbeats(tx.now_s)
     if tx.volatile.started_s is None:
         tx.volatile.started_s = tx.now_s
@@ -213,10 +215,10 @@ def _grant_waiting(tx: RunTransaction) -> None:
             return
         spans = ledger.next_units(tx.durable, asked.count, asked.until_epoch)
         if not spans:
-            _end_silent_members(tx)
+            hangs.take_units_back(tx)
             spans = ledger.next_units(tx.durable, asked.count, asked.until_epoch)
         if name not in waiting:
-            continue  # `_end_silent_members` has ended this learner's generation, too
+            continue  # `take_units_back` has ended this learner's generation, too
         over = _contains_all(tx, asked)
         if spans:
             del waiting[name]
@@ -238,12 +240,6 @@ def _contains_all(tx: RunTransaction, asked: s.AskUnits) -> Version | None:
     return tx.durable.merging.version if tx.durable.merging is not None else tx.durable.merged
 
 
-def _end_silent_members(tx: RunTransaction) -> None:
-    for member in tx.durable.live_members:
-        if tx.heartbeats(member.name).silent(tx.now_s):
-            recovery.end_member(tx, member, "silent")
-
-
 def _leave(tx: RunTransaction, stimulus: s.Leave) -> None:
     member = tx.durable.members.get(stimulus.name)
     if member is not None and member.live and member.generation == stimulus.generation:
@@ -258,12 +254,15 @@ def _connection_closed(tx: RunTransaction, stimulus: s.ConnectionClosed) -> None
     member = tx.durable.members.get(stimulus.name)
     if beats is not None and member is not None and member.generation == stimulus.generation:
         beats.connected = False
+    tx.volatile.hung.pop(stimulus.name, None)  # the learner may be dead now; if not, its next heartbeat tells
 
 
 def _process_ended(tx: RunTransaction, stimulus: s.ProcessEnded) -> None:
     member = tx.durable.members.get(stimulus.name)
-    if member is not None and member.live and process_of(member.incarnation) == process_of(stimulus.incarnation):
-        recovery.end_member(tx, member, stimulus.reason)
+    if member is not None and process_of(member.incarnation) == process_of(stimulus.incarnation):
+        tx.volatile.hung.pop(member.name, None)
+        if member.live:
+            recovery.end_member(tx, member, stimulus.reason)
 
 
 def _synchronizer_up(tx: RunTransaction, stimulus: s.SynchronizerUp) -> None:
@@ -292,6 +291,7 @@ def _push_arrived(tx: RunTransaction, stimulus: s.PushArrived) -> None:
         return
     reason = rounds.refusal(tx, push)
     if reason == "":
+        push = plausibility.bounded(tx, push)
         tx.emit(f.ContributionAccepted(push))
         tx.volatile.admitting.discard(member.name)
         beats = tx.heartbeats(member.name)
@@ -330,6 +330,9 @@ def _snapshot_written(tx: RunTransaction, stimulus: s.SnapshotWritten) -> None:
         fresh = durable.merged is not None and durable.committed.number < version.number <= durable.merged.number
     if not fresh:
         return
+    if not NAME.fullmatch(stimulus.snapshot) or stimulus.snapshot.startswith("."):
+        tx.refuse("synchronizer", f"the snapshot {stimulus.snapshot[:80]!r} is not a file in the run's folder")
+        return
     tx.volatile.donor = ""
     tx.volatile.snapshot_cost_s += 0.3 * (stimulus.seconds - tx.volatile.snapshot_cost_s)
     tx.emit(f.VersionCommitted(version, stimulus.snapshot, stimulus.digest, durable.fact_count))
@@ -347,16 +350,12 @@ def _ask_part(tx: RunTransaction, stimulus: s.AskPart) -> None:
         tx.order(evaluations.answer(tx.volatile.evaluations, stimulus))
 
 
-def _all_ended(tx: RunTransaction, _: s.AllEnded) -> None:
-    tx.volatile.all_ended = True
-
-
 _HANDLERS: dict[type, Callable[[RunTransaction, Any], object]] = {
     s.StartRun: _start_run,
     s.TakeLead: lambda tx, stimulus: tx.emit(LeaderElected(stimulus.epoch)),
     s.Join: _join,
     s.ReportBase: _report_base,
-    s.Beat: lambda tx, stimulus: tx.live_member(stimulus.name, stimulus.generation),
+    s.Beat: hangs.on_beat,
     s.AskUnits: _ask_units,
     s.Leave: _leave,
     s.ConnectionClosed: _connection_closed,
@@ -369,6 +368,10 @@ _HANDLERS: dict[type, Callable[[RunTransaction, Any], object]] = {
     s.AskPart: _ask_part,
     s.Refused: lambda tx, stimulus: tx.refuse(stimulus.who, stimulus.reason),
     s.Drain: lambda tx, _: commits.commit_now(tx),
-    s.AllEnded: _all_ended,
+    s.AllEnded: hangs.on_all_ended,
+    s.PushTooLarge: plausibility.on_huge_push,
+    s.SnapshotUnusable: recovery.on_unusable_snapshot,
+    s.ModelWritten: commits.on_model_written,
+    s.ClockSet: lambda tx, stimulus: tx.emit(f.ClockJumped(stimulus.by_s)),
     s.Tick: lambda tx, _: None,
 }

@@ -103,8 +103,14 @@ class EndRun(Effect, frozen=True):
 
     version: Version
     reason: str
-    snapshot: str = ""  # the file of `version`
+
+
+class WriteModel(Effect, frozen=True):
+    """To the synchronizer: write the run's result to the disk. `version`: the last version, which is committed."""
+
+    version: Version
     best: str = ""  # the snapshot of a better version, which is the run's result; '' if there is none
+    digest: str = ""  # the digest of `best`
 
 
 class LoadState(Effect, frozen=True):
@@ -118,6 +124,7 @@ class LoadState(Effect, frozen=True):
     incarnations: tuple[str, ...] = ()  # the incarnations of these learners, in the same order
     ends: tuple[int, ...] = ()  # number of the last version in each finished phase; see Timeline
     steps: int = 0  # how many optimizer steps of all learners this version contains
+    digests: dict[str, str] = {}  # name -> digest of the newest committed snapshots, oldest first
 
 
 class Admit(Effect, frozen=True):
@@ -158,6 +165,6 @@ class TakeSnapshot(Effect, frozen=True):
 
 AnyEffect = (
     WelcomeLearner | SetFirst | RefuseJoin | GrantUnits | EvaluatePart | DonateState | AnswerPush | RollBack | Rejoin
-    | Goodbye | EndRun | LoadState | Admit | Forget | CloseRound | TakeSnapshot
+    | Goodbye | EndRun | LoadState | Admit | Forget | CloseRound | TakeSnapshot | WriteModel
 )  # fmt: skip
-TO_SYNCHRONIZER = (LoadState, Admit, Forget, CloseRound, TakeSnapshot)
+TO_SYNCHRONIZER = (LoadState, Admit, Forget, CloseRound, TakeSnapshot, WriteModel)

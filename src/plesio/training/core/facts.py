@@ -29,7 +29,9 @@ class MemberEnded(Fact, frozen=True):
 
     name: str
     generation: int
-    reason: str  # 'left' (finished), 'exited' (failed), 'killed' (by a signal), 'silent' or 'replaced' (joined again)
+    reason: (
+        str  # 'left' (finished), 'exited' (failed), 'killed', 'silent', 'hung', 'diverged' or 'replaced' (joined again)
+    )
     returned: tuple[Span, ...]  # units of the learner that are free again
     partial: tuple[Span, ...]  # units that the learner has pushed in part; they are never leased again
 
@@ -176,8 +178,40 @@ class OtherSamples(Fact, frozen=True):
     learners: tuple[str, ...]
 
 
+class PushRejected(Fact, frozen=True):
+    """A push of this learner would have destroyed the model. MemberEnded follows."""
+
+    name: str
+    reason: str
+
+
+class ClaimReduced(Fact, frozen=True):
+    """A learner reported counts that cannot be true. Each step of such a push counts as `counted` tokens instead."""
+
+    name: str
+    tokens: int
+    steps: int
+    counted: int
+
+
+class SnapshotLost(Fact, frozen=True):
+    """A snapshot is damaged or missing. `used`: the earlier snapshot with which the run continues; '' if it needs none."""
+
+    snapshot: str
+    used: str
+
+
+Incident = PushRejected | ClaimReduced | SnapshotLost
+
+
+class ClockJumped(Fact, frozen=True):
+    """The date and time of the coordinator's machine were changed by this many seconds."""
+
+    by_s: float
+
+
 class RunFinished(Fact, frozen=True):
-    """The run is finished, and its final version is committed. `reason`: why it is over."""
+    """The run is finished, and its model is on disk. `reason`: why it is over."""
 
     version: Version
     reason: str
@@ -187,5 +221,5 @@ AnyFact = (
     RunStarted | LeaderElected | MemberJoined | MemberEnded | ModelDeclared | DatasetDeclared | UnitsLeased
     | ContributionAccepted | ContributionVoided | RoundClosed | VersionMerged | VersionCommitted | RolledBack
     | SynchronizerSeen | Evaluated | IdenticalUpdates | OtherSamples | PeerRefused | RunFinished
-    | MomentumRemoved | WentBack | BestChosen
+    | MomentumRemoved | WentBack | BestChosen | Incident | ClockJumped
 )  # fmt: skip

@@ -82,16 +82,17 @@ def awaits_last_loss(tx: RunTransaction) -> bool:
     return True
 
 
-def choose_model(tx: RunTransaction) -> None:
-    """Make the best version the run's result if the last version is worse.
+def choose_model(tx: RunTransaction) -> f.BestChosen | None:
+    """Return the fact that makes the best version the run's result; None if the last version is not worse.
 
     If no learner has measured the last version, it counts as worse only if the newest measured loss was high.
     """
     durable, losses, best = tx.durable, tx.durable.losses, tx.durable.losses.best
     assert durable.merged is not None
     if tx.strategy().kind != "local" or best is None or best.loss is None or best.snapshot == durable.snapshot:
-        return
+        return None
     last = losses.candidates.get(durable.merged.number)
     loss = losses.held_out.newest if last is None or last.loss is None else last.loss
     if losses.held_out.is_above(loss, best.loss) or (last is not None and last.loss == loss > best.loss):
-        tx.emit(f.BestChosen(durable.merged, loss, best.number, best.loss, best.snapshot))
+        return f.BestChosen(durable.merged, loss, best.number, best.loss, best.snapshot)
+    return None

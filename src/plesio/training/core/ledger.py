@@ -140,7 +140,7 @@ def malformed(push: Contribution) -> str:
         return "it has no valid base version"
     if push.seq < 1:
         return "its number is not positive"
-    if not 0 <= push.tokens < MAX_COUNT or not 0 <= push.steps < MAX_COUNT:
+    if not all(0 <= count < MAX_COUNT for count in (push.tokens, push.steps, push.weight)):
         return "its count of tokens or steps is out of range"
     if not (math.isfinite(push.step_s) and push.step_s >= 0.0):
         return "its time per step must be a finite number of seconds, at least 0"

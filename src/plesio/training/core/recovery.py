@@ -5,6 +5,7 @@ from __future__ import annotations
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import ledger
+from plesio.training.core import stimuli as s
 from plesio.training.core.state import DurableRun, Member
 from plesio.training.core.transaction import RunTransaction
 
@@ -16,7 +17,8 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial))
     volatile = tx.volatile
     for table in (
-        volatile.heartbeats, volatile.unit_requests, volatile.denied_requests, volatile.leaving, volatile.first_pushes
+        volatile.heartbeats, volatile.unit_requests, volatile.denied_requests, volatile.leaving, volatile.first_pushes,
+        volatile.pauses, volatile.largest_pushes,
     ):  # fmt: skip
         table.pop(member.name, None)
     volatile.admitting.discard(member.name)
@@ -59,6 +61,7 @@ def resend_to_synchronizer(tx: RunTransaction) -> None:
     if durable.finished:
         tx.order(end_effect(durable))
         return
+    tx.volatile.ordered_model = None  # the order may have been lost, so `finish_or_commit` must repeat it
     learners = tuple((member.name, member.generation) for member in durable.live_members)
     incarnations = tuple(member.incarnation for member in durable.live_members)
     tx.order(
@@ -71,16 +74,23 @@ def resend_to_synchronizer(tx: RunTransaction) -> None:
             incarnations,
             durable.ends,
             durable.steps,
+            dict(durable.digests),
         )  # fmt: skip
     )
     if durable.merging is not None:
         tx.order(close_round_effect(durable.merging))
 
 
+def on_unusable_snapshot(tx: RunTransaction, stimulus: s.SnapshotUnusable) -> None:
+    """Journal the loss of a snapshot, unless the synchronizer only repeats its report."""
+    if stimulus.snapshot in (*tx.durable.digests, *tx.durable.losses.snapshots):
+        tx.emit(f.SnapshotLost(stimulus.snapshot, stimulus.used))
+
+
 def end_effect(durable: DurableRun) -> e.EndRun:
     """Return the message that tells all processes that the run is finished."""
     assert durable.committed is not None
-    return e.EndRun(durable.committed, durable.finished, durable.snapshot, durable.best_snapshot)
+    return e.EndRun(durable.committed, durable.finished)
 
 
 def close_round_effect(closed: f.RoundClosed) -> e.CloseRound:

@@ -25,6 +25,7 @@ from plesio.training.strategies.schedule import Timeline
 RECENT = 64  # the state remembers the senders of this many merged pushes, the newest ones
 VOIDED_KEPT = 64  # how many refused or rolled-back pushes the state remembers for each member
 ENDED_KEPT = 64  # how many ended members the state remembers; older ones are deleted to save memory
+DIGESTS_KEPT, INCIDENTS_KEPT = 8, 8
 
 
 class Member(msgspec.Struct):
@@ -41,7 +42,7 @@ class Member(msgspec.Struct):
     granted: tuple[Span, ...] = ()  # the units in the answer to request number `request`
     joined: int = 0  # number of the run's newest version when this generation joined
     ended_at: int = 0  # the run's `fact_count` when the member ended
-    sent_back: bool = False  # whether this generation ended only because the run went back to its best version
+    sent_back: bool = False  # whether this generation ended although its process is expected to join again
 
     def void(self, seq: int) -> None:
         """Record that push number `seq` was refused or rolled back."""
@@ -80,6 +81,8 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     losses: Losses = msgspec.field(default_factory=Losses)
     setbacks: list[f.MomentumRemoved | f.WentBack] = []  # what the coordinator did because the run got worse
     best_snapshot: str = ""  # the result of a finished run if its last version is worse; otherwise ''
+    digests: dict[str, str] = {}  # name -> digest of the newest committed snapshots and the best one, oldest first
+    incidents: list[f.Incident] = []  # the newest ones, to warn the user
 
     @property
     def live_members(self) -> list[Member]:
@@ -162,6 +165,7 @@ def _forget_ended_members(state: DurableRun) -> None:
 def _member_ended(state: DurableRun, fact: f.MemberEnded) -> None:
     member = state.members[fact.name]
     member.live, member.ended_at = False, state.fact_count
+    member.sent_back |= fact.reason in ("hung", "diverged")
     _take_back_leases(state, fact.returned, fact.partial)
 
 
@@ -247,6 +251,9 @@ def _version_committed(state: DurableRun, fact: f.VersionCommitted) -> None:
         state.merged = fact.version
     number = fact.version.number
     state.losses.add_snapshot(number, fact.snapshot)
+    state.digests[fact.snapshot] = fact.digest
+    for name in set(list(state.digests)[:-DIGESTS_KEPT]).difference(state.losses.snapshots):
+        del state.digests[name]
     committed = [closed for closed in state.provisional if closed.version.number <= number]
     state.tokens += sum(closed.tokens for closed in committed)
     state.steps = committed[-1].steps if committed else state.steps
@@ -299,6 +306,16 @@ def _setback(state: DurableRun, fact: f.MomentumRemoved | f.WentBack) -> None:
             member.sent_back = True
 
 
+def _incident(state: DurableRun, fact: f.Incident) -> None:
+    state.incidents = [*state.incidents, fact][-INCIDENTS_KEPT:]
+    if isinstance(fact, f.SnapshotLost):
+        state.digests.pop(fact.snapshot, None)
+        if fact.used and state.snapshot == fact.snapshot:
+            state.snapshot = fact.used
+        if state.losses.best is not None and state.losses.best.snapshot == fact.snapshot:
+            state.losses.best = None
+
+
 def uncommitted_pushes(state: DurableRun) -> set[PushId]:
     """Return the pushes that a roll-back removes: those that wait for a round, and those in provisional versions."""
     return {push.id for push in state.held} | {push for closed in state.provisional for push in closed.pushes}
@@ -322,6 +339,9 @@ _APPLY: dict[type, Callable[[DurableRun, Any], None]] = {
     f.MomentumRemoved: _setback,
     f.WentBack: _setback,
     f.BestChosen: _copy("snapshot", to="best_snapshot"),
+    f.PushRejected: _incident,
+    f.ClaimReduced: _incident,
+    f.SnapshotLost: _incident,
     f.SynchronizerSeen: _copy("incarnation", to="synchronizer"),
     f.IdenticalUpdates: _copy("learners", to="identical"),
     f.OtherSamples: _copy("learners", to="other_samples"),

@@ -45,6 +45,8 @@ class Beat(FromLearner, frozen=True):
     """A learner's heartbeat. Never journaled."""
 
     incarnation: str = ""  # proves the learner's identity
+    pause_s: float = 0.0  # for how long the script has not called plesio
+    longest_s: float = 0.0  # the longest such pause that has ended
 
 
 class AskUnits(FromLearner, frozen=True):
@@ -107,6 +109,34 @@ class SnapshotWritten(Stimulus, frozen=True):
     seconds: float = 0.0
 
 
+class PushTooLarge(Stimulus, frozen=True):
+    """The synchronizer has refused a push of this learner, because its values would destroy the model."""
+
+    learner: str
+    generation: int
+    reason: str
+
+
+class SnapshotUnusable(Stimulus, frozen=True):
+    """The synchronizer found this snapshot damaged or missing. `used`: the one that it has loaded instead; '' for none."""
+
+    snapshot: str
+    used: str
+
+
+class ModelWritten(Stimulus, frozen=True):
+    """The synchronizer has carried out the order WriteModel for this version and this snapshot `best`."""
+
+    version: Version
+    best: str
+
+
+class ClockSet(Stimulus, frozen=True):
+    """The date and time of the coordinator's machine were changed by this many seconds."""
+
+    by_s: float
+
+
 class LossMeasured(FromLearner, frozen=True):
     """A learner measured the held-out loss of a version. The measurement took `seconds`."""
 
@@ -134,11 +164,11 @@ class Drain(Stimulus, frozen=True):
 
 
 class AllEnded(Stimulus, frozen=True):
-    """The scripts of all learners have ended by themselves. The launcher repeats this message until the run is finished."""
+    """The scripts of all learners have ended or hang. The launcher repeats this message until the run is finished."""
 
 
 AnyStimulus = (
     StartRun | TakeLead | Join | ReportBase | Beat | AskUnits | Leave | ConnectionClosed | ProcessEnded
     | SynchronizerUp | PushArrived | Merged | SnapshotWritten | LossMeasured | AskPart | Refused | Drain | AllEnded
-    | Tick
+    | PushTooLarge | SnapshotUnusable | ModelWritten | ClockSet | Tick
 )  # fmt: skip

@@ -92,11 +92,13 @@ class Versions:
         self.uploading: set[str] = set()  # learners whose uploaded state file is not handled yet
         self.too_early: set[str] = set()  # learners whose pushes arrived before this process had a model
         self.snapshot: s.SnapshotWritten | None = None
+        self.unusable: list[s.SnapshotUnusable] = []  # reports about snapshots that could not be loaded
 
     def report(self) -> list[s.Stimulus]:
         """Return the messages that tell a newly connected coordinator which versions and pushes the synchronizer has."""
         return [
             s.SynchronizerUp(self.incarnation, self.newest),
+            *self.unusable,
             *([s.Merged(self.incarnation, self.newest)] if self.newest is not None and self.newest.number > 0 else []),
             *([self.snapshot] if self.snapshot is not None else []),
             *(s.PushArrived(self.incarnation, held.push) for held in self.held.values()),

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import signal
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,7 +13,7 @@ import msgspec
 from plesio.errors import PlesioError, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
-from plesio.training.launch.process_group import AFTER_RUN_S, ManagedProcess, ProcessGroup
+from plesio.training.launch.process_group import ManagedProcess, ProcessGroup
 from plesio.wire.tls import Tls
 
 END_S = 5.0  # seconds to wait for the end of the run after the scripts on this machine have ended
@@ -60,7 +58,7 @@ class Joiner(ProcessGroup):
         for signum in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signum, self.stop_requested.set)
         try:
-            self.spawn(self.stay_connected(*self.joining.coordinator))
+            self.spawn(self.stay_connected(*self.joining.coordinator, self.token))
             await self._reach()
             if not self.stop_requested.is_set():
                 self.spawn(self.report_waits())
@@ -77,14 +75,11 @@ class Joiner(ProcessGroup):
 
     async def _until_over(self) -> None:
         """Return when the scripts have ended, or must end now. Raises PlesioError if the run does not answer any more."""
-        finished_s = math.inf
         while not (self.over.is_set() or self.stop_requested.is_set() or self._run_stops()):
             if self.finished.is_set():
-                finished_s = min(finished_s, time.monotonic())
-                if time.monotonic() - finished_s > AFTER_RUN_S:
-                    return
-            else:
-                self._check_contact()
+                await self.wait_for_scripts()
+                return
+            self._check_contact()
             await asyncio.sleep(CHECK_S)
             self._silent_s += CHECK_S
 

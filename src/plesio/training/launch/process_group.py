@@ -40,7 +40,8 @@ SCRIPT_MODULES = (
     "torch._dynamo", "plesio.training.learner.loop", "plesio.training.prepared.objects"
 )  # fmt: skip
 WAITS_S = 1.0  # seconds between two checks for learners that keep the run waiting
-AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for its model's file and the end of the scripts
+AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for the end of the scripts
+HUNG_S = 20.0  # the same for scripts that hang
 FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
 
 
@@ -100,6 +101,27 @@ class ProcessGroup:
     def learners(self) -> list[ManagedProcess]:
         """The processes that run the user's script."""
         return [c for c in self.children.values() if c.learner]
+
+    def only_hung_left(self) -> list[str]:
+        """Return the learners that have not ended, if all of them hang; otherwise []."""
+        left = [c.name for c in self.learners if not c.done]
+        hung = {x.name for x in self.status.learners if x.state == "hangs"} if self.status is not None else set()
+        return left if hung.issuperset(left) else []
+
+    async def wait_for_scripts(self) -> None:
+        """After the run is finished, wait for a limited time until the scripts have ended."""
+        began_s, told = time.monotonic(), False
+        while not all(c.done for c in self.learners) and not self.stop_requested.is_set():
+            hung = self.only_hung_left()
+            if hung and not told:
+                told = True
+                self.say(
+                    f"the model is saved; plesio ends {', '.join(hung)} within {HUNG_S:.0f} s, because the script hangs"
+                )
+            if time.monotonic() - began_s > (HUNG_S if hung else AFTER_RUN_S):
+                await self.stop([self.children[name] for name in hung], 0.0)
+                return
+            await asyncio.sleep(0.1)
 
     async def start(self, child: ManagedProcess) -> None:
         """Start the process `child`. Its incarnation, a new random id, distinguishes it from earlier processes."""
@@ -180,6 +202,8 @@ class ProcessGroup:
         """Until this group stops its processes, print which learners delay the run for more than a few seconds."""
         reporter = WaitReporter()
         while not self.ending:
+            if self.status is not None and any(c.id for c in self.children.values()) and not self.run_dir.is_dir():
+                raise self._deleted()
             waiting = [c for c in self.learners if not c.done]
             starting, running = (
                 [c.name for c in waiting if bool(c.id) is has_process] for has_process in (False, True)
@@ -224,10 +248,15 @@ class ProcessGroup:
         if not self.ending:
             await self.start(child)
 
+    def _deleted(self) -> UserError:
+        return UserError(f"{self.run_dir} was deleted or moved while the run used it; restore it, or start a new run")
+
     def _script_error(self, child: ManagedProcess) -> PlesioError:
         """Return the error that ended a process. If the user's script raised it, the message names the script's line."""
         log = self.run_dir / "logs" / f"{child.name}.log"
         path = Path(f"{log}.error")
+        if not self.run_dir.is_dir():
+            return self._deleted()
         if not path.exists():
             tail = log.read_text(errors="replace").strip().splitlines()[-1:] if log.exists() else []
             last = f" ({tail[0]})" if tail else ""
@@ -249,9 +278,9 @@ class ProcessGroup:
 
     # -- the coordinator
 
-    async def stay_connected(self, host: str, port: int) -> None:
+    async def stay_connected(self, host: str, port: int, token: str) -> None:
         """Until cancelled, tell the coordinator which processes ended, and receive the status of the run."""
-        await keep_connected(host, port, self.token, self.role, self._on_connected, self._on_message, tls=self.tls)
+        await keep_connected(host, port, token, self.role, self._on_connected, self._on_message, tls=self.tls)
 
     def _on_connected(self, channel: wire.Channel) -> None:
         self.channel = channel

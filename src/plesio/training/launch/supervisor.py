@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import signal
 import socket
 import time
@@ -21,7 +22,7 @@ from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch.faults import InjectedFault
-from plesio.training.launch.process_group import AFTER_RUN_S, ManagedProcess, ProcessGroup
+from plesio.training.launch.process_group import ManagedProcess, ProcessGroup
 from plesio.training.synchronizer import snapshots
 from plesio.wire.tls import Tls
 
@@ -55,6 +56,7 @@ class Supervisor(ProcessGroup):
         names = ["coordinator", "synchronizer", *(f"learner-{i}" for i in range(plan.spec.learners * plan.local))]
         super().__init__(plan.run_dir, names, plan.token, say, plan.tls, show)
         self.plan = plan
+        self.secret = secrets.token_hex(16)  # see `protocol.TRUSTED_ROLES`
         self.sockets: dict[str, socket.socket] = {}
 
     async def run(self) -> None:
@@ -80,8 +82,9 @@ class Supervisor(ProcessGroup):
         for child in self.children.values():
             if not self.ending:
                 await self.start(child)
-        self.spawn(self.stay_connected(*self._coordinator()))
+        self.spawn(self.stay_connected(*self._coordinator(), self.secret))
         self.spawn(self.watch_exits())
+        self.spawn(self._finish_without_hung())
         self.inject()
 
     def _coordinator(self) -> tuple[str, int]:
@@ -92,19 +95,20 @@ class Supervisor(ProcessGroup):
     def process(self, child: ManagedProcess) -> ProcessSpec:
         env, spec = self.environment(child, self._coordinator()), self.plan.spec
         sockets = {"listener": self.sockets[child.name].fileno()} if child.name in self.sockets else {}
+        trusted = {**self.secrets, m.SECRET_VARIABLE: self.secret}
         if child.name == "coordinator":
             spec = msgspec.structs.replace(spec, own_learners=self.plan.local)
             env["PLESIO_SPEC"] = msgspec.json.encode(spec).decode()
             if child.restarts.failures == 0:  # the user has just started or resumed the run
                 env["PLESIO_GATHER"] = "1"
             return ProcessSpec(
-                name=child.name, target="plesio.training.coordinator:main", env=env, secrets=self.secrets,
+                name=child.name, target="plesio.training.coordinator:main", env=env, secrets=trusted,
                 fresh=True, sockets=sockets,
             )  # fmt: skip
         if child.name == "synchronizer":
             env |= {"OMP_NUM_THREADS": "1", "PLESIO_KEEP_SNAPSHOTS": str(self.plan.keep_snapshots)}
             return ProcessSpec(
-                name=child.name, target="plesio.training.synchronizer.process:main", env=env, secrets=self.secrets,
+                name=child.name, target="plesio.training.synchronizer.process:main", env=env, secrets=trusted,
                 sockets=sockets,
             )  # fmt: skip
         return self.learner_process(child, spec.script, spec.argv, env, self.plan.slowdowns.get(child.name, 1.0))
@@ -112,6 +116,13 @@ class Supervisor(ProcessGroup):
     def on_all_done(self) -> None:
         if not self.finished.is_set() and not self.ending:
             self.spawn(self._conclude())
+
+    async def _finish_without_hung(self) -> None:
+        """Ask the coordinator to finish the run whenever some scripts have ended, and all others hang."""
+        while not self.finished.is_set():
+            if self.only_hung_left() and any(c.done for c in self.learners) and not self.ending:
+                self.send(s.AllEnded())
+            await asyncio.sleep(0.5)
 
     async def _conclude(self) -> None:
         """All scripts have ended: ask the coordinator to finish the run. If it is not finished after CONCLUDE_S, stop it."""
@@ -122,6 +133,8 @@ class Supervisor(ProcessGroup):
             if self.status is not None and self.status is not before and not self.status.learners:
                 self.give_up(UserError(NEVER_JOINED))
                 return
+            if self.status is not None and self.status.saving:
+                until_s = time.monotonic() + CONCLUDE_S
         if not self.finished.is_set():
             self.say("all scripts have ended, but the run is not finished")
             self.stop_requested.set()
@@ -138,11 +151,8 @@ class Supervisor(ProcessGroup):
                 await self._drain()
             else:
                 self.say("stopping; no learner has joined the run yet")
-        until_s = time.monotonic() + AFTER_RUN_S
-        while self.finished.is_set() and time.monotonic() < until_s and not self.stop_requested.is_set():
-            if all(c.done for c in self.learners) and (self.run_dir / "model.safetensors").exists():
-                break
-            await asyncio.sleep(0.1)
+        if self.finished.is_set():
+            await self.wait_for_scripts()
         grace_s = 0.0 if self.stop_requested.is_set() and self.error is None else GRACE_S  # Ctrl-C: do not wait
         await self.stop(self.learners, grace_s)
         for name in ("synchronizer", "coordinator"):

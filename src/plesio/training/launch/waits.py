@@ -15,9 +15,11 @@ from plesio.training import protocol as m
 
 AGAIN = 4.0  # print a line again when the wait is this many times as long as when it was last printed
 SLOW = 5.0  # report a step when it takes this many times as long as usual
+HUNG = ("hangs", "pauses")  # states of a learner for which the run does not wait; see core/hangs.py
 STATES = {  # state in which a learner takes no steps -> (what to print, after how many seconds)
     "joining": ("{names} {have} joined, and {are} waiting for the run's model", 5.0),
     "silent": ("nothing was heard from {names} for {for_s:.0f} s", 5.0),
+    "pauses": ("{names} {are} still pausing; plesio waits, because this learner may be saving for the run", 30.0),
     "evaluating": ("{names} {are} measuring the held-out loss", 10.0),
     "between epochs": ("{names} {have} ended an epoch, and not begun the next one for {for_s:.0f} s", 10.0),
 }
@@ -43,6 +45,7 @@ class WaitReporter:
     def __init__(self) -> None:
         self._since: dict[tuple[str, str, int], float] = {}  # (learner, kind, progress) -> since when
         self._next_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> print at this many seconds of waiting
+        self._stuck: dict[str, bool] = {}  # learners whose stack is printed; True: the run goes on without the learner
 
     def lines(
         self, now_s: float, starting: Collection[str], running: Collection[str], status: m.Status | None
@@ -56,7 +59,19 @@ class WaitReporter:
             if lasted_s >= self._next_s.get((reason.learner, reason.kind), reason.after_s):
                 self._next_s[reason.learner, reason.kind] = AGAIN * lasted_s
                 due[reason.text].append((reason.learner, lasted_s))
-        return [_fill(text, [name for name, _ in found], min(s for _, s in found)) for text, found in due.items()]
+        waits = [_fill(text, [name for name, _ in found], min(s for _, s in found)) for text, found in due.items()]
+        return [*waits, *self._hangs(status)]
+
+    def _hangs(self, status: m.Status | None) -> Iterator[str]:
+        """Yield a text for each learner whose script has begun to hang, or whose state has changed since then."""
+        rows = [x for x in status.learners if x.stack] if status is not None and not status.finished else []
+        for x in rows:
+            if self._stuck.get(x.name) != (x.state in HUNG):
+                effect = "; the other learners go on without it" if x.state in HUNG else ""
+                stack = "".join(c if c.isprintable() or c == "\n" else "?" for c in x.stack)
+                where = "" if x.name in self._stuck else f"; plesio restarts it if you kill it; its {stack}"
+                yield f"{x.name} has made no progress for {x.pause_s:.0f} s{effect}{where}"
+        self._stuck = {x.name: x.state in HUNG for x in rows}
 
 
 def _fill(text: str, names: list[str], for_s: float) -> str:
@@ -71,9 +86,11 @@ def _find(starting: Collection[str], running: Collection[str], status: m.Status 
         yield Reason(name, "starting", "{names} {are} importing torch")
     rows = [x for x in status.learners if x.state != "gone"] if status is not None else []
     if status is not None and status.finished:
-        for name in running:
+        for name in sorted(set(running) - {x.name for x in rows if x.state == "hangs"}):
             yield Reason(name, "over", "the run is over, but {names} still {have} work to do after the training loop")
         return
+    if status is not None and status.saving:
+        yield Reason("", "saving", "the training is over, and the run is writing its model")
     for name in set(running) - {x.name for x in rows}:
         yield Reason(name, "not prepared", "{names} {have} not called `run.prepare` yet")
     idle = [x.epoch for x in rows if x.state == "idle"]

@@ -19,7 +19,7 @@ from plesio.training import protocol as m
 from plesio.training.learner.background import EventLoopThread
 from plesio.training.learner.connection import LearnerConnection
 from plesio.training.learner.feedback import Encoder
-from plesio.training.synchronizer.outer_state import digest
+from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.compression import compress, decompress
 from plesio.training.tensors.flat import Layout, unpack_state
 from plesio.training.tracing import Kind, SpanRecorder

@@ -20,6 +20,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.learner.background import EventLoopThread
 from plesio.training.learner.bulk import BulkTransfer
 from plesio.training.learner.heartbeat import HeartbeatThread
+from plesio.training.learner.meter import Meter
 from plesio.training.tracing import SpanRecorder
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
@@ -55,8 +56,10 @@ class LearnerConnection:
         identity: LearnerIdentity,
         on_event: Callable[[Any, memoryview | None], None],
         metrics: Callable[[], m.Metrics],
-        tls: Tls | None = None,
+        tls: Tls | None,
+        meter: Meter,
     ) -> None:
+        self.meter = meter
         self.coordinator = coordinator
         self.token = token
         self.tls = tls
@@ -66,7 +69,7 @@ class LearnerConnection:
         self.open_request: s.AskUnits | None = None  # repeated after each reconnection until it is None
         self.spans = SpanRecorder()  # timed spans of sending bulk messages
         self._heartbeats = HeartbeatThread(coordinator, token, self._heartbeat, tls)
-        self._bulk = BulkTransfer(on_event, self._subscription, self.spans)
+        self._bulk = BulkTransfer(self._on_version, self._subscription, self.spans)
         self._thread = EventLoopThread(
             "plesio-connection", self._on_error, self._connect_control, self._report_metrics, self._bulk.send_queued
         )
@@ -74,6 +77,7 @@ class LearnerConnection:
         self._bulk_task: asyncio.Task[None] | None = None
         self._synchronizer: tuple[str, int] | None = None
         self._leave: s.Leave | None = None
+        self._hung = False  # whether the bulk connection is closed until the script continues
 
     def start(self) -> None:
         """Connect in the background."""
@@ -152,8 +156,8 @@ class LearnerConnection:
         self.on_event(error, None)
 
     def _heartbeat(self) -> s.Beat | None:
-        identity = self.identity  # read once, because the main thread can replace it at any time
-        return s.Beat(identity.name, identity.generation, identity.incarnation) if identity.generation else None
+        me = self.identity  # read once, because the main thread can replace it at any time
+        return s.Beat(me.name, me.generation, me.incarnation, *self.meter.pause()) if me.generation else None
 
     def _connect_control(self) -> Coroutine[Any, Any, None]:
         return keep_connected(
@@ -195,7 +199,7 @@ class LearnerConnection:
             self.on_event(message, None)
 
     def _connect_bulk(self) -> None:
-        if self._synchronizer is None or not self.identity.generation or self._bulk_task is not None:
+        if self._synchronizer is None or not self.identity.generation or self._bulk_task is not None or self._hung:
             return
         bulk = self._bulk
         connection = keep_connected(
@@ -203,6 +207,14 @@ class LearnerConnection:
         )
         self._bulk_task = asyncio.create_task(connection)
         self._bulk_task.add_done_callback(self._on_bulk_ended)
+
+    def _on_version(self, message: Any, payload: memoryview | None) -> None:
+        """Pass a version on. If the script hangs, receive no further ones, because they would fill the memory."""
+        self.on_event(message, payload)
+        if self._bulk_task is not None and self.meter.pauses.is_overdue():
+            self._bulk_task.cancel()
+            self._bulk.on_lost()
+            self._bulk_task, self._hung = None, True
 
     def _on_bulk_ended(self, task: asyncio.Task[None]) -> None:
         """Tell the main thread if an error ended the bulk connection, e.g. because the synchronizer refused the learner."""
@@ -219,6 +231,9 @@ class LearnerConnection:
         while True:
             await asyncio.sleep(METRICS_S)
             self._send_metrics()
+            if self._hung and not self.meter.pauses.is_overdue():
+                self._hung = False
+                self._connect_bulk()
 
     def _send_metrics(self) -> None:
         if self.identity.generation and self._control is not None:  # otherwise, `metrics` would delete unsent spans

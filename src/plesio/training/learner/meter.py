@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
+import threading
 import time
+import traceback
 from typing import Any
 
 import msgspec
 
 from plesio.errors import UserError
-from plesio.training.protocol import NAME_LENGTH, VALUES
+from plesio.training.core import hangs
+from plesio.training.protocol import NAME_LENGTH, STACK_LENGTH, VALUES
 
 COPY_S = 1.0  # seconds between two copies of a value from a GPU, because each copy waits for the GPU
 
@@ -48,8 +52,41 @@ class LoggedValues:
         self.newest = values
 
 
+class ScriptPauses:
+    """Measures for how long the script does not call plesio. Owned by the script's thread; other threads may read it."""
+
+    def __init__(self) -> None:
+        self.longest_s = 0.0  # of the pauses that have ended
+        self._began_s: float | None = None  # None: the script waits in plesio
+        self._thread = threading.get_ident()
+
+    def end(self) -> None:
+        self.longest_s, self._began_s = max(self.longest_s, self.current_s()), None
+
+    def begin(self) -> None:
+        """End the current pause, and begin the next one."""
+        self.end()
+        self._began_s, self._thread = time.monotonic(), threading.get_ident()
+
+    def current_s(self) -> float:
+        began_s = self._began_s
+        return 0.0 if began_s is None else time.monotonic() - began_s
+
+    def is_overdue(self) -> bool:
+        return self.current_s() >= hangs.deadline_s(self.longest_s)
+
+    def stack(self) -> str:
+        """Return where the script is, if it pauses for too long; otherwise ''."""
+        if not self.is_overdue() or (frame := sys._current_frames().get(self._thread)) is None:
+            return ""
+        frames = traceback.extract_stack(frame)
+        script = max((i + 1 for i, one in enumerate(frames) if "runpy" in one.filename), default=0)
+        lines = "".join(traceback.format_list(frames[script:])).rstrip()
+        return f"process {os.getpid()} is here:\n{lines[100 - STACK_LENGTH :]}"
+
+
 class Meter(msgspec.Struct):
-    """Counters of one learner. The connection's thread reads them without a lock, since they are for display only."""
+    """Counters of one learner. The connection's thread reads them without a lock."""
 
     tokens: int = 0
     steps: int = 0
@@ -63,6 +100,7 @@ class Meter(msgspec.Struct):
     push_s: float = 0.0  # the shortest time for which a push of a delta has interrupted the user's loop; 0: unknown
     tokens_per_s: float = 0.0
     logged: LoggedValues = msgspec.field(default_factory=LoggedValues)
+    pauses: ScriptPauses = msgspec.field(default_factory=ScriptPauses)
     left_s: float = msgspec.field(default_factory=time.monotonic)  # the time of the last `enter` or `leave`
 
     @property
@@ -70,11 +108,16 @@ class Meter(msgspec.Struct):
         """How long an exchange interrupts the user's loop, in steps. Applying a version takes twice as long as a push."""
         return 3 * self.push_s / self.step_s if self.step_s else 0.0
 
+    def pause(self) -> tuple[float, float]:
+        """Return (current pause, longest pause) for a heartbeat. The first step gets more time, as it may compile code."""
+        return self.pauses.current_s(), max(self.pauses.longest_s, 0.0 if self.steps else hangs.SHORTEST_S)
+
     def enter(self) -> float:
         """Record that the user's code has called plesio. Returns the seconds since the last `enter` or `leave`."""
         now_s = time.monotonic()
         spent_s = now_s - self.left_s
         self.busy_s += spent_s
+        self.pauses.begin()
         self.left_s = now_s
         return spent_s
 

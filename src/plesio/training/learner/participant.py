@@ -30,7 +30,7 @@ from plesio.training.learner.connection import LearnerConnection, LearnerIdentit
 from plesio.training.learner.meter import Meter
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.units import LeasedUnits
-from plesio.training.synchronizer.outer_state import digest
+from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tracing import Kind, SpanRecorder, report
 from plesio.wire.tls import Tls
 
@@ -75,8 +75,8 @@ class Participant:
         self.may_exit = False  # whether the coordinator has allowed this learner to leave
         self.rejoins = 0
         self.connection = LearnerConnection(
-            settings.coordinator, settings.token, self._identity(), self._on_event, self._metrics, settings.tls
-        )
+            settings.coordinator, settings.token, self._identity(), self._on_event, self._metrics, settings.tls, self.meter
+        )  # fmt: skip
         self.codec_thread = CodecThread(self.connection, self.events)
 
     def _identity(self) -> LearnerIdentity:
@@ -166,11 +166,13 @@ class Participant:
     def handle_next(self, timeout_s: float | None = None) -> None:
         """Handle the next message. Wait for it up to `timeout_s` seconds; None: no limit. Raises errors of other threads."""
         began_s = time.monotonic()
+        self.meter.pauses.end()
         try:
             message, value = self.events.get(timeout=timeout_s)
         except queue.Empty:
             return
         finally:
+            self.meter.pauses.begin()
             waited_s = time.monotonic() - began_s
             self.spans.add(Kind.WAIT, began_s, waited_s)
         if isinstance(message, SystemExit) and self.leaving:
@@ -372,8 +374,7 @@ class Participant:
         return m.Metrics(
             self.settings.name, self.push_log.generation, x.tokens, x.steps, x.busy_s, x.wait_s, x.tokens_per_s, x.loss,
             x.phase, self.push_log.base, up, down, report((self.spans, self.codec_thread.spans, self.connection.spans)),
-            x.step_s, x.backwards, x.epoch,
-            x.logged.newest,
+            x.step_s, x.backwards, x.epoch, x.logged.newest, x.pauses.current_s(), x.pauses.stack(),
         )  # fmt: skip
 
     _HANDLERS: dict[type, Callable[[Participant, Any, Any], None]] = {

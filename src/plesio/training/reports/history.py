@@ -20,9 +20,13 @@ FAULTY_ENDS = {
     "killed": "was killed",
     "exited": "exited with an error",
     "silent": "sent no heartbeats",
+    "hung": "made no progress",
+    "diverged": "diverged",
     "replaced": "was replaced by a new process",
 }
 SETBACKS = ("MomentumRemoved", "WentBack", "BestChosen")  # the events of a run that gets worse
+INCIDENTS = ("PushRejected", "ClaimReduced", "SnapshotLost")
+MAX_INCIDENTS = 20
 MAX_FAULTS = 1000  # faults that a history lists; older ones are only counted
 MAX_EVALUATIONS = 1000  # if there are more, half of them are removed
 
@@ -73,6 +77,8 @@ class RunHistory(msgspec.Struct, forbid_unknown_fields=True):
     identical: list[str] = []  # learners that compute identical updates, because they train on the same data
     other_samples: list[str] = []  # learners whose data set differs from that of the first learner
     setbacks: list[Event] = []
+    incidents: list[Event] = []  # the newest ones
+    jumped_s: float = 0.0  # by how many seconds the machine's clock was changed during the run
     units: UnitCount = msgspec.field(default_factory=UnitCount)
     left_out: int = 0  # how many lines thinning has removed from events.jsonl
     skip: int = 0  # how many of the next events to skip, because this history already contains them
@@ -80,7 +86,7 @@ class RunHistory(msgspec.Struct, forbid_unknown_fields=True):
     @property
     def wall_s(self) -> float:
         """Seconds from the first event to the end of the run; to the newest event if the run has not finished."""
-        return max(0.0, self.ended_unix_s - self.started_unix_s)
+        return max(0.0, self.ended_unix_s - self.started_unix_s - self.jumped_s)
 
     @property
     def merged_tokens(self) -> int:
@@ -235,6 +241,15 @@ def _setback(history: RunHistory, event: Event) -> None:
         _evaluated(history, {**event, "loss": event["best_loss"]})
 
 
+def _incident(history: RunHistory, event: Event) -> None:
+    history.incidents = [*history.incidents, event][-MAX_INCIDENTS:]
+
+
+def _clock_jumped(history: RunHistory, event: Event) -> None:
+    if history.finished is None:
+        history.jumped_s, history.ended_unix_s = history.jumped_s + event["by_s"], event["unix_s"]
+
+
 def _tokens_of(history: RunHistory, lineage: int, number: int) -> int | None:
     """Return how many tokens a version was trained on; None if the version was rolled back.
 
@@ -288,5 +303,7 @@ _HANDLERS: dict[str, Callable[[RunHistory, Event], None]] = {
     "IdenticalUpdates": lambda history, event: setattr(history, "identical", event["learners"]),
     "OtherSamples": lambda history, event: setattr(history, "other_samples", event["learners"]),
     **dict.fromkeys(SETBACKS, _setback),
+    **dict.fromkeys(INCIDENTS, _incident),
+    "ClockJumped": _clock_jumped,
     "RunFinished": _run_finished,
 }

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from plesio.training.reports.events import Event, count, read_events
-from plesio.training.reports.history import FAULTY_ENDS, SETBACKS
+from plesio.training.reports.history import FAULTY_ENDS, INCIDENTS, SETBACKS
 
 
 def lines(run_dir: Path) -> Iterator[str]:
@@ -72,6 +72,23 @@ def setback(event: Event) -> str:
             f"data in between; it goes back at most twice, so lower the learning rate if this happens again{check}"
         )
     return f"model.safetensors is the best version, and last-model.safetensors is the last one: {rise}{check}"
+
+
+def incident(event: Event) -> str:
+    """Describe a damage that the run has prevented or repaired. event: PushRejected, ClaimReduced or SnapshotLost."""
+    if event["type"] == "PushRejected":
+        return (
+            f"a push of {event['name']} was refused: {event['reason']}; if this happens again, lower the learning rate"
+        )
+    if event["type"] == "ClaimReduced":
+        return (
+            f"{event['name']} reports {event['tokens']} tokens in {plural(event['steps'], 'step')}, which is too many for "
+            f"this run; each such step counts as {plural(event['counted'], 'token')}; give all learners similar batches"
+        )
+    lost = f"{event['snapshot']} is damaged or missing"
+    if not event["used"]:
+        return f"{lost}; it was the best version, so the run saves its last version instead"
+    return f"{lost}, so the run continues with the model of {event['used']}; it does not repeat the data in between"
 
 
 def _units(spans: Any) -> str:
@@ -142,5 +159,7 @@ _DESCRIPTIONS: dict[str, Callable[[Event], str]] = {
     "IdenticalUpdates": lambda e: f"warning: {identical_updates(e['learners'])}",
     "OtherSamples": lambda e: f"warning: {other_samples(e['learners'])}",
     **dict.fromkeys(SETBACKS, lambda e: f"warning: {setback(e)}"),
+    **dict.fromkeys(INCIDENTS, lambda e: f"warning: {incident(e)}"),
+    "ClockJumped": lambda e: f"the machine's clock was changed by {e['by_s']:+.0f} s",
     "RunFinished": lambda e: f"the run finished at {_version(e['version'])}: {e['reason']}",
 }

@@ -70,7 +70,7 @@ def _headline(summary: dict[str, Any]) -> str:
     )
     for warning in data_warnings(summary["identical_learners"], summary["learners_with_other_samples"]):
         out += page.warning(f"{warning}.")
-    out += "".join(page.warning(f"Warning: {text}.") for text in summary["setbacks"])
+    out += "".join(page.warning(f"Warning: {text}.") for text in (*summary["setbacks"], *summary["incidents"]))
     if _got_worse(summary):
         advice = "try a smaller learning rate; if `--strategy sync` does better, tell the developers of plesio"
         out += page.warning(f"The model got worse than it was at the start of the run: {advice}.")

@@ -11,9 +11,10 @@ from collections.abc import Iterable
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.training import protocol as m
 from plesio.training.core import facts as f
-from plesio.training.core.transaction import RunState
+from plesio.training.core.commits import why_over
+from plesio.training.core.transaction import RunState, RunTransaction
 from plesio.training.reports.events import event_of
-from plesio.training.reports.log import data_warnings, setback
+from plesio.training.reports.log import data_warnings, incident, setback
 
 
 class StatusBoard:
@@ -70,6 +71,7 @@ class StatusBoard:
         chosen = durable.timeline.at((newest.number if newest else 0) + 1)
         total = durable.dataset.units * durable.dataset.epochs if durable.dataset else 0
         setbacks = [setback(event_of(fact)) for fact in durable.setbacks]
+        setbacks += [incident(event_of(fact)) for fact in durable.incidents]
         return m.Status(
             version=newest,
             committed=durable.committed,
@@ -87,13 +89,16 @@ class StatusBoard:
             warnings=(*data_warnings(durable.identical, durable.other_samples), *setbacks),
             stopping=self.stopping,
             trouble=self.trouble,
+            saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
         )
 
     def _learner(self, state: RunState, name: str, now_s: float) -> m.LearnerStatus:
         member = state.durable.members[name]
         heartbeats = state.volatile.heartbeats.get(name)
         shown = self.latest.get(name, m.Metrics(name, 0))
-        if not member.live:
+        if name in state.volatile.hung:
+            status = "pauses" if state.volatile.hung[name] else "hangs"
+        elif not member.live:
             status = "gone"
         elif heartbeats is None or heartbeats.suspected(now_s):
             status = "silent"
@@ -109,7 +114,7 @@ class StatusBoard:
         return m.LearnerStatus(
             name, status, member.generation, tokens_per_s, shown.tokens, shown.loss, max(0, behind), last_push_s,
             shown.up_bytes, shown.down_bytes, shown.steps, shown.step_s, shown.backwards, shown.epoch,
-            shown.values,
+            shown.values, shown.pause_s, "" if status == "gone" else shown.stack,
         )  # fmt: skip
 
     def metrics_line(self, state: RunState, control_bytes: int) -> str:

@@ -8,7 +8,7 @@ from plesio.training.reports.charts import smoothed
 from plesio.training.reports.counters import final, learner_curve, wire_curve
 from plesio.training.reports.events import Event
 from plesio.training.reports.history import RunHistory
-from plesio.training.reports.log import setback
+from plesio.training.reports.log import incident, setback
 
 
 def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
@@ -43,6 +43,7 @@ def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
         "committed_version": history.committed_version,
         "best_version": chosen["best"] if chosen else None,
         "setbacks": [setback(event) for event in history.setbacks],
+        "incidents": [incident(event) for event in history.incidents],
         "events_left_out": history.left_out,
     }
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from hashlib import sha256
 from typing import Any
 
 import torch
@@ -22,7 +22,10 @@ from plesio.training.strategies.base import Kind, Outer, Strategy
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout, pack_state, unpack_state
 from plesio.training.tensors.models import FILE, by_file
-from plesio.training.tensors.optimizers import ServedOptimizer, read_rule, read_step
+from plesio.training.tensors.optimizers import ServedOptimizer, read_rule, read_step, without_state
+
+LARGEST = 1e15  # no value in a push may be larger; sums of the squares of larger values overflow in float32
+GROWTH = 1000.0  # no value in a delta may be this many times as large as all values of the model and of earlier deltas
 
 
 class OuterState:
@@ -51,6 +54,7 @@ class OuterState:
         self._feedback: Any = None
         self._change_state: Any = None
         self._mean = torch.empty(0)  # memory that `_average` reuses for its result
+        self._largest_parameter = self._largest_delta = 0.0  # of the loaded model, and of accepted deltas since then
 
     @property
     def parameter_bytes(self) -> int:
@@ -68,6 +72,7 @@ class OuterState:
         self.optimizer = {k: v for k, v in tensors.items() if k.startswith("optim.")}
         self.buffers = buffers.frozen(self.buffers) | _buffers_in(tensors)
         self.files = {k: v for k, v in tensors.items() if k.startswith(FILE)}
+        self._largest_parameter = _largest(self.theta)
         self.served = self._feedback = self._change_state = None
         self.codec, self._changes = map(self.layout.bound, (self.codec, self._changes))
 
@@ -140,14 +145,29 @@ class OuterState:
             read_step(rule)
         return packet
 
+    def excess(self, packet: Packet, kind: Kind) -> str:
+        """Return why the values of a push would destroy the model, or '' if they would not. Call it after `check`."""
+        largest = max(_largest(piece) for _, piece in codecs.merged([packet], [1.0]))
+        known = max(1.0, self._largest_parameter, self._largest_delta)
+        if not largest <= (min(LARGEST, GROWTH * known) if kind == "local" and self._largest_delta else LARGEST):
+            return f"its update contains the value {largest:.3g}, which is far too large"
+        if kind == "local":
+            self._largest_delta = max(self._largest_delta, largest)
+        return ""
+
     def merge(
         self, order: CloseRound, packets: Sequence[Packet], rules: Sequence[bytes], strategy: Strategy
     ) -> tuple[str, bytes]:
-        """Merge the pushes of a round into the next version. Returns (kind, payload), as VersionMade describes them."""
+        """Merge the pushes of a round into the next version. Returns (kind, payload), as VersionMade describes them.
+
+        Raises CodecError if the result is not finite. This object is then unusable.
+        """
         if strategy.kind == "served":
             return self._serve(packets, rules)
         if strategy.kind == "replicated":
             return "gradient", self._encode_gradient(self._average(packets, order.factors).to(self.theta.dtype))
+        # From now on, each learner's optimizer has its own state. The saved one is outdated, and would triple downloads.
+        self.optimizer, self.served = without_state(self.optimizer), None
         rule = Outer() if order.averaging else strategy.outer
         self.step(rule, packets, order.factors, order.contributors, order.chance)
         return self._encode_change()
@@ -193,6 +213,7 @@ class OuterState:
         return buffers.pack({name: self.buffers[name] for name in sorted(self.changed)}) if merged else b""
 
     def _encode_gradient(self, mean: Tensor) -> bytes:
+        _check_merged(mean)
         if self._feedback is None:
             self._feedback = codecs.with_feedback(self.codec)
             self._gradient_state = self._feedback.init(mean)
@@ -205,6 +226,7 @@ class OuterState:
 
         With a lossless codec, encode theta itself instead. This takes no more bytes, and is exact.
         """
+        _check_merged(self.theta)
         if not self._changes.needs_feedback:
             self.shadow = self.theta
             packet, _ = self._changes.encode(self.theta, self._changes.init(self.theta))
@@ -222,9 +244,15 @@ def _buffers_in(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     return {k.removeprefix(buffers.PREFIX): v for k, v in tensors.items() if k.startswith(buffers.PREFIX)}
 
 
-def digest(data: bytes | memoryview) -> str:
-    """Return the first 128 bits of the SHA-256 of a snapshot or a push. Most processors compute SHA-256 in hardware."""
-    return sha256(data).hexdigest()[:32]
+def _largest(values: Tensor) -> float:
+    """Return the largest absolute value; NaN if the tensor contains one."""
+    lowest, highest = torch.aminmax(values)
+    return float(torch.maximum(-lowest, highest))
+
+
+def _check_merged(values: Tensor) -> None:
+    if not math.isfinite(_largest(values)):
+        raise CodecError("the merged model contains NaN or Inf")
 
 
 def snapshot_name(version: Version) -> str:

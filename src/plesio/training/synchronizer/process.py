@@ -30,8 +30,9 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.versions import Versions
 from plesio.training.identities import LearnerGenerations
 from plesio.training.synchronizer import snapshots
-from plesio.training.synchronizer.outer_state import OuterState, digest, snapshot_name
+from plesio.training.synchronizer.outer_state import OuterState, snapshot_name
 from plesio.training.synchronizer.receiver import BODY_BYTES, Receiver
+from plesio.training.synchronizer.snapshots import digest
 from plesio.training.synchronizer.subscribers import Subscribers
 from plesio.training.tensors.compression import compress, decompress
 from plesio.training.tensors.optimizers import merge_steps
@@ -42,8 +43,8 @@ from plesio.wire.frames import Limits
 from plesio.wire.reconnect import keep_connected
 from plesio.wire.tls import Tls, from_environment
 
-FROZEN_FILE = "frozen.safetensors"  # the frozen parameters, which are the same in all snapshots
-LAST = "last-"
+LAST = "last-"  # prefix for the files of the last version, if the run's result is an earlier one
+ABSENT_S = 30.0  # an interrupted transfer can continue for this many seconds; later it begins again
 
 
 class SendState(msgspec.Struct, frozen=True):
@@ -89,7 +90,7 @@ class Synchronizer:
         """The merged model and the outer optimizer's state. `self.receiver` keeps them, to check pushes."""
         return self.receiver.outer
 
-    async def run(self, listener: socket.socket, coordinator: tuple[str, int]) -> None:
+    async def run(self, listener: socket.socket, coordinator: tuple[str, int], secret: str) -> None:
         """Serve learners on `listener`, and obey the coordinator at this address, until `stopping` is set."""
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self.receiver.receive,
@@ -97,7 +98,7 @@ class Synchronizer:
         )  # fmt: skip
         self.address = m.SynchronizerListening(*listener.getsockname()[:2])
         connection = keep_connected(
-            *coordinator, self.token, "synchronizer", self._on_connected, self._on_order,
+            *coordinator, secret, "synchronizer", self._on_connected, self._on_order,
             on_lost=self._on_lost, tls=self.tls,
         )  # fmt: skip
         try:
@@ -174,8 +175,8 @@ class Synchronizer:
                 await self._take_upload(order.upload, order.payload)
             elif isinstance(order, m.Committed):
                 await self._in_thread(snapshots.prune, self.run_dir, order.snapshot, self.keep, order.needed)
-            elif isinstance(order, e.EndRun):
-                await self._in_thread(self._write_model, order)
+            elif isinstance(order, e.WriteModel) and self.versions.state_of == order.version:
+                self._tell(await self._in_thread(self._write_model, order))
 
     async def _in_thread(self, function: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self.tensors, function, *args)
@@ -183,7 +184,7 @@ class Synchronizer:
     async def _load(self, order: e.LoadState) -> None:
         for (name, generation), incarnation in zip(order.learners, order.incarnations, strict=True):
             self.learners.admit(name, generation, incarnation)
-        frozen = await self._in_thread(self._read_frozen)
+        frozen = await self._in_thread(snapshots.read_frozen, self.run_dir)
         if not self.versions.start_lineage(order, self.subscribers.connected):
             return
         self.subscribers.start_lineage()
@@ -194,7 +195,10 @@ class Synchronizer:
             return  # the run has no version yet
         if name.endswith(f"-{version.number}.safetensors"):  # after WentBack, newer snapshots are committed ones
             snapshots.clean(self.run_dir, name)
-        data = await self._in_thread((self.run_dir / name).read_bytes)
+        used, data = await self._in_thread(snapshots.read_or_earlier, self.run_dir, name, order.digests)
+        if used != name:
+            self.versions.unusable = [s.SnapshotUnusable(name, used)]
+            self._tell(*self.versions.unusable)
         await self._in_thread(self.outer.load, data)
         code = "" if version.number else await self._in_thread(digest, data)
         self._loaded(version, code)
@@ -228,7 +232,12 @@ class Synchronizer:
         pushes = [push.data for push in held]
         strategy = self.versions.strategy_of(order.version.number)
         packets, rules = [push.packet for push in pushes], [push.rule for push in pushes]
-        kind, payload = await self._in_thread(self.outer.merge, order, packets, rules, strategy)
+        try:
+            kind, payload = await self._in_thread(self.outer.merge, order, packets, rules, strategy)
+        except CodecError as error:
+            names = ", ".join(dict.fromkeys(name for name, *_ in order.pushes))
+            advice = "the snapshots are intact; lower the learning rate, then continue with `plesio resume`"
+            raise CodecError(f"the pushes of {names} were refused: {error}; {advice}") from error
         buffers = self.outer.merge_buffers(order.factors, [push.buffers for push in pushes])
         spent_s = time.monotonic() - began_s
         step = merge_steps(rules, order.factors) if strategy.kind == "replicated" else b""
@@ -258,10 +267,9 @@ class Synchronizer:
             code = await self._in_thread(digest, data)
             if self.versions.newest in (None, version):
                 await self._in_thread(self.outer.load, data)
-                if not (self.run_dir / FROZEN_FILE).exists() and (
-                    frozen := await self._in_thread(self.outer.frozen_file)
-                ):
-                    await self._in_thread(snapshots.write, self.run_dir, FROZEN_FILE, frozen)
+                written = (self.run_dir / snapshots.FROZEN_DIGEST).exists()
+                if not written and (frozen := await self._in_thread(self.outer.frozen_file)):
+                    await self._in_thread(snapshots.write_frozen, self.run_dir, frozen)
                 self._loaded(version, code)
         except CodecError as error:
             self._tell(s.refused(upload.name, str(error)))
@@ -277,30 +285,32 @@ class Synchronizer:
         self._tell(self.versions.written(version, name, code, spent_s))
         self.work.add(Kind.SNAPSHOT, began_s, spent_s, version.number)
 
-    def _write_model(self, order: e.EndRun) -> None:
-        """Write the run's result. If that is not the last version, write this one, too, with the prefix LAST."""
-        files = (
-            self.outer.model_files() if self.versions.state_of == order.version else self._model_files(order.snapshot)
-        )
+    def _write_model(self, order: e.WriteModel) -> s.Stimulus:
+        """Write the run's result, and return the report. If the result is not the last version, write this one, too."""
+        files = self.outer.model_files()
         if order.best:
-            last = {LAST + name: data for name, data in files.items() if name.endswith(".safetensors")}
-            files = last | self._model_files(order.best)
-        for name in sorted(files, key="model.safetensors".__eq__):  # this file last: the launcher waits for it
+            data = snapshots.read(self.run_dir, order.best, order.digest)
+            if data is None:
+                return s.SnapshotUnusable(order.best, "")
+            best = OuterState("none", snapshots.read_frozen(self.run_dir))
+            best.load(data)
+            files = {LAST + name: x for name, x in files.items() if name.endswith(".safetensors")} | best.model_files()
+        for name in sorted(files, key="model.safetensors".__eq__):  # this file last: other programs may wait for it
             snapshots.write(self.run_dir, name, files[name])
-
-    def _model_files(self, snapshot: str) -> dict[str, bytes]:
-        state = OuterState("none", self._read_frozen())
-        state.load((self.run_dir / snapshot).read_bytes())
-        return state.model_files()
-
-    def _read_frozen(self) -> bytes:
-        path = self.run_dir / FROZEN_FILE
-        return path.read_bytes() if path.exists() else b""
+        return s.ModelWritten(order.version, order.best)
 
     async def _measure(self) -> None:
         while True:
             await asyncio.sleep(1.0)
             self._tell_metrics()
+            self.forget_absent(time.monotonic())
+
+    def forget_absent(self, now_s: float) -> None:
+        """Free the memory of unfinished transfers whose learners have not connected again."""
+        for name, left_s in list(self.subscribers.left_s.items()):
+            if now_s - left_s > ABSENT_S:
+                self.receiver.forget(name)
+                self.subscribers.forget(name)
 
     def _tell_metrics(self) -> None:
         if self.control is None:
@@ -324,7 +334,7 @@ def main() -> None:
         synchronizer = Synchronizer(run_dir, token, incarnation, keep, from_environment(serves=True))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        await synchronizer.run(listener, (host, int(port)))
+        await synchronizer.run(listener, (host, int(port)), os.environ.pop(m.SECRET_VARIABLE))
 
     try:
         asyncio.run(serve())

@@ -11,7 +11,8 @@ from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import MAX_HELD_PER_LEARNER, Versions
 from plesio.training.identities import LearnerGenerations
-from plesio.training.synchronizer.outer_state import OuterState, digest
+from plesio.training.synchronizer.outer_state import OuterState
+from plesio.training.synchronizer.snapshots import digest
 from plesio.wire import channel as wire
 from plesio.wire.frames import Limits
 from plesio.wire.receive_buffers import BufferPool
@@ -109,11 +110,15 @@ class Receiver:
             raise CodecError(f"the digest of push {push.seq} does not match its bytes")
         kind = self.versions.strategy_of(push.base.number + 1).kind
         packet = self.outer.check(payload, message.buffers, message.rule, kind)
+        if reason := self.outer.excess(packet, kind):
+            self.tell(s.PushTooLarge(push.contributor, push.generation, reason))
+            raise CodecError(reason)  # closes the connection, so that a lost report is repeated with the push
         self.tell(self.versions.hold(push, PushData(packet, message.buffers, message.rule)))
 
     def forget(self, learner: str) -> None:
-        """Drop the unfinished message of a learner that will not come back."""
+        """Drop the unfinished message of a learner that has left, and free its memory."""
         self._assemblers.pop(learner, None)
+        self._buffers.clear()
 
     def _assembler(self, channel: wire.Channel) -> Assembler:
         """Return the learner's assembler. It keeps an unfinished message if the learner's connection breaks."""

@@ -1,16 +1,20 @@
-"""Writes and deletes snapshot files. The coordinator hears of a snapshot only after the file is complete and fsynced."""
+"""Writes, reads and deletes snapshots. The coordinator hears of a snapshot only after the file is complete and fsynced."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
+from hashlib import sha256
 from pathlib import Path
 
 import msgspec
 
 from plesio.errors import StoreError
 
+FROZEN_FILE, FROZEN_DIGEST = "frozen.safetensors", "frozen.digest"  # frozen parameters are the same in all snapshots
+RESTORE = "restore the file from a backup, or start a new run"
 _NAME = re.compile(r"snapshot-(\d+)-(\d+)\.safetensors")
 
 
@@ -48,6 +52,51 @@ def write(folder: Path, name: str, data: bytes) -> None:
         raise StoreError(
             f"cannot write {target}: {error.strerror}; free some space, or make the folder writable"
         ) from error
+
+
+def digest(data: bytes | memoryview) -> str:
+    """Return the first 128 bits of the SHA-256 of a snapshot or a push. Most processors compute SHA-256 in hardware."""
+    return sha256(data).hexdigest()[:32]
+
+
+def read(folder: Path, name: str, code: str) -> bytes | None:
+    """Return a snapshot; None if it is missing, or if its digest is not `code`. code: '' if no digest is journaled."""
+    if number_of(name) is None:  # for example a path outside of the folder
+        return None
+    try:
+        data = (folder / name).read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise StoreError(f"cannot read {folder / name}: {error.strerror}; make it readable, or delete it") from error
+    return data if not code or digest(data) == code else None
+
+
+def read_or_earlier(folder: Path, name: str, digests: dict[str, str]) -> tuple[str, bytes]:
+    """Return (name, bytes) of this snapshot or, if it is damaged or missing, of the newest intact one before it.
+
+    digests: by name, oldest first. Raises StoreError if no snapshot is intact.
+    """
+    earlier = list(itertools.takewhile(name.__ne__, digests))
+    for one in (name, *reversed(earlier)):
+        if (data := read(folder, one, digests.get(one, ""))) is not None:
+            return one, data
+    raise StoreError(f"{folder / name} is damaged or missing, and so are the snapshots before it; {RESTORE}")
+
+
+def write_frozen(folder: Path, data: bytes) -> None:
+    """Write the file of frozen parameters. Its digest gets a file of its own, because no fact contains it."""
+    write(folder, FROZEN_FILE, data)
+    write(folder, FROZEN_DIGEST, digest(data).encode())
+
+
+def read_frozen(folder: Path) -> bytes:
+    """Return the file of frozen parameters; b'' if the run has none. Raises StoreError if it is damaged or missing."""
+    path, code = folder / FROZEN_FILE, folder / FROZEN_DIGEST
+    data = path.read_bytes() if path.exists() else b""
+    if code.exists() and code.read_bytes() != digest(data).encode():
+        raise StoreError(f"{path} is damaged or missing; {RESTORE}")
+    return data
 
 
 def number_of(name: str) -> tuple[int, int] | None:

@@ -83,6 +83,7 @@ class Subscribers:
         self.connected: dict[str, Subscriber] = {}
         self._pumps: dict[str, asyncio.Task[None]] = {}
         self._sent: dict[str, Iterable[Offer]] = {}  # learner -> the last versions sent before its connection broke
+        self.left_s: dict[str, float] = {}  # learner that is not connected -> when its connection broke
 
     def add(self, channel: wire.Channel, message: m.SubscribeVersions, parameter_bytes: int) -> None:
         """Start to send versions to a learner on a new connection, which replaces its former one."""
@@ -92,6 +93,7 @@ class Subscribers:
             self.remove(name)
         subscriber = Subscriber(channel, self.versions.incarnation, message.have, self.sends, self._sent.pop(name, ()))
         self.connected[name] = subscriber
+        self.left_s.pop(name, None)
         self._pumps[name] = asyncio.create_task(subscriber.pump())
         missed = self.versions.catch_up(name, message.base, parameter_bytes, message.created)
         begun = subscriber.begun if subscriber.begun is not None and subscriber.begun[0].kind == "params" else None
@@ -103,6 +105,7 @@ class Subscribers:
     def remove(self, name: str) -> None:
         """Remove a learner whose connection is closed, but remember the versions whose transfer may have to continue."""
         self._sent[name] = self.connected.pop(name).sent
+        self.left_s[name] = time.monotonic()
         self._pumps.pop(name).cancel()
         self.versions.waiting.discard(name)
 
@@ -112,8 +115,9 @@ class Subscribers:
             self.remove(name)
 
     def forget(self, name: str) -> None:
-        """Forget a learner that will not come back: delete the versions that are kept to continue its transfer."""
+        """Forget a learner that has left: delete the versions that are kept to continue its transfer."""
         self._sent.pop(name, None)
+        self.left_s.pop(name, None)
 
     def start_lineage(self) -> None:
         """Drop all queued versions, because a roll-back has removed them from the run."""

@@ -208,6 +208,15 @@ def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequen
     return found
 
 
+def without_state(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors without those from `export_state`. The optimizers' settings remain."""
+    return {name: value for name, value in tensors.items() if not _is_state(name)}
+
+
+def _is_state(name: str) -> bool:
+    return name.startswith("optim.") and name.count(".") >= 3
+
+
 def load_state(
     tensors: Mapping[str, Tensor],
     optimizers: Sequence[torch.optim.Optimizer],
@@ -224,7 +233,7 @@ def load_state(
     for optimizer in optimizers[first:]:
         optimizer.state.clear()
     for name, value in tensors.items():
-        if not name.startswith("optim.") or name.count(".") < 3:
+        if not _is_state(name):
             continue
         _, number, place, key = name.split(".", 3)
         if not first <= int(number) < len(optimizers):

@@ -1,0 +1,57 @@
+"""Keeps one faulty learner from ruining a run: with counts that cannot be true, or with huge values. Pure."""
+
+from __future__ import annotations
+
+import msgspec
+
+from plesio.records import Contribution
+from plesio.training.core import effects as e
+from plesio.training.core import facts as f
+from plesio.training.core import recovery
+from plesio.training.core import stimuli as s
+from plesio.training.core.transaction import RunTransaction
+
+SAMPLE_TOKENS, STEP_TOKENS, STEPS = 1 << 21, 1 << 30, 1 << 24  # no sample, step or push contains more than this
+TOKEN_FACTOR, STEP_FACTOR = 64, 4096  # a push may exceed the largest ones of all other learners by these factors,
+KNOWN_PUSHES = 3  # if they have sent this many; a first push can be unusually small
+REJECTIONS, RECENT = 3, 100  # a learner must leave the run after this many rejected pushes within RECENT versions
+
+
+def bounded(tx: RunTransaction, push: Contribution) -> Contribution:
+    """Return the push. If its tokens or steps cannot be true, replace them by those of other learners, and warn."""
+    durable, largest, name = tx.durable, tx.volatile.largest_pushes, push.contributor
+    unit_size = durable.dataset.unit_size if durable.dataset is not None else 1
+    units = sum(map(len, (*push.ended, *push.begun)))
+    most_tokens, most_steps = min(STEP_TOKENS, SAMPLE_TOKENS * unit_size * units or STEP_TOKENS), STEPS
+    others = [found for other, found in largest.items() if other != name and durable.members[other].seq >= KNOWN_PUSHES]
+    usual_tokens, usual_steps = (max(counts) for counts in zip((unit_size, 1), *others, strict=True))
+    if others:
+        most_tokens, most_steps = min(most_tokens, TOKEN_FACTOR * usual_tokens), STEP_FACTOR * usual_steps
+    tokens = int(max(push.tokens, push.weight)) // max(1, push.steps)  # of one step
+    if tokens <= most_tokens and push.steps <= most_steps:
+        if tokens:
+            before = largest.get(name, (0, 0))
+            largest[name] = max(before[0], tokens), max(before[1], push.steps)
+        return push
+    if not any(isinstance(fact, f.ClaimReduced) and fact.name == name for fact in durable.incidents):
+        tx.emit(f.ClaimReduced(name, int(max(push.tokens, push.weight)), push.steps, usual_tokens))
+    steps = min(push.steps, usual_steps)
+    return msgspec.structs.replace(
+        push, tokens=steps * usual_tokens, steps=steps, weight=min(push.weight, usual_tokens)
+    )
+
+
+def on_huge_push(tx: RunTransaction, stimulus: s.PushTooLarge) -> None:
+    """Let a learner that has diverged drop its work, and load the run's model. If that does not help, it must leave."""
+    member, rejections = tx.durable.members.get(stimulus.learner), tx.volatile.rejections
+    if member is None or not member.live or member.generation != stimulus.generation or tx.durable.finished:
+        return
+    tx.emit(f.PushRejected(member.name, stimulus.reason))
+    recovery.end_member(tx, member, "diverged")
+    now = tx.durable.committed.number if tx.durable.committed is not None else 0
+    rejections[member.name] = [*(at for at in rejections.get(member.name, [])[-REJECTIONS:] if now - at < RECENT), now]
+    if len(rejections[member.name]) < REJECTIONS:
+        tx.order(e.Rejoin(member.name, member.generation, stimulus.reason))
+        return
+    reason = f"the training has diverged {REJECTIONS} times: {stimulus.reason}; lower the learning rate"
+    tx.refuse_join(member.name, member.incarnation, reason)

@@ -1,0 +1,84 @@
+"""The lock on a run's folder. The command that runs the training holds it, and the system releases it when that ends."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from plesio.errors import UserError
+
+FILE = "run.lock"
+BUSY_S = 2.0  # seconds to wait for the lock, because `is_abandoned` holds it for a moment, too
+STOP_S = 40.0  # seconds that a command gets to commit its work before another command takes its run over
+
+
+class RunOwner(msgspec.Struct, frozen=True):
+    """The command that holds the lock. address: where the run listens; '' if other machines cannot join it."""
+
+    pid: int
+    machine: str
+    address: str
+
+
+@contextlib.contextmanager
+def holding(run_dir: Path, address: str, say: Callable[[str], None], take_over: bool) -> Iterator[None]:
+    """Hold the lock in the `with` block. If another command holds it, raise UserError, or with `take_over` stop that one."""
+    with (run_dir / FILE).open("a+b", buffering=0) as file:
+        if not _acquire(file, BUSY_S):
+            _displace(run_dir, file, say, take_over)
+        file.truncate(0)
+        file.write(msgspec.json.encode(RunOwner(os.getpid(), socket.gethostname(), address)))
+        yield
+
+
+def is_abandoned(run_dir: Path) -> bool:
+    """Return whether the command that ran this training has ended. False if that is unknown."""
+    try:
+        with (run_dir / FILE).open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
+
+
+def _displace(run_dir: Path, file: BinaryIO, say: Callable[[str], None], take_over: bool) -> None:
+    try:
+        owner = msgspec.json.decode((run_dir / FILE).read_bytes(), type=RunOwner)
+    except msgspec.MsgspecError:
+        raise UserError(f"another command is starting {run_dir}; watch it with `plesio top {run_dir}`") from None
+    where = f"process {owner.pid} on {owner.machine}" + (f", listening at {owner.address}" if owner.address else "")
+    running = f"{run_dir} is still running ({where})"
+    if not take_over:
+        raise UserError(f"{running}; watch it with `plesio top {run_dir}`, or replace it with --take-over")
+    if owner.machine == socket.gethostname():
+        say(f"{running}; waiting until it has committed its work and stopped")
+        for signum in (signal.SIGTERM, signal.SIGKILL):
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.kill(owner.pid, signum)
+            if _acquire(file, STOP_S):
+                return
+    raise UserError(f"{running}, and cannot be stopped from here; stop that process, then resume again")
+
+
+def _acquire(file: BinaryIO, timeout_s: float) -> bool:
+    until_s = time.monotonic() + timeout_s
+    while True:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() > until_s:
+                return False
+            time.sleep(0.05)
+            continue
+        except OSError:
+            pass  # this file system has no locks; the journal still lets only one coordinator write
+        return True

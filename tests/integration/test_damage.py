@@ -1,0 +1,119 @@
+"""Real runs whose files are damaged, whose processes die at the worst moment, or that are started twice."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from safetensors.torch import load_file
+
+from chaos.run_processes import Command, EventWatcher
+from chaos.waiting import free_port, wait_for
+
+TINY = Path(__file__).parents[1] / "scripts" / "tiny.py"
+WAIT_S = 200.0
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+class Machine:
+    """Runs commands in a folder. The run `runs/r` is slow until `finish` is called."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.run_dir = folder, folder / "runs" / "r"
+        self.events = EventWatcher(self.run_dir)
+        self.commands: list[Command] = []
+
+    def command(self, *words: str) -> Command:
+        self.commands.append(
+            Command(f"{os.getpid()}-{self.folder.name}-{len(self.commands)}", [*words], self.folder, {})
+        )
+        return self.commands[-1]
+
+    def start(self, *options: str, commits: int = 1) -> Command:
+        (self.folder / "hold").touch()
+        words = ("--name", "r", "--learners", "1", "--epochs", "60", "--strategy", "localsgd(every=16)", *options)
+        command = self.command("run", *words, str(TINY))
+        wait_for(lambda: len(self.events.of("VersionCommitted")) >= commits, "committed versions", WAIT_S)
+        return command
+
+    def finish(self, command: Command) -> str:
+        """Let the run go on at full speed, check its result, and return what the command has printed."""
+        (self.folder / "hold").unlink(missing_ok=True)
+        assert command.end(WAIT_S) == 0, command.errors.read_text()
+        summary = json.loads((self.run_dir / "summary.json").read_text())
+        assert summary["finished"] and summary["units"]["applied"] == 60 * 32 and summary["val_loss"] < 0.1
+        assert load_file(self.run_dir / "model.safetensors")
+        return command.errors.read_text()
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    machine = Machine(tmp_path)
+    yield machine
+    for command in machine.commands:
+        command.kill_all()
+
+
+@pytest.mark.parametrize("victim", ["synchronizer", "all"])
+def test_a_run_that_is_killed_while_it_writes_its_model_still_gets_one(machine: Machine, victim: str) -> None:
+    command = machine.start()
+    os.mkfifo(blocker := machine.run_dir / "model.safetensors.tmp")  # opening it blocks the synchronizer
+    (machine.folder / "hold").unlink()
+    wait_for(lambda: "is writing its model" in command.errors.read_text(), "the end of the training", WAIT_S)
+    assert not machine.events.of("RunFinished")
+    os.kill(pid := command.wait_for_process("synchronizer"), signal.SIGSTOP)
+    blocker.unlink()
+    if victim == "all":
+        command.kill_all()
+        command = machine.command("resume", "runs/r")
+    else:
+        os.kill(pid, signal.SIGKILL)
+    machine.finish(command)
+
+
+def test_damaged_files_of_a_stopped_run_are_named(machine: Machine, typed_in: Callable[..., Any]) -> None:
+    command = machine.start(commits=2)
+    command.process.send_signal(signal.SIGINT)
+    assert command.end(WAIT_S) == 0 and "model.safetensors" not in command.errors.read_text()
+    assert "the run was stopped or has crashed" in typed_in(machine.folder, "top", "runs/r")
+
+    copy = shutil.copytree(machine.run_dir, machine.folder / "copy")
+    for path in copy.glob("snapshot-*"):
+        path.write_bytes(b"")
+    hopeless = machine.command("resume", "copy")
+    assert hopeless.end(WAIT_S) == 1 and "and so are the snapshots before it" in hopeless.errors.read_text()
+    (copy / "journal.db").unlink()
+    assert "journal.db is missing or empty" in typed_in(machine.folder, "resume", "copy", code=2)
+    (copy / "run.json").write_text('{"run": ')
+    assert "run.json cannot be read" in typed_in(machine.folder, "resume", "copy", code=2)
+
+    *_, earlier, newest = (event["snapshot"] for event in machine.events.of("VersionCommitted"))
+    data = bytearray((machine.run_dir / newest).read_bytes())
+    data[-9] ^= 1
+    (machine.run_dir / newest).write_bytes(data)
+    warning = f"{newest} is damaged or missing, so the run continues with the model of {earlier}"
+    assert warning in machine.finish(machine.command("resume", "runs/r"))
+    assert warning in typed_in(machine.folder, "log", "runs/r")
+    assert warning in (machine.run_dir / "report.html").read_text()
+
+
+def test_a_live_run_is_only_resumed_with_take_over(machine: Machine, typed_in: Callable[..., Any]) -> None:
+    first = machine.start("--listen", address := f"127.0.0.1:{free_port()}")
+    refusal = typed_in(machine.folder, "resume", "runs/r", code=2)
+    assert f"process {first.process.pid} " in refusal and address in refusal and "--take-over" in refusal
+    second = machine.command("resume", "runs/r", "--take-over", "--listen", address)
+    assert first.end(WAIT_S) == 0 and "the run is stopped" in first.errors.read_text()
+    machine.finish(second)
+
+
+def test_a_run_whose_folder_is_taken_away_says_so(machine: Machine) -> None:
+    command = machine.start()
+    machine.run_dir.rename(machine.folder / "elsewhere")
+    assert command.end(WAIT_S) == 2
+    assert "was deleted or moved" in command.errors.read_text() and "Traceback" not in command.errors.read_text()
