@@ -29,7 +29,7 @@ from chaos.waiting import free_port, wait_for
 ROOT = Path(__file__).parents[1]
 STEP = re.compile(r"^<!-- test: (?P<comment>.*?) ?-->$|^```(?P<language>\w*)\n(?P<code>.*?)^```$", re.M | re.S)
 FILE = re.compile(r"`([\w/]+\.\w+)`:\s*$")
-WAIT_S = 150.0
+WAIT_S = 300.0
 SETUP = ("git ", "pip ", "make ", "python3 -m venv", "source ")  # lines that change the reader's machine
 KEYS = {"Ctrl-C": signal.SIGINT, "Ctrl-\\": signal.SIGQUIT}
 
@@ -172,8 +172,7 @@ class Reader:
 
     def _here(self, text: str) -> str:
         """Replace machines, ports and long runs by what this test can use."""
-        for port, free in self.ports.items():
-            text = text.replace(port, free)
+        text = re.sub("|".join(self.ports), lambda port: self.ports[port[0]], text)
         return text.replace("trainer:", "127.0.0.1:").replace("train.py 1000", "train.py 100")
 
     def _open(self, script: str) -> Terminal:

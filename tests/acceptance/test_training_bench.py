@@ -52,6 +52,6 @@ def test_plesio_and_its_peers_train_without_a_limit_and_without_permission(tmp_p
 @pytest.mark.network
 def test_the_guide_for_slow_links_compares_plesio_with_ddp_which_sends_more(tmp_path: Path) -> None:
     [command] = [step.text for step in steps(GUIDE) if "bench training" in step.text]
-    found = compare(tmp_path, *shlex.split(command)[3:], "--out", "out", "--mbps", "100")
+    found = compare(tmp_path, *shlex.split(command)[3:], "--out", "out", "--mbps", "100", "--until-loss", "3.7")
     sent = {row["method"]: float(row["MB/step"]) for row in found["table"]}
     assert sent["default"] < sent["ddp:fp16"] < sent["ddp"]

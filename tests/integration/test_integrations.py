@@ -62,7 +62,7 @@ def test_a_trainer_ends_its_schedule_with_the_data_and_saves_once(tmp_path: Path
 
 @pytest.mark.slow
 def test_a_killed_trainer_continues_at_the_step_of_the_run(tmp_path: Path) -> None:
-    train(tmp_path, "trainer.py", str(tmp_path), "kill", "max_steps=100")
+    train(tmp_path, "trainer.py", str(tmp_path), "kill", "max_steps=100", strategy="sync until rounds=60; decoupled")
     first, second = results(tmp_path)
     assert second["log"][0]["step"] > 5
     assert min(first["step"], second["step"]) >= 100

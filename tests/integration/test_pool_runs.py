@@ -84,13 +84,15 @@ def test_a_stopped_run_can_be_resumed(pool: PoolCommand) -> None:
 
 @pytest.mark.slow
 def test_a_run_of_higher_priority_takes_a_slot_and_gives_it_back_at_its_end(pool: PoolCommand) -> None:
-    low = pool.command("run", "--on", str(pool.folder), "--name", "low", *STRATEGY, "steady.py")
+    (slow := pool.folder / "slow").touch()
+    low = pool.command("run", "--on", str(pool.folder), "--name", "low", *STRATEGY, "steady.py", str(slow))
     pool.wait_for_tokens("low", 400)
     high = pool.command(
         "run", "--on", str(pool.folder), "--name", "high", "--learners", "1", "--priority", "5", *STRATEGY, "tiny.py"
     )
     assert high.wait(180) == 0
     assert pool.run("low")["state"] == "running", "the run ended before its slot was taken"
+    slow.unlink()
     assert low.wait(180) == 0
     for run, applied in (("low", 1024), ("high", 64)):
         units = units_of(pool, run)

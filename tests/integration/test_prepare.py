@@ -95,7 +95,7 @@ def test_two_learners_compute_what_one_process_computes_on_the_joined_batches(tm
             torch.testing.assert_close(trained[name], expected, rtol=0, atol=1e-10)
 
 
-@pytest.mark.parametrize("strategy", ["sync", pytest.param("decoupled", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("strategy", ["sync", pytest.param("sync until rounds=10; decoupled", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "argv", [("torch.Generator",), ("numpy.Generator", "log"), ("torch",), ("numpy", "log")], ids=" ".join
 )

@@ -56,7 +56,7 @@ def main(kind: str, out: str) -> None:
     run = plesio.join()
     model, *optimizers, loader = run.prepare(model, *optimizers, loader)
     killed, enough = Path(out, "killed"), Path(out, "enough")
-    returned, steps = killed.exists(), 0
+    returned, steps, logged = killed.exists(), 0, 0
     with Path(out, f"{run.index}.txt").open("a") as log:
         for _ in range(EPOCHS):
             for x, y in loader:
@@ -73,11 +73,12 @@ def main(kind: str, out: str) -> None:
                     scheduler.step()
                 if version_of(run) != before:  # otherwise the step was skipped
                     print(version_of(run), digest(model, optimizers), file=log, flush=True)
+                    logged += 1
                 steps += 1
                 if run.index == 1 and steps == STEPS and not returned:
                     killed.touch()
                     os.kill(os.getpid(), signal.SIGKILL)
-                if run.index == 1 and steps == 4 * STEPS:
+                if run.index == 1 and logged == 4 * STEPS:
                     enough.touch()
             if enough.exists():
                 return

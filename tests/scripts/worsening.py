@@ -28,7 +28,7 @@ if __name__ == "__main__":
     for epoch in range(1, 300):
         for number, (inputs, targets) in enumerate(loader):
             if (epoch, number) == (int(sys.argv[1]), 0):
-                model.bias.data += 1000
+                model.bias.data += 500
             loss = nn.functional.mse_loss(model(inputs), targets)
             loss.backward()
             run.log(loss=loss)

@@ -126,7 +126,10 @@ class LearnerEngine:
         participant.handle_until(
             lambda: bool(units.waiting) or units.none_free or units.open_request is None, time.monotonic() + ANSWER_S
         )
-        return units.waiting.popleft() if units.waiting and not self.arrivals.run_over else None
+        if not units.waiting or self.arrivals.run_over:
+            return None
+        self._request_ahead(dataset, 1, until_epoch)  # again, because the wait may have ended the former request
+        return units.waiting.popleft()
 
     def has_next(self, dataset: Dataset, until_epoch: int) -> bool:
         """Return whether this learner has a further unit. Wait until it knows, even while the coordinator restarts."""

@@ -27,7 +27,7 @@ def append(path: Path, data: bytes) -> int:
 
 def replace(path: Path, content: bytes) -> None:
     """Replace a file atomically, and sync it to disk. If this fails, keep the old file and raise OSError."""
-    temporary = path.with_name(path.name + ".tmp")
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")  # `plesio report` may run beside the run itself
     try:
         with temporary.open("wb") as file:
             file.write(content)
