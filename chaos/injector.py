@@ -48,6 +48,7 @@ class RunUnderTest:
         self.relay = Relay(("127.0.0.1", port + 1))
         self.watcher = EventWatcher(self.run_dir)
         self.joined: list[Command] = []
+        self.hung: list[int] = []  # ids of the processes whose scripts hang
         self.refused: list[Command] = []  # commands in `joined` whose learner the run must refuse in the end
         self.slow_relays: list[Relay] = []  # relays with limited speed; only one learner uses each of them
         self.tokens = training_script.SAMPLES * training_script.SETTINGS[strategy][0]
@@ -107,6 +108,13 @@ class RunUnderTest:
         """Tell whether the run has finished or failed."""
         return self.main.process.poll() is not None or bool(self.watcher.of("RunFinished"))
 
+    def kill_hung(self) -> None:
+        """Wait until the run is over, and then kill hung scripts. The command would give them up to five more minutes."""
+        for pid in self.hung:
+            wait_for(self.is_over, "the run finishes without the hung learner", END_S)
+            time.sleep(1.0)  # otherwise the command might not know yet that the run is over, and restart the learner
+            send_signal(pid, signal.SIGKILL)
+
     def close(self) -> None:
         """Kill all processes and close the relays."""
         for command in (self.main, *self.joined):
@@ -153,6 +161,7 @@ def _hang(run: RunUnderTest, fault: PlannedFault) -> InjectionRecord:
         wait_for(lambda: not request.exists() or run.is_over(), f"{name} hangs", START_S)
     if request.exists():
         raise FaultMissed(f"{fault.kind}: the run ended before {name} took another step")
+    run.hung.append(run.main.wait_for_process(name))
     unix_s = time.time()
     return InjectionRecord(kind=fault.kind, unix_s=unix_s, until_unix_s=unix_s, what=f"{name} hangs in {fault.way}")
 

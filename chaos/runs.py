@@ -79,6 +79,7 @@ def attempt_once(plan: FaultSchedule, undisturbed_loss: float | None, folder: Pa
                 injected.append(target.inject(fault))
         except FaultMissed as error:
             missed_fault = str(error)
+        target.kill_hung()
         problems += wrong_exits(target)
         if not problems:
             wait_for(lambda: not with_environment(f"{MARK}={mark}"), "no process outlives its command")

@@ -74,6 +74,9 @@ class PoolSupervisor(Supervisor):
             )  # fmt: skip
         return futures
 
+    def running_scripts(self) -> list[str]:
+        return [f"pool-{i}" for i, task in enumerate(self.learner_tasks) if not task.done()]
+
     async def _cancel_tasks(self) -> None:
         await asyncio.to_thread(self.client.cancel, [task.name for task in self.learner_tasks if not task.done()])
 

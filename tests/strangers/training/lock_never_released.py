@@ -1,8 +1,7 @@
 # run: plesio run --learners 2 --name r FILE
-# prints: ...learner-1 has made no progress for ... s...is here:
+# prints: ...learner-1 has taken no step for ... s...is here:
 # prints: File "...lock_never_released.py", line ..., in <module>
 # prints: lock.acquire()
-# prints: ...plesio ends learner-1 ...
 # prints: ...the run is finished...
 # prints: model:    runs/r/model.safetensors
 # never: Traceback

@@ -86,15 +86,34 @@ def test_the_units_of_a_hung_learner_go_to_another_one_and_it_can_join_again() -
     assert run.of(e.Rejoin) and not run.state.volatile.hung
 
 
+def test_a_restarted_learner_does_not_wait_for_ever_for_the_model_of_a_hung_one() -> None:
+    run = Pair()
+    run.push(A)
+    run.push(B)
+    run.give(s.Join(A, "x", "m", 10))
+    run.pause(60, B)
+    assert run.of(f.RolledBack)
+
+
+def test_a_learner_that_joins_again_after_a_pause_still_saves_for_the_run() -> None:
+    run = Pair()
+    run.push(A)
+    run.push(B)
+    run.give(s.Join(A, "x.1", "m", 10))
+    assert run.state.durable.first == A
+
+
 def test_a_learner_without_units_keeps_its_place_during_a_long_pause() -> None:
     run = Pair("localsgd")
     run.give(s.AskUnits(B, 1, 1, 8, Dataset(1, 1, 1)), s.AskUnits(B, 1, 2, 8, Dataset(1, 1, 1)))
     run.pause(100, A)
-    assert run.state.volatile.hung == {A: True} and not run.of(f.MemberEnded)
+    assert run.state.volatile.hung == {A: "pauses"} and not run.of(f.MemberEnded)
 
 
 @pytest.mark.parametrize("honest_rounds", [0, 3])
-@pytest.mark.parametrize("claim", [{"tokens": 2**47}, {"weight": 2.0**47}, {"tokens": 2**47, "steps": 2**44}])
+@pytest.mark.parametrize(
+    "claim", [{"tokens": 2**47}, {"weight": 2.0**47}, *({"tokens": 2**47, "steps": 2**n} for n in (17, 44))]
+)
 def test_a_learner_that_claims_huge_counts_does_not_own_the_merge(honest_rounds: int, claim: dict[str, Any]) -> None:
     run = Pair()
     for name in NAMES * honest_rounds:

@@ -98,7 +98,9 @@ def commit_now(tx: RunTransaction) -> None:
     asked_recently = tx.now_s - volatile.snapshot_s < UPLOAD_WAIT_S
     if volatile.donor and asked_recently and not tx.heartbeats(volatile.donor).suspected(tx.now_s):
         return
-    for member in _first_donors(tx) if initial else durable.live_members:
+    # learners that wait to leave come first: another one may be busy with work after its loop, or hang
+    donors = sorted(durable.live_members, key=lambda member: member.name not in volatile.leaving)
+    for member in _first_donors(tx) if initial else donors:
         if tx.is_ready(member.name) or (initial and not tx.heartbeats(member.name).suspected(tx.now_s)):
             volatile.donor, volatile.snapshot_s = member.name, tx.now_s
             tx.order(e.DonateState(member.name, member.generation, initial))
@@ -124,17 +126,22 @@ def _newest_can_return(tx: RunTransaction) -> bool:
 
 
 def let_learners_leave(tx: RunTransaction) -> None:
-    """Tell learners that asked to leave that they may exit. If only they hold the newest version, they must wait."""
+    """Tell learners that asked to leave that they may exit.
+
+    If only learners hold the newest version, they must wait until it is committed, or until others train on with it.
+    """
     durable, leaving = tx.durable, tx.volatile.leaving
     for name, generation in list(leaving.items()):
         others = [other for other in tx.ready_learners() if other not in leaving]
-        if others or durable.merged is None or not _newest_needs_learners(tx):
+        if (others and (durable.held or durable.merging)) or not newest_needs_learners(tx):
             recovery.end_member(tx, durable.members[name], "left")
             tx.order(e.Goodbye(name, generation))
 
 
-def _newest_needs_learners(tx: RunTransaction) -> bool:
+def newest_needs_learners(tx: RunTransaction) -> bool:
     """Return whether only learners have the parameters of the newest version, or of the version that is made now."""
+    if tx.durable.merged is None:
+        return False
     under_way = tx.durable.merging is not None or bool(tx.durable.held)
     return _only_learners_hold_newest(tx) or (under_way and tx.strategy().kind == "replicated")
 

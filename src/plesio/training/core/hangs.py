@@ -6,12 +6,16 @@ long the script has not called plesio. Heartbeats of a learner that hangs do not
 
 from __future__ import annotations
 
-from plesio.training.core import recovery
+from plesio.training.core import commits, recovery
 from plesio.training.core import stimuli as s
 from plesio.training.core.transaction import RunTransaction
 
 SHORTEST_S = 30.0  # a script that pauses for less time than this never counts as hung
 FACTOR = 4.0  # a script hangs if it pauses this many times as long as ever before
+# The states of a learner for which the run does not wait. They decide how long its script may go on after the run.
+HANGS = "hangs"
+STALLS = "stalls"  # it has lost its units, but it is the learner that saves for the run
+PAUSES = "pauses"  # it may only be saving, or doing other work after its training loop
 
 
 def deadline_s(longest_s: float) -> float:
@@ -28,9 +32,9 @@ def on_beat(tx: RunTransaction, beat: s.Beat) -> None:
         if beat.pause_s < SHORTEST_S:
             hung.pop(beat.name, None)
         elif not member.live:
-            hung[beat.name] = False
-        elif _is_left_behind(tx, beat):
-            hung.setdefault(beat.name, beat.name == tx.durable.first)
+            hung.setdefault(beat.name, STALLS)  # a restarted coordinator does not know more
+        elif not tx.durable.finished and _is_left_behind(tx, beat):
+            hung.setdefault(beat.name, PAUSES if beat.name == tx.durable.first else HANGS)
         if beat.name in hung:
             return
     tx.live_member(beat.name, beat.generation)
@@ -41,7 +45,7 @@ def _is_left_behind(tx: RunTransaction, beat: s.Beat) -> bool:
     pauses = tx.volatile.pauses
     if beat.pause_s < deadline_s(max(other.longest_s for other in pauses.values())):
         return False
-    return any(other.pause_s < SHORTEST_S / 2 and tx.is_ready(name) for name, other in pauses.items())
+    return any(x.pause_s < SHORTEST_S / 2 and not tx.heartbeats(x.name).suspected(tx.now_s) for x in pauses.values())
 
 
 def take_units_back(tx: RunTransaction) -> None:
@@ -50,13 +54,18 @@ def take_units_back(tx: RunTransaction) -> None:
         if member.name in tx.volatile.hung:
             if tx.durable.unit_table.leased_to(member.name, member.generation):
                 recovery.end_member(tx, member, "hung")
+                if tx.volatile.hung[member.name] == PAUSES:
+                    tx.volatile.hung[member.name] = STALLS
         elif tx.heartbeats(member.name).silent(tx.now_s):
             recovery.end_member(tx, member, "silent")
 
 
 def on_all_ended(tx: RunTransaction, _: s.AllEnded) -> None:
-    """Let the run finish without the learners that hang, because all other scripts have ended."""
-    tx.volatile.all_ended = True
-    for member in tx.durable.live_members:
-        if member.name in tx.volatile.hung:
-            recovery.end_member(tx, member, "hung")
+    """Record that the scripts have ended. If all remaining learners pause for too long, finish the run without them."""
+    volatile, members = tx.volatile, tx.durable.live_members
+    volatile.all_ended = True
+    overdue = {name for name, beat in volatile.pauses.items() if beat.pause_s >= deadline_s(beat.longest_s)}
+    if tx.durable.finished or commits.newest_needs_learners(tx) or any(m.name not in overdue for m in members):
+        return
+    for member in members:
+        recovery.end_member(tx, member, "hung" if volatile.hung.setdefault(member.name, PAUSES) == HANGS else "left")

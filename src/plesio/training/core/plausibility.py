@@ -11,8 +11,11 @@ from plesio.training.core import recovery
 from plesio.training.core import stimuli as s
 from plesio.training.core.transaction import RunTransaction
 
-SAMPLE_TOKENS, STEP_TOKENS, STEPS = 1 << 21, 1 << 30, 1 << 24  # no sample, step or push contains more than this
-TOKEN_FACTOR, STEP_FACTOR = 64, 4096  # a push may exceed the largest ones of all other learners by these factors,
+SAMPLE_TOKENS, PUSH_TOKENS, PUSH_STEPS = 1 << 21, 1 << 34, 1 << 24  # no sample or push contains more than this
+STEP_FACTOR, PUSH_FACTOR = (
+    64,
+    4096,
+)  # a step and a delta may exceed the largest ones of all other learners by these factors,
 KNOWN_PUSHES = 3  # if they have sent this many; a first push can be unusually small
 REJECTIONS, RECENT = 3, 100  # a learner must leave the run after this many rejected pushes within RECENT versions
 
@@ -22,13 +25,15 @@ def bounded(tx: RunTransaction, push: Contribution) -> Contribution:
     durable, largest, name = tx.durable, tx.volatile.largest_pushes, push.contributor
     unit_size = durable.dataset.unit_size if durable.dataset is not None else 1
     units = sum(map(len, (*push.ended, *push.begun)))
-    most_tokens, most_steps = min(STEP_TOKENS, SAMPLE_TOKENS * unit_size * units or STEP_TOKENS), STEPS
+    in_step, in_push, most_steps = SAMPLE_TOKENS * unit_size * units or PUSH_TOKENS, PUSH_TOKENS, PUSH_STEPS
     others = [found for other, found in largest.items() if other != name and durable.members[other].seq >= KNOWN_PUSHES]
     usual_tokens, usual_steps = (max(counts) for counts in zip((unit_size, 1), *others, strict=True))
     if others:
-        most_tokens, most_steps = min(most_tokens, TOKEN_FACTOR * usual_tokens), STEP_FACTOR * usual_steps
+        factor = PUSH_FACTOR if durable.timeline.at(push.base.number + 1).sends == "delta" else STEP_FACTOR
+        in_step, most_steps = min(in_step, STEP_FACTOR * usual_tokens), factor * usual_steps
+        in_push = most_steps * usual_tokens
     tokens = int(max(push.tokens, push.weight)) // max(1, push.steps)  # of one step
-    if tokens <= most_tokens and push.steps <= most_steps:
+    if tokens <= in_step and push.tokens <= in_push and push.steps <= most_steps:
         if tokens:
             before = largest.get(name, (0, 0))
             largest[name] = max(before[0], tokens), max(before[1], push.steps)

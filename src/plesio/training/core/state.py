@@ -40,9 +40,8 @@ class Member(msgspec.Struct):
     voided: list[int] = []  # numbers of pushes that were refused or rolled back
     request: int = 0  # number of the newest request that was answered with units
     granted: tuple[Span, ...] = ()  # the units in the answer to request number `request`
-    joined: int = 0  # number of the run's newest version when this generation joined
+    joined: int = 0  # number of the run's newest version when the process first joined
     ended_at: int = 0  # the run's `fact_count` when the member ended
-    sent_back: bool = False  # whether this generation ended although its process is expected to join again
 
     def void(self, seq: int) -> None:
         """Record that push number `seq` was refused or rolled back."""
@@ -143,7 +142,7 @@ def _model_declared(state: DurableRun, fact: f.ModelDeclared) -> None:
 def _member_joined(state: DurableRun, fact: f.MemberJoined) -> None:
     joined = state.merged.number if state.merged is not None else 0
     former = state.members.get(fact.name)
-    if former is not None and former.sent_back and process_of(former.incarnation) == process_of(fact.incarnation):
+    if former is not None and process_of(former.incarnation) == process_of(fact.incarnation):
         joined = former.joined  # so that the same learner goes on saving for the run; see `DurableRun.first`
     state.members[fact.name] = Member(fact.name, fact.generation, fact.incarnation, joined=joined)
     _forget_ended_members(state)
@@ -165,7 +164,6 @@ def _forget_ended_members(state: DurableRun) -> None:
 def _member_ended(state: DurableRun, fact: f.MemberEnded) -> None:
     member = state.members[fact.name]
     member.live, member.ended_at = False, state.fact_count
-    member.sent_back |= fact.reason in ("hung", "diverged")
     _take_back_leases(state, fact.returned, fact.partial)
 
 
@@ -302,8 +300,6 @@ def _setback(state: DurableRun, fact: f.MomentumRemoved | f.WentBack) -> None:
     state.losses.held_out.high = 0  # the next decision needs new measurements
     if isinstance(fact, f.WentBack):
         state.snapshot, state.losses.held_out.newest = fact.snapshot, fact.best_loss
-        for member in state.live_members:
-            member.sent_back = True
 
 
 def _incident(state: DurableRun, fact: f.Incident) -> None:

@@ -42,7 +42,7 @@ class VolatileRun(msgspec.Struct):
     evaluations: dict[str, Evaluation] = {}  # name of a call of `Run.evaluate_on` -> its parts and results
     first_pushes: dict[str, FirstPushes] = {}  # by learner; `same_data.find` compares them
     pauses: dict[str, s.Beat] = {}  # by live learner: its newest heartbeat, which describes the pauses of its script
-    hung: dict[str, bool] = {}  # learners that hang; True if the learner may only be saving for the run
+    hung: dict[str, str] = {}  # learners for which the run does not wait, each with its state; see core/hangs.py
     largest_pushes: dict[str, tuple[int, int]] = {}  # by live learner: (most tokens in a step, most steps in a push)
     rejections: dict[str, list[int]] = {}  # by learner: the committed version's number at each recent PushRejected
     ordered_model: e.WriteModel | None = None  # the newest order to write the run's result

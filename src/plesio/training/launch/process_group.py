@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import secrets
 import shutil
 import time
@@ -25,6 +26,7 @@ from plesio.processes.local import LocalLauncher
 from plesio.processes.restarts import RestartPolicy, describe_exit
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
+from plesio.training.core import hangs
 from plesio.training.core import stimuli as s
 from plesio.training.launch import gpus
 from plesio.training.launch.waits import WaitReporter
@@ -41,7 +43,7 @@ SCRIPT_MODULES = (
 )  # fmt: skip
 WAITS_S = 1.0  # seconds between two checks for learners that keep the run waiting
 AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for the end of the scripts
-HUNG_S = 20.0  # the same for scripts that hang
+HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}  # the same, for scripts that hang
 FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
 
 
@@ -102,24 +104,27 @@ class ProcessGroup:
         """The processes that run the user's script."""
         return [c for c in self.children.values() if c.learner]
 
-    def only_hung_left(self) -> list[str]:
-        """Return the learners that have not ended, if all of them hang; otherwise []."""
-        left = [c.name for c in self.learners if not c.done]
-        hung = {x.name for x in self.status.learners if x.state == "hangs"} if self.status is not None else set()
-        return left if hung.issuperset(left) else []
+    def unfinished(self) -> dict[str, str]:
+        """Return the learners whose scripts have not ended, each with its state in the newest status."""
+        states = {x.name: x.state for x in self.status.learners} if self.status is not None else {}
+        return {name: states.get(name, "") for name in self.running_scripts()}
+
+    def running_scripts(self) -> list[str]:
+        return [c.name for c in self.learners if not c.done]
 
     async def wait_for_scripts(self) -> None:
-        """After the run is finished, wait for a limited time until the scripts have ended."""
-        began_s, told = time.monotonic(), False
-        while not all(c.done for c in self.learners) and not self.stop_requested.is_set():
-            hung = self.only_hung_left()
-            if hung and not told:
-                told = True
-                self.say(
-                    f"the model is saved; plesio ends {', '.join(hung)} within {HUNG_S:.0f} s, because the script hangs"
-                )
-            if time.monotonic() - began_s > (HUNG_S if hung else AFTER_RUN_S):
-                await self.stop([self.children[name] for name in hung], 0.0)
+        """After the run is finished, wait until the scripts have ended. Kill scripts that hang; see HUNG_S."""
+        until_s, hung = time.monotonic() + AFTER_RUN_S, False
+        while (left := self.unfinished()) and not self.stop_requested.is_set():
+            was_hung, hung = hung, all(state in HUNG_S for state in left.values())
+            if hung != was_hung:
+                wait_s, names = max(HUNG_S.get(state, AFTER_RUN_S) for state in left.values()), ", ".join(left)
+                until_s = time.monotonic() + wait_s
+                if hung:
+                    plan = f"ends {names} in {wait_s:.0f} s" if wait_s < math.inf else f"waits for {names}"
+                    self.say(f"the model is saved; plesio {plan}; press Ctrl-C to end the script now")
+            if time.monotonic() > until_s:
+                await self.stop(self.learners if hung else [], 0.0)
                 return
             await asyncio.sleep(0.1)
 

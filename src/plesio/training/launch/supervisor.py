@@ -19,6 +19,7 @@ import msgspec
 from plesio.errors import PortInUse, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
+from plesio.training.core import hangs
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch.faults import InjectedFault
@@ -118,11 +119,19 @@ class Supervisor(ProcessGroup):
             self.spawn(self._conclude())
 
     async def _finish_without_hung(self) -> None:
-        """Ask the coordinator to finish the run whenever some scripts have ended, and all others hang."""
-        while not self.finished.is_set():
-            if self.only_hung_left() and any(c.done for c in self.learners) and not self.ending:
-                self.send(s.AllEnded())
+        """Ask the coordinator to finish the run whenever some scripts have ended, and all others pause for too long."""
+        while not self.finished.is_set() and not self.ending:
+            left, status = self.unfinished(), self.status
+            if status is not None and 0 < len(left) < self.plan.spec.learners:
+                if set(left.values()) == {hangs.HANGS} and not status.live:
+                    await self._conclude()
+                elif left.keys() <= {x.name for x in status.learners if x.stack and self.may_leave_behind(x.state)}:
+                    self.send(s.AllEnded())
             await asyncio.sleep(0.5)
+
+    def may_leave_behind(self, state: str) -> bool:
+        """Return whether the run may finish while a learner in this state pauses."""
+        return self.plan.local or state in (hangs.HANGS, hangs.STALLS)  # a pool soon ends the tasks of a finished run
 
     async def _conclude(self) -> None:
         """All scripts have ended: ask the coordinator to finish the run. If it is not finished after CONCLUDE_S, stop it."""
@@ -151,7 +160,7 @@ class Supervisor(ProcessGroup):
                 await self._drain()
             else:
                 self.say("stopping; no learner has joined the run yet")
-        if self.finished.is_set():
+        if self.finished.is_set() and self.plan.local:
             await self.wait_for_scripts()
         grace_s = 0.0 if self.stop_requested.is_set() and self.error is None else GRACE_S  # Ctrl-C: do not wait
         await self.stop(self.learners, grace_s)

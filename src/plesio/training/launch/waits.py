@@ -12,14 +12,14 @@ from collections.abc import Collection, Iterator
 import msgspec
 
 from plesio.training import protocol as m
+from plesio.training.core import hangs
 
 AGAIN = 4.0  # print a line again when the wait is this many times as long as when it was last printed
 SLOW = 5.0  # report a step when it takes this many times as long as usual
-HUNG = ("hangs", "pauses")  # states of a learner for which the run does not wait; see core/hangs.py
+HUNG = (hangs.HANGS, hangs.STALLS, hangs.PAUSES)
 STATES = {  # state in which a learner takes no steps -> (what to print, after how many seconds)
     "joining": ("{names} {have} joined, and {are} waiting for the run's model", 5.0),
     "silent": ("nothing was heard from {names} for {for_s:.0f} s", 5.0),
-    "pauses": ("{names} {are} still pausing; plesio waits, because this learner may be saving for the run", 30.0),
     "evaluating": ("{names} {are} measuring the held-out loss", 10.0),
     "between epochs": ("{names} {have} ended an epoch, and not begun the next one for {for_s:.0f} s", 10.0),
 }
@@ -64,13 +64,13 @@ class WaitReporter:
 
     def _hangs(self, status: m.Status | None) -> Iterator[str]:
         """Yield a text for each learner whose script has begun to hang, or whose state has changed since then."""
-        rows = [x for x in status.learners if x.stack] if status is not None and not status.finished else []
+        rows = [x for x in status.learners if x.stack and (x.state in HUNG or not status.finished)] if status else []
         for x in rows:
             if self._stuck.get(x.name) != (x.state in HUNG):
-                effect = "; the other learners go on without it" if x.state in HUNG else ""
+                effect = "; the run goes on without it" if x.state in HUNG else ""
                 stack = "".join(c if c.isprintable() or c == "\n" else "?" for c in x.stack)
                 where = "" if x.name in self._stuck else f"; plesio restarts it if you kill it; its {stack}"
-                yield f"{x.name} has made no progress for {x.pause_s:.0f} s{effect}{where}"
+                yield f"{x.name} has taken no step for {x.pause_s:.0f} s{effect}{where}"
         self._stuck = {x.name: x.state in HUNG for x in rows}
 
 
@@ -86,7 +86,7 @@ def _find(starting: Collection[str], running: Collection[str], status: m.Status 
         yield Reason(name, "starting", "{names} {are} importing torch")
     rows = [x for x in status.learners if x.state != "gone"] if status is not None else []
     if status is not None and status.finished:
-        for name in sorted(set(running) - {x.name for x in rows if x.state == "hangs"}):
+        for name in sorted(set(running) - {x.name for x in rows if x.state in HUNG}):
             yield Reason(name, "over", "the run is over, but {names} still {have} work to do after the training loop")
         return
     if status is not None and status.saving:

@@ -18,6 +18,7 @@ from plesio.errors import UserError
 from plesio.training.learner.optimizer_objects import same_random_numbers, stand_in, with_inner
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.optimizers import (
+    NEEDS_STATE,
     MeanStep,
     export_state,
     from_tensor,
@@ -74,6 +75,7 @@ class UserOptimizers:
         self._early: list[tuple[list[Tensor], bytes]] = []  # postponed `apply` calls: their optimizer is not made yet
         for optimizer in optimizers:
             self._add(optimizer)
+        self._needs_state = any(optimizer.state for optimizer in self.steppers)
         self._initial = self._settings()
 
     def _add(self, optimizer: Optimizer) -> None:
@@ -313,7 +315,8 @@ class UserOptimizers:
     def export(self) -> dict[str, Tensor]:
         """Copy the optimizers' states and settings into named tensors, for a learner that joins later."""
         settings = to_tensor([self._initial, self._settings()])
-        return {**export_state(self.steppers, self.parameters), SETTINGS: settings}
+        mark = {NEEDS_STATE: torch.ones(1)} if self._needs_state else {}
+        return {**export_state(self.steppers, self.parameters), SETTINGS: settings, **mark}
 
     def load(self, tensors: Mapping[str, Tensor]) -> None:
         """Load the states and settings that `export` of another learner has returned.

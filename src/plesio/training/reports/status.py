@@ -97,7 +97,7 @@ class StatusBoard:
         heartbeats = state.volatile.heartbeats.get(name)
         shown = self.latest.get(name, m.Metrics(name, 0))
         if name in state.volatile.hung:
-            status = "pauses" if state.volatile.hung[name] else "hangs"
+            status = state.volatile.hung[name]
         elif not member.live:
             status = "gone"
         elif heartbeats is None or heartbeats.suspected(now_s):

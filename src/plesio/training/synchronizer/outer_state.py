@@ -54,7 +54,7 @@ class OuterState:
         self._feedback: Any = None
         self._change_state: Any = None
         self._mean = torch.empty(0)  # memory that `_average` reuses for its result
-        self._largest_parameter = self._largest_delta = 0.0  # of the loaded model, and of accepted deltas since then
+        self._largest_parameter = self._largest_delta = 0.0  # of the loaded model, and of all accepted deltas
 
     @property
     def parameter_bytes(self) -> int:
@@ -73,6 +73,7 @@ class OuterState:
         self.buffers = buffers.frozen(self.buffers) | _buffers_in(tensors)
         self.files = {k: v for k, v in tensors.items() if k.startswith(FILE)}
         self._largest_parameter = _largest(self.theta)
+        self._largest_delta = float(tensors.get("largest_delta", 0.0))
         self.served = self._feedback = self._change_state = None
         self.codec, self._changes = map(self.layout.bound, (self.codec, self._changes))
 
@@ -83,6 +84,7 @@ class OuterState:
             "shadow": self.shadow,
             "momentum": self.momentum,
             "agreement": self.agreement,
+            "largest_delta": torch.tensor(self._largest_delta),
             **{buffers.PREFIX + name: buffer for name, buffer in buffers.copy(self.buffers).items()},
             **self.files,
         }
@@ -119,7 +121,7 @@ class OuterState:
         layout, theta, tensors = unpack_state(data)
         if self.layout is not None and layout.signature() != self.layout.signature():
             raise CodecError("the uploaded state belongs to another model")
-        if "shadow" in tensors or "momentum" in tensors:
+        if tensors.keys() & {"shadow", "momentum", "agreement", "largest_delta"}:
             raise CodecError("the uploaded state contains the outer optimizer's state, which learners do not have")
         if not bool(theta.isfinite().all()):
             raise CodecError("the uploaded state contains NaN or Inf")

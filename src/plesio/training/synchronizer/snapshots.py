@@ -75,10 +75,11 @@ def read(folder: Path, name: str, code: str) -> bytes | None:
 def read_or_earlier(folder: Path, name: str, digests: dict[str, str]) -> tuple[str, bytes]:
     """Return (name, bytes) of this snapshot or, if it is damaged or missing, of the newest intact one before it.
 
+    A run that went back to its best version also has later snapshots; they come last.
     digests: by name, oldest first. Raises StoreError if no snapshot is intact.
     """
     earlier = list(itertools.takewhile(name.__ne__, digests))
-    for one in (name, *reversed(earlier)):
+    for one in dict.fromkeys((name, *reversed(earlier), *reversed(digests))):
         if (data := read(folder, one, digests.get(one, ""))) is not None:
             return one, data
     raise StoreError(f"{folder / name} is damaged or missing, and so are the snapshots before it; {RESTORE}")

@@ -26,6 +26,7 @@ SERVED: dict[str, tuple[type[torch.optim.Optimizer], tuple[str, ...]]] = {
 }
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")  # settings that do not change a step's result
 Setting = bool | int | float | tuple[float, ...]
+NEEDS_STATE = "optim.needs_state"  # names a tensor that marks optimizers which have a state before their first step
 NOT_TRAINED = -1  # index for a parameter that belongs to the optimizer, but not to the trained model
 
 
@@ -209,8 +210,8 @@ def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequen
 
 
 def without_state(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors without those from `export_state`. The optimizers' settings remain."""
-    return {name: value for name, value in tensors.items() if not _is_state(name)}
+    """Return the tensors without those from `export_state`. The settings remain, and with NEEDS_STATE everything."""
+    return {name: value for name, value in tensors.items() if NEEDS_STATE in tensors or not _is_state(name)}
 
 
 def _is_state(name: str) -> bool:
