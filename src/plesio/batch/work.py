@@ -18,6 +18,7 @@ import msgspec
 
 from plesio.batch import records
 from plesio.errors import UserError
+from plesio.pool.worker import modules
 from plesio.pool.worker.functions import Functions
 
 CHECK = f"{__name__}:check"
@@ -54,6 +55,9 @@ def prepare(fn: str, batched: bool) -> Prepared:
     if inspect.iscoroutinefunction(call):
         raise UserError(f"{fn!r} is a coroutine function; give an ordinary function, which may call asyncio.run")
     return Prepared(found, batched)
+
+
+modules.on_unload.append(prepare.cache_clear)
 
 
 def check(fn: str, batched: bool, form: str) -> str:

@@ -22,6 +22,7 @@ from plesio.pool.address import (
     RunningPool,
     announce,
     bind_socket,
+    check_disk,
     folder_lock,
     reachable_host,
     running_pool,
@@ -30,6 +31,7 @@ from plesio.pool.address import (
     withdraw,
 )
 from plesio.pool.host import PoolHost
+from plesio.pool.worker.modules import record_imports
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
 from plesio.wire.tls import load
@@ -68,6 +70,7 @@ def serve(
         folder.mkdir(parents=True, exist_ok=True)
         with folder_lock(folder):
             _check_free(folder, given_folder)
+            check_disk(folder)
             token = tokens.read_or_create(token_path)
             http_token = "" if http_address is None else tokens.read_or_create(folder / HTTP_TOKEN)
             web = None if http_address is None else _listen(http_address, "--http")
@@ -175,6 +178,7 @@ def join(
         raise UserError(f"--name {name!r} is not allowed: use letters, digits, dots and dashes, but not 'here'")
     token, files = tokens.read(token_file), load(tls) if tls else None
     _add_current_folder()
+    record_imports()
     for module in modules:
         _import(module)
     folder = runs / f"joined-{name}" / "logs"

@@ -12,9 +12,12 @@ from typing import Literal
 
 import msgspec
 
+from plesio.errors import StoreError
+
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
 SOCKET = "socket"  # the pool's Unix socket, in the same folder; it is three times as fast as TCP
 BACKLOG = 128
+MIN_FREE_BYTES = 1 << 18  # a disk with less free space is full
 MAX_PATH_BYTES = 100  # if the path of the Unix socket would be longer, the pool uses only TCP
 
 
@@ -99,6 +102,21 @@ def folder_lock(folder: Path) -> Iterator[None]:
     with (folder / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
+
+
+def disk_problem(folder: Path) -> str:
+    """Return a message if the disk of a pool's folder is full, otherwise ''. The logs on that disk cannot tell it."""
+    with contextlib.suppress(OSError):
+        disk = os.statvfs(folder)
+        if disk.f_blocks and disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES:
+            return f"the disk of {folder} is full; free some space and start the pool again, or choose another folder"
+    return ""
+
+
+def check_disk(folder: Path) -> None:
+    """Raise StoreError if the disk of a pool's folder is full."""
+    if problem := disk_problem(folder):
+        raise StoreError(problem)
 
 
 def running_pool(folder: Path) -> RunningPool | None:

@@ -20,7 +20,7 @@ import msgspec
 from plesio import registry
 from plesio.clock import SystemClock
 from plesio.errors import PlesioError, UserError
-from plesio.pool.address import HostSettings, reachable_host, socket_path, withdraw
+from plesio.pool.address import HostSettings, disk_problem, reachable_host, socket_path, withdraw
 from plesio.pool.coordinator import PoolCoordinator
 from plesio.pool.core.transaction import Policies
 from plesio.pool.http_process import WebSettings, become_web_server
@@ -135,7 +135,7 @@ class PoolHost:
 
 
 def _last_log_line(process: ForkedProcess) -> str:
-    return logs.last_line(process.log) or f"see {process.log}"
+    return disk_problem(process.log.parents[1]) or logs.last_line(process.log) or f"see {process.log}"
 
 
 def main() -> None:

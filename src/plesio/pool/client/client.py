@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
 from plesio.errors import UserError
@@ -77,6 +77,8 @@ class Client:
         If an option is None, the function's default applies, which `plesio.task` sets.
         Raises UserError if workers cannot import the function, and CannotSend if an argument cannot be sent.
         """
+        while type(fn) is functools.partial:
+            fn, args, kwargs = fn.func, (*fn.args, *args), fn.keywords | (kwargs or {})
         recipe = self._recipe(fn, queue, priority, timeout_s, retries, requires, yields_s)
         if any(type(arg) is Future for arg in args) or kwargs:
             args = tuple(_refer(arg) for arg in args)
@@ -85,7 +87,7 @@ class Client:
         return self._submitter.submit(recipe, data, needs, key, delay_s, block, on_durable)
 
     def _recipe(self, fn: Any, *options: Any) -> Recipe:
-        plain = all(option is None for option in options)
+        plain = all(option is None for option in options) and isinstance(fn, Hashable)
         recipe = self._recipes.get(fn) if plain else None
         if recipe is None:
             names = ("queue", "priority", "timeout_s", "retries", "requires", "yields_s")

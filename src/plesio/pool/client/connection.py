@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from plesio.errors import AccessRefused, PlesioError, TaskFailed, UserError, WireError
+from plesio.errors import PlesioError, TaskFailed, UserError, WireError
 from plesio.pool import protocol as m
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import Address, dial
@@ -205,7 +205,7 @@ class PoolConnection:
         """Connect, and repeat all messages that the pool has not confirmed. `broken`: the connection to replace, if any."""
         try:
             answer = dial(self.address, self._hello, lambda: self._closed, FIRST_S if broken is None else None)
-        except (AccessRefused, WireError) as error:  # no retry here: `dial` has retried if that can help
+        except PlesioError as error:  # no retry here: `dial` has retried if that can help
             self._error = error
             self._end_all(error)
             if broken is None:
@@ -245,8 +245,10 @@ class PoolConnection:
                 lambda: not (submissions.unconfirmed or messages.settling() or self.locks.unsettled()), CLOSE_S
             )
         if submissions.unconfirmed:
-            lost = f"{submissions.unconfirmed} tasks or messages may be lost: the pool did not accept them in time"
-            print(f"plesio: {lost}; to wait for longer, call flush() before close()", file=sys.stderr, flush=True)
+            why = self._error or "the pool did not accept them in time; to wait for longer, call flush() before close()"
+            print(
+                f"plesio: {submissions.unconfirmed} tasks or messages may be lost: {why}", file=sys.stderr, flush=True
+            )
         self._closed = True
         self._wake.set()
         if self._channel is not None:

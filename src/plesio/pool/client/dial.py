@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.reconnect import connect_and_serve
 from plesio.wire.tls import Tls
 
+WARN_S = 20.0  # a client tells the user when it has tried to reconnect for this long
 WELCOME_S = 5.0  # how long the pool may take to answer the first message of a new connection
 
 
@@ -43,7 +45,7 @@ def dial(
     Returns None if `closed()` becomes true. Raises AccessRefused if the pool refuses the client, and WireError after
     `timeout_s` seconds. With timeout_s=None, there is no limit.
     """
-    began_s = time.monotonic()
+    began_s, warned = time.monotonic(), False
 
     def attempt() -> Welcome | None:
         if closed():
@@ -52,6 +54,10 @@ def dial(
         return channel, *_introduce(channel, hello())
 
     def on_failed(error: Exception) -> None:
+        nonlocal warned
+        if timeout_s is None and not warned and time.monotonic() - began_s > WARN_S:
+            warned = True
+            print(f"plesio: waiting for the pool at {to} ({error}); see its output for the reason", file=sys.stderr)
         if timeout_s is not None and time.monotonic() - began_s > timeout_s:
             raise WireError(f"no pool answers at {to}: {error}; check that the pool runs at this address") from error
         if to.restart is not None:

@@ -18,6 +18,8 @@ from plesio.pool.address import (
     RunningPool,
     announce,
     bind_socket,
+    check_disk,
+    disk_problem,
     folder_lock,
     running_pool,
     socket_path,
@@ -28,6 +30,7 @@ from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
+from plesio.pool.worker.functions import refuse_during_import
 from plesio.processes import logs
 from plesio.wire.tls import load
 from plesio.wire.token_file import read, read_or_create
@@ -55,6 +58,7 @@ def connect(
 
     Raises UserError for a wrong argument, AccessRefused if the pool refuses the client, WireError if no pool answers.
     """
+    refuse_during_import()
     if not url and (pool := context.pool()) is not None:
         url, token_file, tls = pool.url, pool.token_file, pool.tls
     if url:
@@ -78,6 +82,7 @@ def attach(folder: str | Path, *, patient: bool = True) -> Client:
     `patient`: if a task's queue is full, submit the task again until the queue has room. With patient=False, the task's
     Future raises QueueFull.
     """
+    refuse_during_import()
     found = running_pool(Path(folder))
     if found is None:
         raise UserError(
@@ -112,9 +117,12 @@ class EmbeddedPool:
 
     def start(self) -> RunningPool:
         """Return the pool that runs in this folder. If none runs, start one."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        with folder_lock(self.folder):
-            self.address = running_pool(self.folder) or self._start()
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            with folder_lock(self.folder):
+                self.address = running_pool(self.folder) or self._start()
+        except OSError as error:
+            raise UserError(f"cannot start a pool in {self.folder}: {error.strerror}; choose another folder") from error
         return self.address
 
     def restart(self) -> None:
@@ -126,12 +134,15 @@ class EmbeddedPool:
                 return  # the process still runs: it is starting, or it will end soon
             if code > 0:
                 raise WireError(f"the pool in {self.folder} ended: {self.last_log_line()}")
+        if running_pool(self.folder) is None and (problem := disk_problem(self.folder)):
+            raise WireError(f"the pool in {self.folder} ended: {problem}")
         with folder_lock(self.folder):
             if self.address.embedded and running_pool(self.folder) is None:
                 with contextlib.suppress(OSError):  # if the port is still in use, the client soon calls `restart` again
                     self._start(self.address.port)
 
     def _start(self, port: int = 0) -> RunningPool:
+        check_disk(self.folder)
         listener = socket.create_server(("127.0.0.1", port), backlog=128)
         token_file = self.folder / "token"
         local = bind_socket(self.folder)
@@ -162,7 +173,7 @@ class EmbeddedPool:
         return pool
 
     def last_log_line(self) -> str:
-        """Return the last line that the pool's processes logged."""
+        """Return the last line that the pool's processes logged, or a message that the disk is full."""
         folder = self.folder / "logs"
         lines = (logs.last_line(folder / f"{name}.log") for name in ("host", "coordinator"))
-        return next((line for line in lines if line), f"see the logs in {folder}")
+        return disk_problem(self.folder) or next((line for line in lines if line), f"see the logs in {folder}")

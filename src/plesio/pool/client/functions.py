@@ -6,12 +6,14 @@ import functools
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Literal, TypeVar
 
 from msgspec.structs import replace
 
 from plesio.errors import UserError
-from plesio.pool.core.options import DEFAULT_QUEUE, Recipe
+from plesio.pool.core.options import DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe
+from plesio.pool.worker import modules
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -49,7 +51,18 @@ def name_of(function: str | Callable[..., Any]) -> str:
         if not module or not path:
             raise UserError(f"{function!r} is not the name of a function; write package.module:function")
         return function
-    return _name(function)
+    owner = getattr(function, "__self__", None)
+    if owner is not None and not isinstance(owner, (type, ModuleType)):
+        raise UserError(
+            f"{function.__qualname__} is a method of an object, and workers would not get the object; submit a function "
+            "at the top level of a module, and pass the object's data as arguments"
+        )
+    if not callable(function) or not hasattr(function, "__qualname__"):
+        raise UserError(
+            f"a task needs a function, but got an object of type {type(function).__name__}; write submit(function, "
+            "arguments), with a function at the top level of a module"
+        )
+    return _identify(function)[0]
 
 
 def from_anywhere(name: str) -> str:
@@ -61,20 +74,35 @@ def from_anywhere(name: str) -> str:
 
 
 @functools.lru_cache(maxsize=1024)
-def _name(function: Callable[..., Any]) -> str:
-    module, path = getattr(function, "__module__", None), getattr(function, "__qualname__", "")
+def _identify(function: Callable[..., Any]) -> tuple[str, str]:
+    """Return the name of a function, and the digest of its file. An installed function has the digest ''."""
+    module, path = getattr(function, "__module__", None), function.__qualname__
+    owner = getattr(function, "__self__", None)
+    if isinstance(owner, type):  # an inherited class method has the name of the base class
+        module, path = owner.__module__, f"{owner.__qualname__}.{function.__name__}"
     if not module or not path or "<" in path:
         shown = path or type(function).__name__
         raise UserError(
             f"workers cannot import {shown}, because it is created while the program runs; "
             "define it at the top level of a module"
         )
-    if module == "__main__":
-        file = getattr(sys.modules["__main__"], "__file__", None)
-        if file is None:
-            raise UserError(f"workers cannot import {path} from an interactive session; define it in a file")
-        return f"{Path(file).resolve()}:{path}"
-    return f"{module}:{path}"
+    name = modules.import_name(module)
+    if not name:
+        raise UserError(f"workers cannot import {path} from an interactive session; define it in a file")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, part, None)
+    if found != function:
+        raise UserError(
+            f"workers would import another function under the name {path}, because it was wrapped or replaced while the "
+            "program ran; apply decorators with @ where the function is defined"
+        )
+    file = getattr(sys.modules[module], "__file__", None) or ""
+    users = file.endswith(".py") and not modules.is_installed(file)
+    return f"{name}:{path}", modules.digest_of(sys.modules[module]) if users else ""
+
+
+modules.on_unload.append(_identify.cache_clear)
 
 
 def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Recipe:
@@ -87,4 +115,7 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
     for option in ("timeout_s", "retries", "yields_s"):
         if getattr(recipe, option) < 0:
             raise UserError(f"{option} is {getattr(recipe, option)}; it must not be negative")
+    if not any(tag.startswith(RESERVED) for tag, _ in recipe.requires):  # a reserved slot runs only plesio's code
+        digest = "" if isinstance(function, str) else _identify(function)[1]
+        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest))
     return replace(recipe, timeout_s=float(recipe.timeout_s), yields_s=float(recipe.yields_s))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from plesio.core.shared_messages import Effect as Effect
+from plesio.pool.core.options import CodeOrigin
 
 
 class WelcomeClient(Effect, frozen=True):
@@ -73,6 +74,7 @@ class TaskBatch(msgspec.Struct, frozen=True, array_like=True):
     inputs: tuple[tuple[tuple[int, bytes], ...], ...] = ()
     attempt: int = 0
     yields: bool = False
+    origin: CodeOrigin = CodeOrigin()
 
 
 class RunTasks(Effect, frozen=True):

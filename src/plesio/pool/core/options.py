@@ -12,7 +12,19 @@ MAX_NAME = 400  # the largest number of characters in a name, a task's key or a 
 LARGE_VALUE = b"\xc1"  # first byte of each encoded value that has large buffers; see values/encoding.py
 TOPIC = "@topic"  # the `fn` of messages to a topic; used only inside the client and never sent to the pool
 MESSAGE = "@message"  # the `fn` of messages in a queue; they call no function, because clients take them out
+RESERVED = "@"  # a slot with a tag that begins with this character runs only tasks that require such a tag
 CLIENT_SHIFT = 40  # a task's id is its client's number, shifted left by this many bits, plus the task's number
+
+
+class CodeOrigin(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
+    """Identifies the code of a task.
+
+    `folders`: where the client finds modules that are not installed. Workers search these folders first.
+    `digest`: the digest of the function's file; '': the worker uses the file that it has.
+    """
+
+    folders: tuple[str, ...] = ()
+    digest: str = ""
 
 
 class Recipe(msgspec.Struct, frozen=True, array_like=True):
@@ -32,6 +44,7 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     retries: int = 0
     requires: tuple[tuple[str, float], ...] = ()
     yields_s: float = 0.0
+    origin: CodeOrigin = CodeOrigin()
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True):

@@ -160,6 +160,7 @@ class DeclareConcurrent(Stimulus, frozen=True):
     slot: str
     incarnation: str
     fn: str
+    concurrent: bool = True  # False: the function was edited, and is now a plain function
 
 
 class ReturnTasks(Stimulus, frozen=True):

@@ -13,7 +13,7 @@ from collections import defaultdict, deque
 import msgspec
 
 from plesio.core.task_states import TaskState, check_move
-from plesio.pool.core.options import MESSAGE, QueueSettings, Recipe
+from plesio.pool.core.options import MESSAGE, CodeOrigin, QueueSettings, Recipe
 
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
 ReadyKey = tuple[str, int, tuple[tuple[str, float], ...]]  # (queue, priority, requirements)
@@ -190,7 +190,8 @@ class TaskTable:
         self.enqueue(task)
 
     def revive(self, task: TaskRecord) -> None:
-        """Requeue a task that failed for good, as if it were new."""
+        """Requeue a task that failed for good, as if it were new. It runs the newest code, which may fix the failure."""
+        task.recipe = self.intern(msgspec.structs.replace(task.recipe, origin=CodeOrigin(task.recipe.origin.folders)))
         task.failures = task.crashes = task.losses = task.unmet = 0
         task.attempt += 1
         task.kind = task.message = ""

@@ -14,7 +14,7 @@ from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core.lock_table import ReplyLog
-from plesio.pool.core.options import MESSAGE, client_of
+from plesio.pool.core.options import MESSAGE, RESERVED, client_of
 from plesio.pool.core.state import ClientRecord, DurablePool, apply
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.wait_queues import WaitQueues
@@ -24,7 +24,6 @@ from plesio.pool.policies.rate_aware import RateAware
 from plesio.pool.policies.speculation import Speculation
 from plesio.pool.policies.stealing import Stealing
 
-RESERVED = "@"  # a slot with a tag that begins with this character runs only tasks that require such a tag
 MESSAGE_BYTES = 16 << 20  # one message carries at most this many bytes of values, unless a single value is larger
 
 
@@ -215,8 +214,9 @@ class PoolTransaction:
         inputs = tuple((need, records[need].result) for need in group[0].needs)
         ids, args = tuple(task.id for task in group), tuple(task.args for task in group)
         return e.TaskBatch(
-            recipe.fn, recipe.timeout_s, ids, args, (inputs,) if inputs else (), group[0].attempt, recipe.yields_s > 0
-        )
+            recipe.fn, recipe.timeout_s, ids, args, (inputs,) if inputs else (), group[0].attempt, recipe.yields_s > 0,
+            recipe.origin,
+        )  # fmt: skip
 
 
 def _split(sizes: list[int]) -> Iterator[tuple[int, int]]:

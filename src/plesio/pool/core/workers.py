@@ -243,9 +243,13 @@ def _try_other_nodes(tx: PoolTransaction, task: TaskRecord, slot: str, message: 
 
 
 def declare_concurrent(tx: PoolTransaction, stimulus: s.DeclareConcurrent) -> None:
-    """Record that slots can run many tasks of this function at once."""
-    if _find_slot(tx, stimulus.slot, stimulus.incarnation) is not None:
+    """Record whether slots can run many tasks of this function at once."""
+    if _find_slot(tx, stimulus.slot, stimulus.incarnation) is None:
+        return
+    if stimulus.concurrent:
         tx.volatile.concurrent.add(stimulus.fn)
+    else:
+        tx.volatile.concurrent.discard(stimulus.fn)
 
 
 def return_tasks(tx: PoolTransaction, stimulus: s.ReturnTasks) -> None:

@@ -7,6 +7,7 @@ it runs on the event loop's thread, and all coroutines pause until it ends.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -39,7 +40,12 @@ class ConcurrentTasks:
 
     def run(self, item: QueuedTask) -> None:
         asyncio.set_event_loop(self.loop)
-        self.loop.run_until_complete(self._main(item))
+        main = self.loop.create_task(self._main(item))
+        while not main.done():
+            # asyncio stops its loop when an inner asyncio task raises these. The task that awaits it gets them, too.
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                self.loop.run_until_complete(main)
+        main.result()
 
     def cancel(self, ids: set[int]) -> None:
         for id in ids & self.active.keys():
@@ -76,20 +82,21 @@ class ConcurrentTasks:
     def _start_queued(self) -> None:
         while self.slot.queue and not self.slot.leaving:
             item = self.slot.queue.popleft()
+            if not self.slot.load(item):
+                continue
             if self.slot.is_concurrent(item):
                 self._start(item)
             else:
                 self.slot.run_item(item)
 
     def _start(self, item: QueuedTask) -> None:
-        self.active[item.id] = self.loop.create_task(self._call(item))
+        self.active[item.id] = self.loop.create_task(self._call(item, self.slot.functions.get(item.fn)))
         if item.yields:
             self._yielding.add(item.id)
 
-    async def _call(self, item: QueuedTask) -> None:
+    async def _call(self, item: QueuedTask, function: Callable[..., Any]) -> None:
         slot, limit = self.slot, asyncio.timeout(item.timeout_s or None)
         try:
-            function = slot.functions.get(item.fn)
             args, kwargs = decode_call(item.args, slot.shares, slot.inputs_of(item))
             async with limit:
                 value = await self._result(function, args, kwargs)
@@ -98,7 +105,7 @@ class ConcurrentTasks:
             self._fail(item, failures.CANCELLED, "the task was stopped")
         except CannotSend as error:
             self._fail(item, failures.UNSENDABLE, str(error))
-        except Exception as error:  # a task's code can raise anything
+        except BaseException as error:  # a task's code can raise anything
             if limit.expired():
                 reason = f"the task ran for longer than its timeout of {item.timeout_s:g} s"
                 self._fail(item, failures.TIMED_OUT, reason)
@@ -112,7 +119,7 @@ class ConcurrentTasks:
     async def _result(self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if asyncio.iscoroutinefunction(function):
             return await function(*args, **kwargs)
-        return await self.loop.run_in_executor(self.threads, lambda: function(*args, **kwargs))
+        return await self.loop.run_in_executor(self.threads, _call_in_thread, function, args, kwargs)
 
     def _fail(self, item: QueuedTask, kind: str, message: str) -> None:
         try:
@@ -166,3 +173,10 @@ class ConcurrentTasks:
         self._pauses.reset()
         self._disconnected = False
         self._watch()
+
+
+def _call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    try:
+        return function(*args, **kwargs)
+    except StopIteration as error:  # asyncio cannot pass this exception on, so the task would never end
+        raise RuntimeError("the task raised StopIteration") from error

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import importlib.util
 import inspect
+import os
 import signal
-import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any
 
 from plesio.errors import UserError
+from plesio.pool.core.options import CodeOrigin, client_of
+from plesio.pool.worker import modules
+from plesio.pool.worker.settings import QueuedTask
+
+CHECK_S = 0.1  # for a function that was submitted by name, a slot checks this often whether files were edited
+MAX_CHECKED = 10_000
+GUARD = 'move that code under `if __name__ == "__main__":`'
+
+_importing = threading.local()  # `module`: the name of the module that this thread imports for a task
 
 
 class NotImportable(UserError):
@@ -27,6 +36,33 @@ class Functions:
 
     def __init__(self) -> None:
         self._known: dict[str, Callable[..., Any]] = {}
+        self._checked: dict[tuple[int, str, CodeOrigin], tuple[str, ...]] = {}  # (client, function, origin) -> folders
+        self._checked_s = 0.0
+        modules.on_unload += (self._known.clear, self._checked.clear)
+
+    def select_code(self, item: QueuedTask) -> None:
+        """Let `get` return the code that the task's client means. Raises NotImportable if this worker has other code."""
+        key, digest = (client_of(item.id), item.fn, item.origin), item.origin.digest
+        if not digest and not item.fn.startswith("plesio.") and time.monotonic() - self._checked_s > CHECK_S:
+            modules.unload_if_edited()  # a client such as the HTTP gateway outlives many edits
+            self._checked_s = time.monotonic()
+        if (folders := self._checked.get(key)) is not None:
+            modules.use_folders(folders)
+            if key in self._checked:  # otherwise `use_folders` has unloaded the modules
+                return
+        module, _, path = item.fn.rpartition(":")
+        folders = item.origin.folders
+        if module.endswith(".py"):
+            if digest and not os.path.exists(module) and os.path.exists(Path(module).name):
+                module = Path(module).name  # another machine has a copy of the script in the worker's folder
+            folders = tuple(dict.fromkeys((str(Path(module).resolve().parent), *folders)))
+        modules.use_folders(folders)
+        modules.unload_if_edited()
+        if digest:
+            self._known[item.fn] = _load(f"{module}:{path}", digest)
+        if len(self._checked) >= MAX_CHECKED:
+            self._checked.clear()
+        self._checked[key] = folders
 
     def get(self, name: str) -> Callable[..., Any]:
         """Return the function with this name, and import it on first use. Raises NotImportable if that fails."""
@@ -41,17 +77,43 @@ class Functions:
         return getattr(function, "__plesio_run__", "") == "thread" or inspect.iscoroutinefunction(function)
 
 
-def _load(name: str) -> Callable[..., Any]:
+def refuse_during_import() -> None:
+    """Raise NotImportable if this thread imports a task's module. Otherwise each worker would run the whole program."""
+    if module := getattr(_importing, "module", ""):
+        raise NotImportable(f"{module} connects to a pool while a worker imports it; {GUARD}")
+
+
+def _import(name: str) -> ModuleType:
+    importlib.invalidate_caches()  # the file may be new
+    try:
+        _importing.module = name
+        with _signals_delayed():
+            return modules.import_script(name) if name.endswith(".py") else importlib.import_module(name)
+    except SystemExit as error:
+        raise NotImportable(
+            f"{name} exits while a worker imports it ({error!r}), perhaps because it reads the command line; {GUARD}"
+        ) from error
+    finally:
+        _importing.module = ""
+
+
+def _load(name: str, digest: str = "") -> Callable[..., Any]:
     module_name, _, path = name.rpartition(":")
     if not module_name or not path:
         raise NotImportable(
             f"{name!r} is not the name of a function; write package.module:function or path/to/script.py:function"
         )
     try:
-        with _signals_delayed():
-            found: Any = _script(module_name) if module_name.endswith(".py") else importlib.import_module(module_name)
+        found: Any = _import(module_name)
+        if digest and modules.digest_of(found) != digest:
+            raise NotImportable(
+                f"{found.__file__} on this worker differs from the file that submitted the task; if you have edited it, "
+                "run the program again; otherwise copy it to the worker's machine, or restart the worker"
+            )
         for part in path.split("."):
             found = getattr(found, part)
+    except NotImportable:
+        raise
     except Exception as error:  # an imported module can raise anything
         raise NotImportable(
             f"this worker cannot import {name!r} ({type(error).__name__}: {error}); install the function's package on the "
@@ -95,26 +157,6 @@ def _recorded(number: int, received: list[int]) -> Iterator[None]:
     finally:
         if signal.getsignal(number) is record:  # if not, the imported module has set its own handler: keep that
             signal.signal(number, old)
-
-
-def _script(path: str) -> Any:
-    """Import a script as a module. The part under `if __name__ == "__main__"` does not run."""
-    file = Path(path).resolve()
-    name = f"plesio_script_{file.stem}"
-    module = sys.modules.get(name)
-    if module is None or getattr(module, "__file__", "") != str(file):
-        spec = importlib.util.spec_from_file_location(name, file)
-        if spec is None or spec.loader is None:
-            raise ImportError(f"{file} is not a Python file")
-        module = importlib.util.module_from_spec(spec)
-        sys.modules[name] = module
-        sys.path.insert(0, str(file.parent))
-        try:
-            spec.loader.exec_module(module)
-        except BaseException:
-            del sys.modules[name]
-            raise
-    return module
 
 
 def describe_error(error: BaseException) -> str:

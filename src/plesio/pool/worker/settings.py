@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from plesio.pool.core.options import CodeOrigin
+
 
 class SlotSettings(msgspec.Struct, frozen=True):
     """The identity of a slot and the address of its pool."""
@@ -29,3 +31,4 @@ class QueuedTask(msgspec.Struct):
     inputs: tuple[tuple[int, bytes], ...]
     attempt: int
     yields: bool = False  # whether the slot interrupts the task with `Stopped` when the slot must end
+    origin: CodeOrigin = CodeOrigin()

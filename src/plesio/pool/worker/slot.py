@@ -24,6 +24,7 @@ from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import LARGE_VALUE
 from plesio.pool.segments import shares_in
+from plesio.pool.worker import modules
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
@@ -84,12 +85,15 @@ class WorkerSlot:
         self.concurrent: ConcurrentCalls | None = None
         self._make_concurrent = make_concurrent
         self._is_concurrent: dict[str, bool] = {}  # by function name: can many calls of it run in parallel?
+        self._declared: set[str] = set()  # the functions that the slot has reported as concurrent
+        modules.on_unload.append(self._is_concurrent.clear)
         self._yields = False  # whether to interrupt the running task when the slot must end
         self._stopped = 0  # id of the last task that was interrupted; the slot does not interrupt it a second time
         self._last_attempts = 0
 
     def serve(self) -> None:
         """Run tasks until SIGTERM arrives. Raises AccessRefused if the pool refuses the slot."""
+        modules.record_imports()
         signal.signal(signal.SIGTERM, self._on_term)
         signal.signal(signal.SIGUSR1, self._on_stop)
         signal.signal(signal.SIGALRM, self._on_alarm)
@@ -123,9 +127,8 @@ class WorkerSlot:
             self._send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds), bool(known.pool)))
             for message in self.recent:
                 self._send(message)
-            for fn, concurrent in self._is_concurrent.items():
-                if concurrent:  # a restarted coordinator does not know which functions are concurrent
-                    self._send(s.DeclareConcurrent(known.slot, known.incarnation, fn))
+            for fn in tuple(self._declared):  # a restarted coordinator does not know which functions are concurrent
+                self._send(s.DeclareConcurrent(known.slot, known.incarnation, fn))
 
     def _send(self, message: msgspec.Struct) -> None:
         with self.sending:
@@ -163,6 +166,8 @@ class WorkerSlot:
                 if not self.queue or self.leaving:
                     continue
             item = self.queue.popleft()
+            if not self.load(item):
+                continue
             if self.is_concurrent(item):
                 if self.concurrent is None:
                     self.concurrent = self._make_concurrent(self)
@@ -190,7 +195,9 @@ class WorkerSlot:
             for id, args, needs in zip(order.ids, order.args, inputs, strict=True):
                 if id not in known and id != self.current:
                     self.queue.append(
-                        QueuedTask(id, order.fn, order.timeout_s, args, needs, order.attempt, order.yields)
+                        QueuedTask(
+                            id, order.fn, order.timeout_s, args, needs, order.attempt, order.yields, order.origin
+                        )
                     )
 
     def _return_tasks(self, ids: tuple[int, ...]) -> None:
@@ -203,16 +210,23 @@ class WorkerSlot:
         if returned:
             self._send(s.ReturnTasks(self.settings.slot, self.settings.incarnation, tuple(returned)))
 
+    def load(self, item: QueuedTask) -> bool:
+        """Import the task's function. If that is impossible, report that the task has failed, and return False."""
+        try:
+            self.functions.select_code(item)
+            self.functions.get(item.fn)
+        except NotImportable as error:
+            self.fail(item, failures.NOT_FOUND, str(error))
+            return False
+        return True
+
     def is_concurrent(self, item: QueuedTask) -> bool:
-        """Can many calls of the task's function run in parallel? If so, tell the pool when the function is first used."""
+        """Can many calls of the loaded function run in parallel? Tell the pool if it assumes the opposite."""
         if item.fn not in self._is_concurrent:
-            try:
-                concurrent = self.functions.is_concurrent(item.fn)
-            except NotImportable:
-                concurrent = False  # `run_item` will report why the import fails
-            self._is_concurrent[item.fn] = concurrent
-            if concurrent:
-                self._send(s.DeclareConcurrent(self.settings.slot, self.settings.incarnation, item.fn))
+            concurrent = self._is_concurrent[item.fn] = self.functions.is_concurrent(item.fn)
+            if concurrent != (item.fn in self._declared):
+                self._declared ^= {item.fn}
+                self._send(s.DeclareConcurrent(self.settings.slot, self.settings.incarnation, item.fn, concurrent))
         return self._is_concurrent[item.fn]
 
     def inputs_of(self, item: QueuedTask) -> dict[int, Any] | None:
@@ -252,7 +266,7 @@ class WorkerSlot:
             self.fail(item, failures.UNSENDABLE, str(error))
         except MemoryError:
             self.fail(item, failures.MEMORY, "the task ran out of memory")
-        except (SystemExit, KeyboardInterrupt, GeneratorExit, Exception) as error:  # a task's code can raise anything
+        except BaseException as error:  # a task's code can raise anything
             self.fail(item, failures.RAISED, describe_error(error))
         self.current = 0
         with self.sending:

@@ -1,0 +1,182 @@
+"""The user's modules in this process: their folders, the digests of their files, and when to import them again.
+
+A user's module is one that is not installed: a script, a file beside it, or a package under development. If one of them
+has changed, a slot unloads all of them, because the others may refer to the old code. Like `sys.modules`, the state of
+this file belongs to the process.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import importlib.util
+import os
+import sys
+from collections.abc import Callable, Sequence
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import NamedTuple
+
+SCRIPT = "plesio_script_"  # a script is imported as a module whose name begins with this text
+INSTALLED = (Path(os.__file__).parent, Path(sys.executable).parent, Path(__file__).parents[2])
+
+
+class LoadedFile(NamedTuple):
+    """The file of a module when it was imported. `stamp`: see `_stamp`."""
+
+    path: str
+    stamp: tuple[int, int]
+    digest: str
+
+
+on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
+_loaded: dict[str, LoadedFile] = {}  # by module name
+_own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
+_task_folders: tuple[str, ...] = ()  # the folders of the program that submitted the latest task
+
+
+class _RecordingLoader(SourceFileLoader):
+    """Records what it imports. It ignores .pyc files, which miss an edit in the same second as the previous one."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        stamp, source = _stamp(self.path), self.get_data(self.path)
+        _loaded[fullname] = LoadedFile(self.path, stamp, _digest(source))
+        return self.source_to_code(source, self.path)
+
+
+class _RecordingFinder:
+    """Finds modules as Python does, and gives the user's modules to a _RecordingLoader."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path, target)
+        if spec is not None and type(spec.loader) is SourceFileLoader and not is_installed(spec.loader.path):
+            spec.loader = _RecordingLoader(name, spec.loader.path)
+        return spec
+
+
+@functools.cache
+def record_imports() -> None:
+    """From now on, record the user's modules that this worker imports. Idempotent."""
+    global _own_folders
+    _own_folders = user_folders()
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), _RecordingFinder())
+
+
+def is_installed(path: str) -> bool:
+    """Does this file or folder belong to Python, to plesio, or to an installed package?"""
+    return "/site-packages" in path or "/dist-packages" in path or any(map(Path(path).is_relative_to, INSTALLED))
+
+
+def user_folders() -> tuple[str, ...]:
+    """Return the folders in which this program finds the user's modules. In a task, return those of its program."""
+    return _task_folders or _not_installed(tuple(folder or os.getcwd() for folder in sys.path))
+
+
+@functools.lru_cache(maxsize=1)
+def _not_installed(path: tuple[str, ...]) -> tuple[str, ...]:
+    folders = dict.fromkeys(map(os.path.abspath, path))
+    return tuple(folder for folder in folders if os.path.isdir(folder) and not is_installed(folder))
+
+
+def digest_of(module: ModuleType) -> str:
+    """Return the digest of a module's file; '' if it has no readable file."""
+    loaded = _loaded.get(module.__name__)
+    return loaded.digest if loaded is not None else _file_digest(getattr(module, "__file__", None) or "")
+
+
+def use_folders(folders: tuple[str, ...]) -> None:
+    """Search the folders of a task's program first, and then the worker's own folders."""
+    global _task_folders
+    if folders != _task_folders:
+        _task_folders = folders
+        _search_first((*folders, *_own_folders))
+
+
+def _search_first(folders: tuple[str, ...]) -> None:
+    sys.path[:] = dict.fromkeys((*folders, *sys.path))
+    if any(_is_hidden(name, Path(file.path), folders) for name, file in tuple(_loaded.items())):
+        _unload()
+
+
+def _is_hidden(name: str, file: Path, folders: tuple[str, ...]) -> bool:
+    """Would an import from these folders find another file for this module? Many projects have a `utils.py`."""
+    places = (Path(folder, name.replace(".", "/") + end) for folder in folders for end in ("/__init__.py", ".py"))
+    return next(filter(os.path.exists, places), file).resolve() != file.resolve()
+
+
+def unload_if_edited() -> None:
+    """Unload the user's modules if the content of one of their files has changed."""
+    files = tuple(_loaded.values())
+    if any(_stamp(file.path) != file.stamp and _file_digest(file.path) != file.digest for file in files):
+        _unload()
+
+
+def _unload() -> None:
+    """Unload the user's packages, except those with compiled extensions: Python cannot import these twice."""
+    packages = {name.partition(".")[0] for name in tuple(_loaded)}
+    names = [name for name in tuple(sys.modules) if name.partition(".")[0] in packages]
+    compiled = [
+        name for name in names if isinstance(getattr(sys.modules[name], "__loader__", None), ExtensionFileLoader)
+    ]
+    kept = {name.partition(".")[0] for name in compiled}
+    for name in {*names, *_loaded}:
+        if name.partition(".")[0] not in kept:
+            sys.modules.pop(name, None)
+            _loaded.pop(name, None)
+        elif name in _loaded:  # keep the old digest, so that tasks that need the new code are refused
+            _loaded[name] = _loaded[name]._replace(stamp=_stamp(_loaded[name].path))
+    for clear in on_unload:
+        clear()
+
+
+def import_script(path: str) -> ModuleType:
+    """Import a script as a module. The part under `if __name__ == "__main__"` does not run."""
+    file = Path(path).resolve()
+    _search_first((str(file.parent),))
+    name = SCRIPT + file.stem
+    while name in sys.modules:
+        if sys.modules[name].__file__ == str(file):
+            return sys.modules[name]
+        name += "_"  # another folder has a script with the same name
+    loader = _RecordingLoader(name, str(file))
+    spec = importlib.util.spec_from_file_location(name, file, loader=loader)
+    assert spec is not None
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    try:
+        loader.exec_module(module)
+    except BaseException:
+        del sys.modules[name]
+        raise
+    return module
+
+
+def import_name(name: str) -> str:
+    """Return the name under which workers import a module of this process. A script has its path; a notebook has ''."""
+    if name != "__main__" and not name.startswith(SCRIPT):
+        return name
+    module = sys.modules.get(name)
+    spec, file = getattr(module, "__spec__", None), getattr(module, "__file__", None)
+    if name == "__main__" and spec is not None and spec.parent:  # `python -m package.program`
+        return str(spec.name)
+    return str(Path(file).resolve()) if file else ""
+
+
+def _stamp(path: str) -> tuple[int, int]:
+    """Return when a file was last changed, and its size. This is faster than to read the file."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return 0, 0
+    return status.st_ctime_ns, status.st_size
+
+
+def _file_digest(path: str) -> str:
+    try:
+        return _digest(Path(path).read_bytes())
+    except OSError:
+        return ""
+
+
+def _digest(source: bytes) -> str:
+    return hashlib.blake2b(source, digest_size=8).hexdigest()
