@@ -29,9 +29,9 @@ TokenFile = Annotated[Optional[Path], typer.Option(help="A copy of the pool's to
 Tls = Annotated[Optional[str], typer.Option(help=TLS_HELP)]
 Folder = Annotated[Path, typer.Option("--dir", help="Folder of a pool on this machine.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object on stdout.")]
-TAG_HELP = "A tag that tasks can require, e.g. gpu=1. Repeat for more."
+TAG_HELP = "What this machine has for all its tasks together, e.g. gpu=1. Repeat for more."
 Tags = Annotated[Optional[list[str]], typer.Option("--tag", help=TAG_HELP)]
-REQUIRE_HELP = "A tag that a worker must have to run the function, e.g. gpu=1. Repeat for more."
+REQUIRE_HELP = "How much of a worker's tag each task uses, e.g. gpu=1. Repeat for more."
 Requires = Annotated[Optional[list[str]], typer.Option("--require", help=REQUIRE_HELP)]
 MemoryMb = Annotated[int, typer.Option(help="Kill a slot's process that uses more MiB than this. 0: no limit.", min=0)]
 

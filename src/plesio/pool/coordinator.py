@@ -72,6 +72,7 @@ class PoolCoordinator:
         self.identities: dict[wire.Channel, tuple[str, str]] = {}  # (name, incarnation) of each channel's peer
         self.segments = Segments(shares_in(folder))
         self.sharing: set[wire.Channel] = set()  # channels of peers on this machine, which can read shared memory
+        self.programs: set[wire.Channel] = set()  # channels of the clients that are not tasks of this pool
         self.inbox: list[s.Stimulus] = []
         self.questions: list[tuple[wire.Channel, m.Query]] = []
         self.outbox: dict[wire.Channel, list[bytes]] = {}
@@ -111,7 +112,7 @@ class PoolCoordinator:
             if self.driver.tick_due():
                 self._receive(s.Tick())
             now_s = self.clock.now_s()
-            if self.peers["client"]:
+            if self.programs:
                 last_client_s = now_s
             elif self.embedded and now_s - last_client_s > IDLE_S:
                 self.stopping.set()
@@ -217,6 +218,8 @@ class PoolCoordinator:
         """Record which peer uses the channel, according to `message`. Close an older channel of the same peer."""
         if isinstance(message, s.ClientUp):
             identity = (message.session, "")
+            if not message.in_task:
+                self.programs.add(channel)
         else:
             identity = (message.node, "") if isinstance(message, s.NodeUp) else (message.slot, message.incarnation)
         if self.identities.setdefault(channel, identity) != identity:
@@ -241,6 +244,7 @@ class PoolCoordinator:
 
     def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
         self.sharing.discard(channel)
+        self.programs.discard(channel)
         name, incarnation = self.identities.pop(channel, ("", ""))
         if self.peers.get(channel.role, {}).get(name) is not channel:
             return

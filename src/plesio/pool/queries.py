@@ -12,6 +12,8 @@ from msgspec.structs import asdict
 from plesio.errors import UserError
 from plesio.pool.core.lock_table import BARRIER
 from plesio.pool.core.options import id_of, name_of
+from plesio.pool.core.resources import explain_unmet
+from plesio.pool.core.spares import explain_stall
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query, QueryReply
@@ -30,7 +32,8 @@ def answer(state: PoolState, query: Query) -> QueryReply:
         return QueryReply(query.number, b"", str(error))
 
 
-def _row(task: TaskRecord) -> dict[str, Any]:
+def _row(state: PoolState, task: TaskRecord) -> dict[str, Any]:
+    unmet = "" if task.ended or task.owner else explain_unmet(state.volatile, task.recipe.requires)
     return {
         "id": name_of(task.id),
         "fn": task.recipe.fn,
@@ -40,7 +43,7 @@ def _row(task: TaskRecord) -> dict[str, Any]:
         "worker": task.owner,
         "attempts": task.failures + task.crashes + task.losses,
         "kind": task.kind,
-        "message": task.message[-2000:],
+        "message": unmet or task.message[-2000:],
     }
 
 
@@ -49,7 +52,7 @@ def _tasks(state: PoolState, which: str) -> list[dict[str, Any]]:
     rows = []
     for task in reversed(state.durable.tasks.records.values()):
         if not which or task.state == which:
-            rows.append(_row(task))
+            rows.append(_row(state, task))
             if len(rows) == MAX_ROWS:
                 break
     return rows
@@ -59,7 +62,7 @@ def _task(state: PoolState, name: str) -> dict[str, Any]:
     task = state.durable.tasks.records.get(id_of(name))
     if task is None:
         raise UserError(f"no task {name} exists, or the pool no longer keeps it; list tasks with `plesio tasks ls`")
-    return _row(task) | {
+    return _row(state, task) | {
         "needs": [name_of(need) for need in task.needs],
         "result_bytes": len(task.result),
         "args_bytes": len(task.args),
@@ -95,6 +98,13 @@ def _counts(state: PoolState, _: str) -> dict[str, int]:
     ended = {str(key): count for key, count in tasks.counts.items() if count}
     waiting = sum(queue.waiting for queue in tasks.queues.values())
     return {"waiting": waiting, "running": sum(map(len, tasks.leases.values())), **ended}
+
+
+def _unmet(state: PoolState, _: str) -> list[tuple[Any, str]]:
+    """Return the requirements of ready tasks that no worker can start, each with a message for the user."""
+    required = {ready.requires for ready in state.durable.tasks.ready_queues.values()}
+    stall = explain_stall(state.volatile)
+    return [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
 
 
 def _waiting(state: PoolState, name: str) -> int:
@@ -139,5 +149,5 @@ def _locks(state: PoolState, _: str) -> list[dict[str, Any]]:
 
 _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
-    "peek": _peek, "locks": _locks,
+    "peek": _peek, "locks": _locks, "unmet": _unmet,
 }  # fmt: skip

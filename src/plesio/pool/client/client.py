@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from plesio.errors import UserError
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
@@ -18,6 +20,7 @@ from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import LOCK, SEMAPHORE
 from plesio.pool.core.options import Recipe, id_of
+from plesio.pool.worker import context
 from plesio.values import Ref, Shares, encode_call
 
 WINDOW = 1000  # the default `window` of Client.map
@@ -68,7 +71,7 @@ class Client:
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
-        `requires`: tags that the worker must have, for example {'gpu': 1}.
+        `requires`: how much of a worker's tags the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
         `yields_s`: if it is set, tasks of a higher priority may interrupt this task. The function then gets the exception
         `errors.Stopped`, and must end within `yields_s` seconds. The pool runs the task again later.
         `block`: if earlier tasks still wait for room in a full queue, wait for them. With block=False, raise QueueFull.
@@ -92,8 +95,11 @@ class Client:
         if recipe is None:
             names = ("queue", "priority", "timeout_s", "retries", "requires", "yields_s")
             recipe = self._submitter.intern(recipe_of(fn, dict(zip(names, options, strict=True))))
+            self._connection.requirements.required.add(recipe.requires)
             if plain:
                 self._recipes[fn] = recipe
+        if self._connection.address.in_task:
+            return self._submitter.intern(replace(recipe, depth=context.child_depth()))
         return recipe
 
     def flush(self, timeout: float = 60.0) -> None:

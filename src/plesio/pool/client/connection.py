@@ -23,14 +23,17 @@ from plesio.pool import protocol as m
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import Address, dial
 from plesio.pool.client.lock_calls import LockRequests
+from plesio.pool.client.requirements import QUERY, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import stimuli as s
+from plesio.pool.worker import context
 from plesio.values import Shares
 from plesio.wire.blocking import BlockingChannel
 
 BATCH_S = 0.0003  # for this many seconds after a flush, the client collects new tasks; then it sends them together
 PARK_S = 0.005  # after another thread has read the socket, the background thread does not read it for this time
 READ_S = 0.25  # the longest time that one read of the socket waits for data
+QUICK_S = 0.05  # a task keeps its slot to itself if the pool answers within this time
 ANSWER_S = 10.0  # how long `ask` waits for the pool's answer
 FIRST_S = 10.0  # how long `open` tries to connect; if the connection breaks later, the client tries without a limit
 CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
@@ -49,6 +52,7 @@ class PoolConnection:
         self.submitter = TaskSubmitter(self, self._session, shares, resubmit)
         self.consumer = MessageConsumer(self, self._session)
         self.locks = LockRequests(self, self._session)
+        self.requirements = RequirementWatch()
         self._channel: BlockingChannel | None = None
         self._queries: dict[int, m.Query | m.QueryReply] = {}  # by query number: the query, and later its reply
         self._query_numbers = itertools.count(1)
@@ -128,14 +132,22 @@ class PoolConnection:
 
     def wait_until(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         """Handle the pool's messages until `condition()` is true. Return False if that takes more than `timeout` seconds."""
-        until_s = None if timeout is None else time.monotonic() + timeout
+        began_s = time.monotonic()
+        until_s = None if timeout is None else began_s + timeout
         while not condition():
             self.check()
+            if self.address.in_task and time.monotonic() - began_s > QUICK_S:
+                self.note_waiting()
             left_s = READ_S if until_s is None else min(READ_S, until_s - time.monotonic())
             if left_s <= 0:
                 return False
             self._read_or_wait(condition, left_s)
         return True
+
+    def note_waiting(self) -> None:
+        """If a task uses this client, let a spare slot work while the task waits."""
+        if self.address.in_task:
+            context.note_waiting()
 
     def _read_or_wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         """Read the socket once, or wait while another thread reads it. Return at once if `condition()` is already true."""
@@ -158,6 +170,12 @@ class PoolConnection:
         """The background thread: renew locks, send buffered messages, and read the socket if no other thread does."""
         while not self._closed:
             self.locks.renew(time.monotonic())
+            if self.requirements.is_due(time.monotonic()):
+                self._send((QUERY,))
+            if self.address.in_task and (
+                self.submitter.is_awaited or self.consumer.is_awaited or self.locks.is_awaited
+            ):
+                self.note_waiting()
             if self._wake.is_set() or self.submitter.must_release:
                 self._wake.clear()
                 time.sleep(BATCH_S)
@@ -198,13 +216,15 @@ class PoolConnection:
             return
         if isinstance(message, m.QueryReply) and message.number in self._queries:
             self._queries[message.number] = message
+        elif isinstance(message, m.QueryReply) and message.number == QUERY.number and not message.error:
+            self.requirements.receive(message.body)
 
     # -- connecting and closing
 
     def _connect(self, broken: BlockingChannel | None) -> None:
         """Connect, and repeat all messages that the pool has not confirmed. `broken`: the connection to replace, if any."""
         try:
-            answer = dial(self.address, self._hello, lambda: self._closed, FIRST_S if broken is None else None)
+            answer = dial(self.address, self._hello, self._gives_up, FIRST_S if broken is None else None)
         except PlesioError as error:  # no retry here: `dial` has retried if that can help
             self._error = error
             self._end_all(error)
@@ -229,8 +249,15 @@ class PoolConnection:
         for message in messages:
             self._handle(message)
 
+    def _gives_up(self) -> bool:
+        """Return whether `dial` must stop. It asks before each attempt, while the threads of a task go on waiting."""
+        if self._channel is not None and (self._waiting or threading.current_thread() is not self._thread):
+            self.note_waiting()
+        return self._closed
+
     def _hello(self) -> s.ClientUp:
-        return s.ClientUp(self._session, self.submitter.shares is not None, self.consumer.messages.unsettled())
+        same_host = self.submitter.shares is not None
+        return s.ClientUp(self._session, same_host, self.consumer.messages.unsettled(), self.address.in_task)
 
     def close(self) -> None:
         """Release all locks, wait up to CLOSE_S seconds for the pool's confirmations, and disconnect."""

@@ -25,6 +25,11 @@ class MessageConsumer:
         self._lock = threading.RLock()  # guards `messages` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a coroutine waits for a message."""
+        return bool(self._wake)
+
     def take(self, queue: str, count: int, timeout: float | None) -> e.DeliverMessages | None:
         """Take up to `count` messages as soon as the queue has one. See MessageQueue.get for the timeout."""
         with self._lock:

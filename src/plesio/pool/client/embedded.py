@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -28,12 +29,16 @@ from plesio.pool.address import (
 )
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
+from plesio.pool.client.in_task import connect_task
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
 from plesio.pool.worker.functions import refuse_during_import
 from plesio.processes import logs
+from plesio.values import Shares
 from plesio.wire.tls import load
 from plesio.wire.token_file import read, read_or_create
+
+FOLDER = "runs/pool"
 
 
 def connect(
@@ -41,13 +46,13 @@ def connect(
     *,
     token_file: str = "",
     tls: str = "",
-    folder: str | Path = "runs/pool",
+    folder: str | Path = FOLDER,
     workers: int = 0,
     sync: Literal["normal", "full"] = "normal",
 ) -> Client:
     """Return a client of the pool at `url` (HOST:PORT). `token_file`: a copy of that pool's token file.
 
-    Without `url`, a script that was started by a pool's task connects to that pool. Any other program connects to the
+    Without `url`, a task or a training script connects to the pool that runs it. Any other program connects to the
     pool in `folder`. If no pool runs there, the program starts one: an embedded pool, which stops when its last client
     disconnects. When a program starts the pool again, the pool continues its unfinished tasks.
 
@@ -59,6 +64,8 @@ def connect(
     Raises UserError for a wrong argument, AccessRefused if the pool refuses the client, WireError if no pool answers.
     """
     refuse_during_import()
+    if not url and context.in_slot() and folder == FOLDER:
+        return connect_task()
     if not url and (pool := context.pool()) is not None:
         url, token_file, tls = pool.url, pool.token_file, pool.tls
     if url:
@@ -67,7 +74,7 @@ def connect(
             raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT")
         if not token_file:
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
-        return open_client(Address(name, int(number), read(Path(token_file)), load(tls) if tls else None))
+        return _open(Address(name, int(number), read(Path(token_file)), load(tls) if tls else None))
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
     try:
@@ -95,7 +102,13 @@ def _client(pool: RunningPool, folder: Path, restart: Callable[[], None] | None,
     local = socket_path(folder)
     host = local if local and Path(local).exists() else pool.host
     address = Address(host, pool.port, read(Path(pool.token_file)), load(pool.tls) if pool.tls else None, restart)
-    return open_client(address, shares_in(folder.absolute()), patient)
+    return _open(address, shares_in(folder.absolute()), patient)
+
+
+def _open(address: Address, shares: Shares | None = None, patient: bool = True) -> Client:
+    """Connect. A task may name its own pool by address or by folder."""
+    own = context.in_slot() and (address.port, address.token) == (context.slot().port, context.slot().token)
+    return open_client(replace(address, in_task=True, restart=None) if own else address, shares, patient)
 
 
 class _HostProcess(subprocess.Popen[bytes]):

@@ -24,6 +24,7 @@ class FutureOwner(Protocol):
     def wait(self, future: Future, timeout: float | None) -> None: ...
     def cancel(self, ids: Sequence[int]) -> None: ...
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None: ...
+    def note_waiting(self) -> None: ...
     def release(self, id: int, large: bool) -> None: ...
 
 
@@ -61,7 +62,10 @@ class Future:
 
     def done(self) -> bool:
         """Return whether the task has ended, successfully or not."""
-        return self._data is not None or self._error is not None
+        if self._data is None and self._error is None:
+            self._owner.note_waiting()
+            return False
+        return True
 
     def result(self, timeout: float | None = None) -> Any:
         """Wait for the task's end and return its result. Raises TaskFailed, TaskCancelled, or TimeoutError."""

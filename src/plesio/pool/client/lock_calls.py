@@ -56,6 +56,11 @@ class LockRequests:
         self._lock = threading.Lock()  # guards `_requests` and `_wake`; its holder must not acquire another lock
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a coroutine waits for a reply."""
+        return bool(self._wake)
+
     def call(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""
         with self._lock:

@@ -112,6 +112,16 @@ class TaskSubmitter:
         self._link.flush()
         self._link.wait_until(lambda: any(future.done() for future in futures), None)
 
+    def note_waiting(self) -> None:
+        """Record that the program has asked for a task that has not ended."""
+        self._link.note_waiting()
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the program waits for a future without reading the connection, for example in a coroutine."""
+        with self._lock:
+            return any(future.callbacks for future in self._futures.values())
+
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the future's task ends, or immediately if it has ended."""
         with self._lock:

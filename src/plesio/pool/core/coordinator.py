@@ -12,7 +12,7 @@ from typing import Any
 
 from plesio.core.failure_detector import Heartbeats
 from plesio.core.shared_facts import LeaderElected
-from plesio.pool.core import clients, counters, leases, locks, messages, queues, retention, submissions, workers
+from plesio.pool.core import clients, counters, leases, locks, messages, queues, retention, spares, submissions, workers
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
@@ -82,6 +82,7 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
     messages.requeue_abandoned(tx)
     leases.end_expired(tx)
     rebalance(tx)
+    spares.unblock(tx)
     speculate(tx)
     ask_to_yield(tx)
     if volatile.delivered_large:

@@ -75,6 +75,7 @@ class TaskBatch(msgspec.Struct, frozen=True, array_like=True):
     attempt: int = 0
     yields: bool = False
     origin: CodeOrigin = CodeOrigin()
+    depth: int = 0
 
 
 class RunTasks(Effect, frozen=True):

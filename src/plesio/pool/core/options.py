@@ -13,6 +13,8 @@ LARGE_VALUE = b"\xc1"  # first byte of each encoded value that has large buffers
 TOPIC = "@topic"  # the `fn` of messages to a topic; used only inside the client and never sent to the pool
 MESSAGE = "@message"  # the `fn` of messages in a queue; they call no function, because clients take them out
 RESERVED = "@"  # a slot with a tag that begins with this character runs only tasks that require such a tag
+SPARE = "+"  # the name of a spare slot is the name of the slot that it replaces, and this character; see spares.py
+MAX_DEPTH = 100  # `Recipe.depth` grows no further, because a task may submit its successor for ever
 CLIENT_SHIFT = 40  # a task's id is its client's number, shifted left by this many bits, plus the task's number
 
 
@@ -33,8 +35,9 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     `fn`: "package.module:function" or "path/to/script.py:function".
     `timeout_s`: an attempt fails when it takes longer than this; 0: no limit.
     `retries`: how often a task runs again after it raised an exception or timed out.
-    `requires`: (tag, amount) pairs; a slot can run the task if it offers at least these amounts.
+    `requires`: (tag, amount) pairs; the task starts on a node where these amounts are free. See resources.py.
     `yields_s`: how long the task may take to leave its slot when a more urgent task needs the slot; 0: it never leaves.
+    `depth`: 0 if a program submitted the task, 1 if such a task submitted it, and so on.
     """
 
     fn: str
@@ -45,6 +48,7 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     requires: tuple[tuple[str, float], ...] = ()
     yields_s: float = 0.0
     origin: CodeOrigin = CodeOrigin()
+    depth: int = 0
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True):

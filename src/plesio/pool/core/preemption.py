@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 
 from plesio.pool.core import effects as e
+from plesio.pool.core import resources
 from plesio.pool.core.schedule import cost_s, fits, may_start, rank
 from plesio.pool.core.tasks import ReadyQueue, TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule
@@ -36,9 +37,22 @@ def ask_to_yield(tx: PoolTransaction) -> None:
             for name, task in yielding.items()
             if task.recipe.priority < ready.priority and fits(tx, slots[name], head.recipe)
         ]
+        if able and head.recipe.requires:
+            able = _with_resources(tx, {name: yielding[name] for name in able}, head)
         able.sort(key=lambda name: (name not in asked, yielding[name].recipe.priority, -slots[name].progress_s))
         for name in able[: _slots_needed(tx, ready, head)]:
             _ask(tx, slots[name], yielding.pop(name))
+
+
+def _with_resources(tx: PoolTransaction, yielding: dict[str, TaskRecord], urgent: TaskRecord) -> list[str]:
+    """Return the slots in `yielding` whose node has resources for the urgent task, or whose task helps to free them."""
+    now, later = resources.in_use(tx.durable), resources.in_use(tx.durable, but=yielding)
+    tags, found = resources.counted(urgent.recipe).keys(), []
+    for name, task in yielding.items():
+        use = now if tags.isdisjoint(resources.counted(task.recipe)) else later
+        if resources.room(use, tx.volatile.slots[name], urgent.recipe) >= 1:
+            found.append(name)
+    return found
 
 
 def _yielding_tasks(tx: PoolTransaction) -> dict[str, TaskRecord]:

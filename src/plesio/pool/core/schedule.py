@@ -10,6 +10,7 @@ from __future__ import annotations
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
+from plesio.pool.core import resources, spares
 from plesio.pool.core.options import Recipe
 from plesio.pool.core.tasks import ReadyQueue, TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, TokenBucket
@@ -29,17 +30,41 @@ def schedule(tx: PoolTransaction) -> None:
     slots = [slot for slot in tx.volatile.slots.values() if _is_open(tx, slot)]
     queues = [ready for ready in tx.tasks.ready_queues.values() if ready.for_slots and may_start(tx, ready)]
     leased = 0
+    claimed: set[tuple[str, str]] = set()  # (node, tag) of the resources for which a more urgent task waits
     while queues and slots and leased < BURST:
         queues.sort(key=lambda ready: rank(tx, ready))
         ready = queues[0]
-        count = _lease_next(tx, ready, slots, rank(tx, queues[1]) if len(queues) > 1 else None)
-        leased += count
         head = ready.head()
-        if not count and head is not None:  # suitable slots are full: keep less urgent tasks out of them
-            slots = [slot for slot in slots if not fits(tx, slot, head.recipe)]
+        assert head is not None
+        suitable = _suitable(tx, slots, head.recipe, claimed)
+        count = _lease_next(tx, ready, suitable, rank(tx, queues[1]) if len(queues) > 1 else None)
+        leased += count
+        if not count:  # keep less urgent tasks away from the slots and the resources that this task waits for
+            for tag in resources.counted(head.recipe):
+                claimed.update((slot.node, tag) for slot in slots if fits(tx, slot, head.recipe))
+            slots = [slot for slot in slots if slot not in suitable]
         queues = [ready for ready in queues[not count :] if may_start(tx, ready)]
     for key in [key for key, ready in tx.tasks.ready_queues.items() if ready.head() is None]:
         del tx.tasks.ready_queues[key]
+
+
+def _suitable(
+    tx: PoolTransaction, slots: list[SlotSchedule], recipe: Recipe, claimed: set[tuple[str, str]]
+) -> dict[SlotSchedule, int]:
+    """Return the slots that can run tasks of this recipe, each with the number of tasks for which resources are free."""
+    found = {slot: WINDOW for slot in slots if fits(tx, slot, recipe)}
+    if not recipe.requires or not found:
+        return found
+    use, tags = resources.in_use(tx.durable), resources.counted(recipe)
+    for slot in list(found):
+        lenders = spares.lenders(tx, slot, recipe)
+        room = resources.room(resources.in_use(tx.durable, lenders) if lenders else use, slot, recipe)
+        # A spare slot ignores claims, because a waiting task frees its resources only after its children have run.
+        if room >= 1 and (slot.spare or claimed.isdisjoint((slot.node, tag) for tag in tags)):
+            found[slot] = int(min(WINDOW, room))
+        else:
+            del found[slot]
+    return found
 
 
 def may_start(tx: PoolTransaction, ready: ReadyQueue) -> bool:
@@ -68,25 +93,25 @@ def rank(tx: PoolTransaction, ready: ReadyQueue) -> Rank:
     return tx.policies.order.rank(ready.priority, head.queued_s), head.order
 
 
-def _lease_next(tx: PoolTransaction, ready: ReadyQueue, slots: list[SlotSchedule], next_rank: Rank | None) -> int:
+def _lease_next(tx: PoolTransaction, ready: ReadyQueue, slots: dict[SlotSchedule, int], next_rank: Rank | None) -> int:
     """Lease the next tasks of a ready queue to one slot, and return how many tasks were leased.
 
     Stop when the slot is full or has its share of the queue's tasks, when the queue reaches its rate limit, or when the
     next task has another recipe. After the first task, stop also when another queue's next task should start earlier.
-    `next_rank`: the rank of that task; None: there is no other queue.
+    `next_rank`: the rank of that task; None: there is no other queue. `slots`: see `_suitable`.
     """
     head = ready.head()
     assert head is not None
     recipe = head.recipe
     each_s, well_known = cost_s(tx, recipe), tx.volatile.measurements.get(recipe.fn, 0) >= WELL_KNOWN
-    able = [slot for slot in slots if fits(tx, slot, recipe) and _has_room(slot, each_s, well_known)]
+    able = [slot for slot in slots if _has_room(slot, each_s, well_known)]
     if not able:
         return 0
     tx.volatile.placements += 1
     slot = able[tx.policies.placement.choose(able, each_s or 0.0, tx.volatile.placements)]
     share = max(1, len(ready) // (2 * len(able)))
     rate_per_s = tx.tasks.queues[ready.queue].settings.rate_per_s
-    most = min(share, _allowed(tx, ready.queue, rate_per_s))
+    most = min(share, slots[slot], _allowed(tx, ready.queue, rate_per_s))
     order = tx.policies.order
     tasks: list[TaskRecord] = []
     if not slot.tasks:
@@ -117,7 +142,7 @@ def cost_s(tx: PoolTransaction, recipe: Recipe) -> float | None:
 
 def fits(tx: PoolTransaction, slot: SlotSchedule, recipe: Recipe) -> bool:
     """Does the slot offer what the task requires, and can its node import the function?"""
-    if not slot.offers(recipe.requires):
+    if not slot.offers(recipe.requires) or (slot.spare and not spares.accepts(tx, slot, recipe)):
         return False
     return not tx.volatile.not_importable or (slot.node, recipe.fn) not in tx.volatile.not_importable
 
@@ -139,6 +164,8 @@ def _is_open(tx: PoolTransaction, slot: SlotSchedule) -> bool:
 
 def _is_stuck(tx: PoolTransaction, slot: SlotSchedule) -> bool:
     """Has the slot's first task run so long that no task should wait behind it? A concurrent task blocks no other task."""
+    if tx.volatile.waiting.get(slot.name) in slot.tasks:
+        return True
     if slot.reserved or not tx.policies.stealing.is_stuck(len(slot.tasks), tx.now_s - slot.progress_s):
         return False
     first = tx.tasks.records.get(next(iter(slot.tasks)))
@@ -150,8 +177,10 @@ def rebalance(tx: PoolTransaction) -> None:
     for slot in tx.volatile.slots.values():
         if len(slot.tasks) > 1 and _is_stuck(tx, slot):
             leases = tx.tasks.leases.get(slot.name, {})
-            ids = tuple(id for id in list(slot.tasks)[1:] if id in leases)
-            for id in list(slot.tasks)[1:]:
+            order, waiting = list(slot.tasks), tx.volatile.waiting.get(slot.name, 0)
+            behind = order[order.index(waiting) + 1 if waiting in order else 1 :]
+            ids = tuple(id for id in behind if id in leases)
+            for id in behind:
                 slot.drop(id)
             if ids:
                 tx.order(e.Revoke(slot.name, ids))
@@ -175,6 +204,8 @@ def speculate(tx: PoolTransaction) -> None:
             continue
         if task.recipe.yields_s > 0:  # make no copy: the task may be a learner, and a copy would be one more learner
             continue
+        if slot.name in tx.volatile.waiting or resources.counted(task.recipe):
+            continue  # a copy would submit the same children again, or use resources without a lease
         usual_s = None if task.recipe.fn in tx.volatile.concurrent else tx.volatile.costs_s.get(task.recipe.fn)
         spent_s = tx.now_s - slot.progress_s
         if usual_s is not None and policy.is_straggler(usual_s, spent_s):

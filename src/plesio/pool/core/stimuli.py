@@ -16,11 +16,13 @@ class ClientUp(Stimulus, frozen=True):
     `session`: the client's secret id, which stays the same after a reconnection.
     `same_host`: whether the client can read the pool's shared memory segments.
     `holds`: ids of the messages that the client has received, except those whose ack or nack the pool has confirmed.
+    `in_task`: whether a task of this pool uses the client. Such a client does not keep an embedded pool alive.
     """
 
     session: str
     same_host: bool = False
     holds: tuple[int, ...] = ()
+    in_task: bool = False
 
 
 class ClientLost(Stimulus, frozen=True):
@@ -88,11 +90,13 @@ class NodeUp(Stimulus, frozen=True):
 
     `slots`: (name, id of the slot's process) for each slot whose process is alive.
     `running`: for each of these slots, the id of the task that it runs; 0: none.
+    `waiting`: names of the slots whose task waits for the pool.
     """
 
     node: str
     slots: tuple[tuple[str, str], ...]
     running: tuple[int, ...] = ()
+    waiting: tuple[str, ...] = ()
 
 
 class NodeLost(Stimulus, frozen=True):

@@ -16,7 +16,7 @@ from plesio.core.task_states import TaskState, check_move
 from plesio.pool.core.options import MESSAGE, CodeOrigin, QueueSettings, Recipe
 
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
-ReadyKey = tuple[str, int, tuple[tuple[str, float], ...]]  # (queue, priority, requirements)
+ReadyKey = tuple[str, int, tuple[tuple[str, float], ...], int]  # (queue, priority, requirements, depth)
 PENDING = (TaskState.READY, TaskState.WAITING)
 FAILED = (TaskState.DEAD, TaskState.CANCELLED)
 
@@ -51,10 +51,10 @@ class TaskRecord(msgspec.Struct, gc=False):
 
 
 class ReadyQueue:
-    """Ready tasks in the order of submission. They have the same queue, the same priority and the same requirements."""
+    """Ready tasks in the order of submission. They have the same queue, priority, requirements and depth."""
 
     def __init__(self, key: ReadyKey) -> None:
-        self.queue, self.priority, self.requires = key
+        self.queue, self.priority, self.requires, _ = key
         self.for_slots = self.requires != FOR_CLIENTS
         self._new: deque[TaskRecord] = deque()
         self._requeued: list[tuple[int, TaskRecord]] = []  # a heap of (order, task)
@@ -163,7 +163,7 @@ class TaskTable:
 
     def ready_queue(self, recipe: Recipe) -> ReadyQueue:
         """Return the ready queue for tasks of this recipe."""
-        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires)
+        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires, recipe.depth)
         ready = self.ready_queues.get(key)
         if ready is None:
             ready = self.ready_queues[key] = ReadyQueue(key)

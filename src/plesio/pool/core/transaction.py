@@ -14,7 +14,7 @@ from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core.lock_table import ReplyLog
-from plesio.pool.core.options import MESSAGE, RESERVED, client_of
+from plesio.pool.core.options import MESSAGE, RESERVED, SPARE, client_of
 from plesio.pool.core.state import ClientRecord, DurablePool, apply
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.wait_queues import WaitQueues
@@ -39,13 +39,16 @@ class Policies(msgspec.Struct, frozen=True):
 class SlotSchedule:
     """What the scheduler knows about a connected slot. `tasks`: task id -> expected seconds, in the order of execution."""
 
-    __slots__ = ("backlog_s", "exited", "leaving", "name", "node", "progress_s", "reserved", "speed", "tags", "tasks")
+    __slots__ = (
+        "backlog_s", "exited", "leaving", "name", "node", "progress_s", "reserved", "spare", "speed", "tags", "tasks",
+    )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
         self.name = name
         self.node = node
         self.tags = dict(tags)
         self.reserved = any(tag.startswith(RESERVED) for tag in self.tags)  # see RESERVED
+        self.spare = name.endswith(SPARE)
         self.tasks: dict[int, float] = {}
         self.backlog_s = 0.0  # expected seconds of all tasks together
         self.speed = 1.0  # 1.0: as fast as an average slot
@@ -89,6 +92,9 @@ class VolatilePool:
         self.not_importable: dict[tuple[str, str], str] = {}  # (node, function) -> why the import failed
         self.concurrent: set[str] = set()  # functions of which a slot can run many tasks at once
         self.yield_requests: dict[str, tuple[int, float]] = {}  # by slot: (task that was asked to leave, when)
+        self.waiting: dict[str, int] = {}  # by slot: its task that waits for the pool; 0: a concurrent task
+        self.unblocked: set[str] = set()  # names of spare slots; see spares.py
+        self.active_s = 0.0  # when a task last ran without waiting
         self.copies: dict[int, str] = {}  # by task: the slot that runs a second copy of it
         self.buckets: dict[str, TokenBucket] = {}  # by queue, if it has a rate limit
         # By queue, then by (session, request number): how many messages the client requests.
@@ -215,7 +221,7 @@ class PoolTransaction:
         ids, args = tuple(task.id for task in group), tuple(task.args for task in group)
         return e.TaskBatch(
             recipe.fn, recipe.timeout_s, ids, args, (inputs,) if inputs else (), group[0].attempt, recipe.yields_s > 0,
-            recipe.origin,
+            recipe.origin, recipe.depth,
         )  # fmt: skip
 
 

@@ -6,7 +6,7 @@ from plesio.core.failure_detector import Heartbeats
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
-from plesio.pool.core import failures
+from plesio.pool.core import failures, spares
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
@@ -33,6 +33,8 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
         elif record.name not in tx.volatile.slots:
             end_slot(tx, record, "gone")
     for (name, incarnation), id in zip(stimulus.slots, stimulus.running, strict=False):
+        if _find_slot(tx, name, incarnation) is not None:
+            spares.set_waiting(tx, name, id if name in stimulus.waiting else None)
         task = tx.tasks.records.get(id)
         if id and (task is None or task.ended):  # the slot still runs an ended task: repeat the order to stop it
             tx.order(e.StopTask(stimulus.node, name, incarnation, id))
@@ -117,6 +119,7 @@ def end_slot(tx: PoolTransaction, record: SlotRecord, reason: str, blameless: bo
     name = record.name
     tx.volatile.slots.pop(name, None)
     tx.volatile.slot_heartbeats.pop(name, None)
+    spares.set_waiting(tx, name, None)
     _forget_copies(tx, name)
     tx.volatile.not_importable.clear()  # perhaps only the removed slot could import a function: try all nodes again
     held = list(tx.tasks.leases.get(name, {}).values())

@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from plesio.errors import CannotSend, WireError
 from plesio.pool.core import failures
+from plesio.pool.worker import context
 from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import WorkerSlot
 from plesio.values import decode_call, encode
 from plesio.wire.reconnect import ReconnectPauses
 
-THREADS = 64
+THREADS = 128  # as WINDOW in core/schedule.py, so that no task waits for the thread of its own parent
 CHECK_S = 0.25  # seconds until the event loop checks again whether the connection is closed or the slot must end
 
 
@@ -41,10 +43,12 @@ class ConcurrentTasks:
     def run(self, item: QueuedTask) -> None:
         asyncio.set_event_loop(self.loop)
         main = self.loop.create_task(self._main(item))
+        self.slot.status.set_concurrent(True)
         while not main.done():
             # asyncio stops its loop when an inner asyncio task raises these. The task that awaits it gets them, too.
             with contextlib.suppress(SystemExit, KeyboardInterrupt):
                 self.loop.run_until_complete(main)
+        self.slot.status.set_concurrent(False)
         main.result()
 
     def cancel(self, ids: set[int]) -> None:
@@ -96,6 +100,7 @@ class ConcurrentTasks:
 
     async def _call(self, item: QueuedTask, function: Callable[..., Any]) -> None:
         slot, limit = self.slot, asyncio.timeout(item.timeout_s or None)
+        context.concurrent_task.set((item.id, item.depth))
         try:
             args, kwargs = decode_call(item.args, slot.shares, slot.inputs_of(item))
             async with limit:
@@ -119,7 +124,8 @@ class ConcurrentTasks:
     async def _result(self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if asyncio.iscoroutinefunction(function):
             return await function(*args, **kwargs)
-        return await self.loop.run_in_executor(self.threads, _call_in_thread, function, args, kwargs)
+        with_context = contextvars.copy_context().run
+        return await self.loop.run_in_executor(self.threads, with_context, _call_in_thread, function, args, kwargs)
 
     def _fail(self, item: QueuedTask, kind: str, message: str) -> None:
         try:

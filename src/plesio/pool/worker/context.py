@@ -6,11 +6,15 @@ Each slot's process calls `enter` once. A script that a task starts gets the poo
 from __future__ import annotations
 
 import os
+import signal
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from plesio.errors import UserError
+from plesio.pool.core.options import MAX_DEPTH
 from plesio.pool.worker.settings import SlotSettings
+from plesio.pool.worker.status import SlotStatus
 
 if TYPE_CHECKING:
     from plesio.wire.tls import Tls
@@ -43,12 +47,34 @@ def pool() -> PoolAddress | None:
 
 _slot: SlotSettings | None = None
 _tls: Tls | None = None
+_status: SlotStatus | None = None
+concurrent_task: ContextVar[tuple[int, int]] = ContextVar("task")  # (id, depth) of a coroutine's or thread's task
+plain_task = (0, 0)  # (id, depth) of the slot's latest plain task; the threads that it starts see it, too
 
 
-def enter(settings: SlotSettings, tls: Tls | None) -> None:
+def enter(settings: SlotSettings, tls: Tls | None, status: SlotStatus) -> None:
     """Record that this process is the slot with these settings."""
-    global _slot, _tls
-    _slot, _tls = settings, tls
+    global _slot, _tls, _status
+    _slot, _tls, _status = settings, tls, status
+
+
+def in_slot() -> bool:
+    """Is this process a slot?"""
+    return _slot is not None
+
+
+def child_depth() -> int:
+    """Return the `Recipe.depth` of the tasks that the calling task submits."""
+    return min(MAX_DEPTH, concurrent_task.get(plain_task)[1] + 1)
+
+
+def note_waiting() -> None:
+    """Tell the node that a task waits for the pool, so that a spare slot works meanwhile. Repeat it while waiting."""
+    assert _status is not None
+    known = _status.is_waiting()
+    _status.note_waiting()
+    if not known and _status.is_busy():
+        os.kill(os.getppid(), signal.SIGCHLD)  # only wakes the node
 
 
 def slot() -> SlotSettings:

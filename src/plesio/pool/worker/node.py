@@ -1,7 +1,8 @@
 """The node: a process on each worker machine that starts the slots' processes and restarts them. It runs no tasks itself.
 
 The node tells the coordinator why a slot's process ended, and which task the slot was running. It kills the process of
-a slot if a task does not stop when asked to, or if the process uses too much memory.
+a slot if a task does not stop when asked to, or if the process uses too much memory. While a task waits for the
+pool, the node runs a spare slot; see core/spares.py.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import name_of
+from plesio.pool.core.options import SPARE, name_of
 from plesio.pool.worker import context
 from plesio.pool.worker.concurrent import ConcurrentTasks
 from plesio.pool.worker.settings import SlotSettings
@@ -37,6 +38,8 @@ from plesio.wire.tls import Tls, load
 HOST_TAG = (("@host", 1.0),)  # the tag of the slot that `NodeSettings.own` adds
 HEARTBEAT_S = 0.5
 CHECK_S = 0.1  # time between two checks of the slots' timeouts and memory
+SPARE_S = 10.0  # a spare slot ends when it was not needed for this long
+MAX_NESTING = 50  # how many spare slots may replace one slot and each other
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
@@ -88,6 +91,7 @@ class WorkerNode:
         self.leaving = False
         self.hurry = False  # whether the node ends without waiting for running tasks, for example after a second signal
         self._leaving_s = 0.0
+        self._waiting: dict[str, int] = {}  # by slot: its task that waits for the pool
         self._pauses = ReconnectPauses()
         self._joined_s, self._flaps = -FLAP_S, 0
         self._unreachable = False  # was the user told that the coordinator does not answer?
@@ -114,6 +118,7 @@ class WorkerNode:
                 elif self.channel is None and now_s >= retry_s:
                     self._connect()
                     retry_s = now_s + self._pauses.next_s()
+                self._adjust_spares(now_s)
                 for slot in self.slots:
                     if not slot.alive and not self.leaving:
                         slot.start()
@@ -180,7 +185,8 @@ class WorkerNode:
     def _send_heartbeat(self) -> None:
         alive = [slot for slot in self.slots if slot.alive]
         slots = tuple((slot.name, slot.incarnation) for slot in alive)
-        self._send(s.NodeUp(self.settings.name, slots, tuple(slot.running for slot in alive)))
+        waiting = tuple(slot.name for slot in alive if slot.waiting)
+        self._send(s.NodeUp(self.settings.name, slots, tuple(slot.running for slot in alive), waiting))
 
     def _wait(self, wake: int, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a signal or messages, and handle the messages. `wake`: a pipe that signals write to."""
@@ -210,6 +216,29 @@ class WorkerNode:
 
     # -- processes
 
+    def _adjust_spares(self, now_s: float) -> None:
+        """Add a spare slot for each waiting slot, and end unused ones. Tell the pool when other tasks wait than before."""
+        slots = {slot.name: slot for slot in self.slots}
+        waiting = {name: slot.running for name, slot in slots.items() if slot.waiting}
+        for name, slot in slots.items():
+            if name in waiting and name.endswith(SPARE * MAX_NESTING):
+                reason = f"tasks wait for each other more than {MAX_NESTING} levels deep; check that the recursion ends"
+                slot.kill(failures.RAISED, reason)
+            elif name in waiting and name + SPARE not in slots:
+                self.slots.append(self._slot(name.rpartition(".")[2] + SPARE, slot.tags, slot.memory_bytes))
+                self.slots[-1].needed_s = now_s
+            if not name.endswith(SPARE):
+                continue
+            if name.removesuffix(SPARE) in waiting or (slot.alive and slot.status.is_busy()):
+                slot.needed_s = now_s
+            elif not slot.alive:
+                self.slots.remove(slot)
+            elif now_s - slot.needed_s > SPARE_S:
+                slot.signal(signal.SIGTERM)
+        if waiting != self._waiting:
+            self._waiting = waiting
+            self._send_heartbeat()
+
     def _run_slot(self, slot: SlotProcess) -> None:
         """Run a slot until it ends. Called in the slot's new process."""
         if self.channel is not None:
@@ -221,7 +250,7 @@ class WorkerNode:
             known.host, known.port, known.token, slot.name, known.name, slot.incarnation, slot.tags, known.pool,
             known.folder,
         )  # fmt: skip
-        context.enter(settings, self.tls)
+        context.enter(settings, self.tls, slot.status)
         WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
 
     def _reap(self) -> None:
@@ -262,6 +291,9 @@ class WorkerNode:
                 for slot in self.slots:
                     if slot.alive:
                         slot.signal(signal.SIGTERM)
+            for slot in self.slots:
+                if slot.waiting and self.channel is None:  # the pool has ended, so the task would wait in vain
+                    slot.kill(failures.LOST, "its worker ended")
             self._reap()
             self._send_heartbeat()
             time.sleep(0.02)

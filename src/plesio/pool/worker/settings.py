@@ -32,3 +32,4 @@ class QueuedTask(msgspec.Struct):
     attempt: int
     yields: bool = False  # whether the slot interrupts the task with `Stopped` when the slot must end
     origin: CodeOrigin = CodeOrigin()
+    depth: int = 0

@@ -24,7 +24,7 @@ from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import LARGE_VALUE
 from plesio.pool.segments import shares_in
-from plesio.pool.worker import modules
+from plesio.pool.worker import context, modules
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
@@ -194,11 +194,8 @@ class WorkerSlot:
             inputs = order.inputs or ((),) * len(order.ids)
             for id, args, needs in zip(order.ids, order.args, inputs, strict=True):
                 if id not in known and id != self.current:
-                    self.queue.append(
-                        QueuedTask(
-                            id, order.fn, order.timeout_s, args, needs, order.attempt, order.yields, order.origin
-                        )
-                    )
+                    options = (order.attempt, order.yields, order.origin, order.depth)
+                    self.queue.append(QueuedTask(id, order.fn, order.timeout_s, args, needs, *options))
 
     def _return_tasks(self, ids: tuple[int, ...]) -> None:
         """Give up these tasks: cancel those that run concurrently, and give the queued ones back to the pool."""
@@ -237,6 +234,7 @@ class WorkerSlot:
         """Run a task in this thread until it ends. Keep its result for the next `flush`, or report its failure."""
         began_s = time.perf_counter()
         id, self._yields = item.id, item.yields
+        context.plain_task = (id, item.depth)
         if self.result_ids and not self.flush_soon.is_set():
             self.flush_soon.set()
         self.current = id

@@ -29,6 +29,7 @@ class SlotProcess:
         self.memory_bytes = memory_bytes  # how much memory the process may use; 0: no limit
         self.status = SlotStatus()
         self.incarnation = ""
+        self.needed_s = 0.0  # for a spare slot: when it last worked, or the slot that it replaces last waited
         self.process = ForkedProcess(lambda: run(self), log, RestartPolicy(factor=1.0))
         self._killed = ("", "")  # (kind of failure, reason) if the node killed the process
         self._stopping = (0, 0.0)  # (id of the task that must stop, when to kill its process)
@@ -43,11 +44,17 @@ class SlotProcess:
         """The id of the task that the slot runs; 0: none."""
         return self.status.running()[0]
 
+    @property
+    def waiting(self) -> bool:
+        """Does a task of the slot wait for the pool?"""
+        return self.alive and self.status.is_waiting()
+
     def start(self) -> None:
         """Fork a new process for the slot. It gets a new `incarnation`, a secret id."""
         self.incarnation = secrets.token_hex(8)
         self._killed, self._stopping = ("", ""), (0, 0.0)
         self.status.begin(0)
+        self.status.set_concurrent(False)
         self.process.start()
 
     def ended(self, code: int) -> tuple[str, str]:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import mmap
 import struct
+import time
 
 _RUNNING = struct.Struct("<Qd")  # id of the running task (0: none), its deadline on the monotonic clock (0.0: none)
 _STOP = struct.Struct("<Q")  # id of the task that must stop
 _STOP_OFFSET = 32
+_WAITING = struct.Struct("<Qd")  # id of the task that last waited for the pool (0: a concurrent one), and when
+_WAITING_OFFSET, _CONCURRENT_OFFSET = 40, 56
+WAITING_S = 0.6  # a task counts as waiting for this long after it has reported so
 
 
 class SlotStatus:
@@ -27,6 +31,23 @@ class SlotStatus:
         """Return the id of the running task and its deadline, or (0, 0.0) if the slot is idle."""
         id, deadline_s = _RUNNING.unpack_from(self._memory, 0)
         return id, deadline_s
+
+    def set_concurrent(self, active: bool) -> None:
+        """Record whether the slot runs concurrent tasks. `running` does not show these."""
+        self._memory[_CONCURRENT_OFFSET] = active
+
+    def is_busy(self) -> bool:
+        """Does the slot run any task?"""
+        return bool(self.running()[0] or self._memory[_CONCURRENT_OFFSET])
+
+    def note_waiting(self) -> None:
+        """Record that the running task waits for the pool. The slot repeats this while the task waits."""
+        _WAITING.pack_into(self._memory, _WAITING_OFFSET, self.running()[0], time.monotonic())
+
+    def is_waiting(self) -> bool:
+        """Does a task of the slot wait for the pool?"""
+        id, at_s = _WAITING.unpack_from(self._memory, _WAITING_OFFSET)
+        return bool(id == self.running()[0] and time.monotonic() - at_s < WAITING_S and self.is_busy())
 
     def ask_to_stop(self, id: int) -> None:
         """Record which task must stop. The node then sends the slot a signal, so that the slot reads this id."""

@@ -100,6 +100,7 @@ class PoolReference:
                 continue
             failed = {node for node, fn in volatile.not_importable if fn == head.recipe.fn}
             able = [slot for slot in idle if slot.offers(ready.requires) and slot.node not in failed]
+            able = [slot for slot in able if self._has_resources(slot.name, head.recipe)]
             assert not able, f"task {head.id} waits while {able[0].name} is idle"
         copies_now = len(volatile.copies)
         most = int(len(volatile.slots) * state.policies.speculation.share)
@@ -125,21 +126,30 @@ class PoolReference:
         done = all((self.tasks.get(need) or self.forgotten[need]).state == "done" for need in task.needs)
         return task.state == "waiting" and task.due_s <= now_s and done and bool(task.recipe.fn)
 
+    def _has_resources(self, slot: str, recipe: Recipe) -> bool:
+        """Does the slot's node have enough for one more task of this recipe, beside the tasks that it has leased?"""
+        if not recipe.requires:
+            return True
+        node, free = self.slots[slot].node, dict(self.slots[slot].tags)
+        for task in self.tasks.values():
+            if task.state == "leased" and self.slots[task.slot].node == node:
+                free |= {tag: free.get(tag, 0.0) - amount for tag, amount in task.recipe.requires}
+        return all(free.get(tag, 0.0) >= amount for tag, amount in recipe.requires)
+
     def _leased(self, fact: f.TasksLeased) -> None:
-        tags = dict(self.slots[fact.slot].tags)
         for id in fact.ids:
             task = self.tasks[id]
             assert self._may_start(task, self.latest_s), f"I3: {task} was leased although it cannot start"
             recipe = task.recipe
             settings = self.settings.get(recipe.queue, QueueSettings())
             assert not settings.paused, f"queue {recipe.queue} is paused"
-            assert all(tags.get(tag, 0.0) >= amount for tag, amount in recipe.requires)
+            assert self._has_resources(fact.slot, recipe), f"the node of {fact.slot} has no resources for {task}"
             self._spend_token(recipe.queue, settings.rate_per_s)
-            self._check_order(task, tags)
+            self._check_order(task, fact.slot)
             task.state, task.slot = "leased", fact.slot
 
-    def _check_order(self, task: ReferenceTask, tags: dict[str, float]) -> None:
-        """Check that no other waiting task should have got the slot before `task`. `tags`: the tags of the slot."""
+    def _check_order(self, task: ReferenceTask, slot: str) -> None:
+        """Check that no other waiting task should have got the slot before `task`."""
         rank = (task.queued_s - task.recipe.priority * self.step_s, task.order)
         key = (task.recipe.queue, task.recipe.priority, task.recipe.requires)
         heads: dict[tuple[Any, ...], ReferenceTask] = {}
@@ -153,7 +163,7 @@ class PoolReference:
             settings = self.settings.get(other.recipe.queue, QueueSettings())
             if settings.paused or settings.rate_per_s or other.recipe.fn in self.scarce:
                 continue
-            if all(tags.get(tag, 0.0) >= amount for tag, amount in other.recipe.requires):
+            if self._has_resources(slot, other.recipe):
                 first = (other.queued_s - other.recipe.priority * self.step_s, other.order)
                 assert rank <= first, f"{task.id} overtakes {other.id}: {rank}, {first}"
 

@@ -1,0 +1,47 @@
+"""Counts resources. A node's tags say how much it has; its leased tasks together never require more. Pure.
+
+The use is computed from the leases, so it is still right after a restart of the coordinator.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+
+from plesio.pool.core.options import RESERVED, Recipe
+from plesio.pool.core.state import DurablePool
+from plesio.pool.core.transaction import SlotSchedule, VolatilePool
+
+ROUNDING = 1e-9  # so that three tasks with 0.1 fit into 0.3
+Use = dict[tuple[str, str], float]  # (node, tag) -> the amount in use
+
+
+def counted(recipe: Recipe) -> dict[str, float]:
+    """Return the amounts that a task uses while it is leased. A reserved tag only selects a slot."""
+    return {tag: amount for tag, amount in recipe.requires if amount > 0 and not tag.startswith(RESERVED)}
+
+
+def in_use(durable: DurablePool, but: Collection[str] = ()) -> Use:
+    """Return what the leased tasks use, except the tasks on the slots `but`."""
+    use: Use = defaultdict(float)
+    for name, slot in durable.slots.items():
+        if slot.tags and name not in but:
+            for task in durable.tasks.leases.get(name, {}).values():
+                for tag, amount in counted(task.recipe).items() if task.recipe.requires else ():
+                    use[slot.node, tag] += amount
+    return use
+
+
+def room(use: Use, slot: SlotSchedule, recipe: Recipe) -> float:
+    """Return how many more tasks of this recipe fit on the slot's node. The number may be a fraction, or infinite."""
+    amounts = counted(recipe).items()
+    shares = ((slot.tags.get(tag, 0.0) - use[slot.node, tag]) / amount + ROUNDING for tag, amount in amounts)
+    return min(shares, default=float("inf"))
+
+
+def explain_unmet(volatile: VolatilePool, requires: tuple[tuple[str, float], ...]) -> str:
+    """Return a message if no connected worker could ever meet these requirements, otherwise ''."""
+    tags = [f"{tag}={amount:g}" for tag, amount in requires if not tag.startswith(RESERVED)]
+    if not tags or any(slot.offers(requires) for slot in volatile.slots.values()):
+        return ""
+    return f"no worker has {' and '.join(tags)}; start one with `plesio worker --tag {' --tag '.join(tags)}`"

@@ -1,0 +1,19 @@
+# The pool must end with the program, although a task is still connected to it.
+# exit: 1
+# prints: giving up
+import sys
+
+import plesio
+
+
+def listen():
+    client = plesio.connect()
+    client.event("listening").set()
+    client.event("never").wait()
+
+
+if __name__ == "__main__":
+    client = plesio.connect(workers=1)
+    client.submit(listen)
+    client.event("listening").wait()
+    sys.exit("giving up")

@@ -1,0 +1,105 @@
+"""The pool counts what tasks require, and lets spare slots work while tasks wait."""
+
+from __future__ import annotations
+
+import pytest
+
+from plesio.pool.core import effects as e
+from plesio.pool.core import stimuli as s
+from plesio.pool.core.options import task_id
+from plesio.pool.core.spares import MAX_SPARES
+from plesio.pool.protocol import Query
+from plesio.pool.queries import answer
+from tests.pool_by_hand import FN, Bench, runs
+
+GPU = (("gpu", 1.0),)
+
+
+def node(*slots: str, gpu: float = 1.0) -> Bench:
+    pool = Bench()
+    for slot in slots:
+        pool.slot_up(slot, node="n", gpu=gpu)
+    return pool
+
+
+def leased(pool: Bench) -> list[int]:
+    return [n for n, task in enumerate(pool.state.durable.tasks.records.values(), 1) if task.owner]
+
+
+def pass_time(pool: Bench, seconds: float, *waiting: str) -> list[e.Effect]:
+    """Let the node report for this long that the tasks of these slots wait."""
+    effects, slots = [], pool.state.volatile.slots
+    for _ in range(round(seconds / 0.25)):
+        running = tuple(next(iter(slot.tasks), 0) for slot in slots.values())
+        effects += pool.handle(s.NodeUp("n", tuple((name, "1") for name in slots), running, waiting)) + pool.wait(0.25)
+    return effects
+
+
+@pytest.mark.parametrize("concurrent", [False, True])
+@pytest.mark.parametrize(("has", "each", "count"), [(1.0, 1.0, 1), (2.0, 1.0, 2), (0.3, 0.1, 3)])
+def test_tasks_together_use_no_more_than_their_node_has(has: float, each: float, count: int, concurrent: bool) -> None:
+    pool = node(*"abcd", gpu=has)
+    if concurrent:
+        pool.handle(s.DeclareConcurrent("a", "1", FN))
+    pool.submit(1, 100, requires=(("gpu", each),))
+    assert leased(pool) == list(range(1, count + 1))
+    pool.finish(pool.task(1).owner, 1)
+    assert leased(pool) == list(range(2, count + 2))
+
+
+def test_resources_stay_in_use_after_a_restart() -> None:
+    pool = node("a")
+    pool.submit(1, 2, requires=GPU)
+    pool.restart()
+    assert not runs(pool.handle(s.SlotUp("b", "n", "1", GPU)))
+
+
+def test_a_large_requirement_is_not_overtaken_by_small_ones_and_blocks_no_other_task() -> None:
+    pool = node(*"abc", gpu=2.0)
+    for n, requires in enumerate((GPU, (("gpu", 2.0),), GPU, ()), 1):
+        pool.submit(n, requires=requires)
+    assert leased(pool) == [1, 4]
+    pool.finish(pool.task(1).owner, 1)
+    assert leased(pool) == [2, 4]
+
+
+def test_only_the_task_that_holds_the_resource_is_preempted() -> None:
+    pool = node("a", "b")
+    pool.submit(1, requires=GPU, yields_s=5.0)
+    pool.submit(2, priority=-1, yields_s=5.0)
+    pool.submit(3, priority=5, requires=GPU)
+    assert {effect.id for effect in pass_time(pool, 7) if isinstance(effect, e.StopTask)} == {task_id(1, 1)}
+
+
+def test_a_spare_slot_runs_children_and_only_while_the_parent_waits() -> None:
+    pool = node("a", "a+")
+    pool.submit(1, 2)
+    pool.submit(3, 2, depth=1)
+    assert leased(pool) == [1]
+    assert runs(pass_time(pool, 5, "a")) == {"a+": [3]}
+    pass_time(pool, 0.25)
+    assert not runs(pool.finish("a+", 3))
+
+
+def test_a_child_but_no_other_parent_gets_the_resources_of_a_waiting_task() -> None:
+    pool = node("a", "a+")
+    pool.submit(1, 2, requires=GPU)
+    pool.submit(3, 2, requires=GPU, depth=1)
+    assert runs(pass_time(pool, 5, "a")) == {"a+": [3]}
+
+
+def test_a_spare_slot_runs_an_unrelated_task_only_if_all_tasks_wait() -> None:
+    pool = node("a", "a+", "b")
+    pool.submit(1, 3)
+    assert not runs(pass_time(pool, 5, "a"))
+    assert runs(pass_time(pool, 5, "a", "b")) == {"a+": [3]}
+
+
+def test_spare_slots_for_unrelated_tasks_have_a_limit_that_the_pool_reports() -> None:
+    slots = ["a" + "+" * n for n in range(MAX_SPARES + 2)]
+    pool = node(*slots)
+    pool.submit(1, 100)
+    for count in range(1, len(slots)):
+        assert answer(pool.state, Query(1, "unmet")).body == b"[]"
+        pass_time(pool, 2, *slots[:count])
+    assert len(leased(pool)) == 1 + MAX_SPARES and b"add workers" in answer(pool.state, Query(1, "unmet")).body
