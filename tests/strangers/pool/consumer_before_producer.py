@@ -1,4 +1,7 @@
 # prints: hello
+# prints: the spare slot has ended
+import time
+
 import plesio
 
 
@@ -17,3 +20,6 @@ if __name__ == "__main__":
         consumer = client.submit(consume)
         client.submit(produce)
         print(consumer.result())
+        while len(client.ask("workers")) > 1:
+            time.sleep(0.5)
+        print("the spare slot has ended")

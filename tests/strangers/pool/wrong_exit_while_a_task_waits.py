@@ -1,6 +1,7 @@
 # The pool must end with the program, although a task is still connected to it.
-# exit: 1
+# run: python FILE || python -c "import plesio; print('next', plesio.connect(workers=1).submit(abs, -7).result())"
 # prints: giving up
+# prints: next 7
 import sys
 
 import plesio

@@ -38,10 +38,17 @@ class Functions:
         self._known: dict[str, Callable[..., Any]] = {}
         self._checked: dict[tuple[int, str, CodeOrigin], tuple[str, ...]] = {}  # (client, function, origin) -> folders
         self._checked_s = 0.0
+        self._last_origin, self._last_id = CodeOrigin(), 0  # of the last task for which `select_code` succeeded
         modules.on_unload += (self._known.clear, self._checked.clear)
 
     def select_code(self, item: QueuedTask) -> None:
         """Let `get` return the code that the task's client means. Raises NotImportable if this worker has other code."""
+        if item.origin is not self._last_origin or item.id != self._last_id + 1 or item.fn not in self._known:
+            self._last_id = 0
+            self._select(item)  # only once for the tasks of one client in one batch
+        self._last_origin, self._last_id = item.origin, item.id
+
+    def _select(self, item: QueuedTask) -> None:
         key, digest = (client_of(item.id), item.fn, item.origin), item.origin.digest
         if not digest and not item.fn.startswith("plesio.") and time.monotonic() - self._checked_s > CHECK_S:
             modules.unload_if_edited()  # a client such as the HTTP gateway outlives many edits

@@ -234,6 +234,9 @@ class WorkerNode:
             elif not slot.alive:
                 self.slots.remove(slot)
             elif now_s - slot.needed_s > SPARE_S:
+                slot.needed_s = (
+                    now_s - SPARE_S + 1.0
+                )  # repeat it only after a second: each signal restarts the slot's wait
                 slot.signal(signal.SIGTERM)
         if waiting != self._waiting:
             self._waiting = waiting
