@@ -20,7 +20,7 @@ import plesio.data
 import plesio.pool.client
 import plesio.training
 from plesio.cli.main import app
-from plesio.pool.client import counters, locks, queues
+from plesio.pool.client import counters, locks, periodic, queues
 
 HERE = Path(__file__).parent
 NOTE = "<!-- Written by generate.py. Change the code, not this page. -->"
@@ -28,9 +28,9 @@ SECTIONS: dict[str, tuple[Any, ...]] = {
     "Training": (plesio.join, plesio.training.Run, plesio.training.Learner, plesio.training.Unit, plesio.training.ddp_hook),
     "Data": (plesio.data.open_source, plesio.data.batches, plesio.batch.map_records),
     "Tasks": (
-        plesio.connect, plesio.attach, plesio.task, plesio.pool.client.Client, plesio.pool.client.Future,
+        plesio.connect, plesio.attach, plesio.task, plesio.progress, plesio.pool.client.Client, plesio.pool.client.Future,
         queues.MessageQueue, queues.ReceivedMessage, queues.Topic, locks.Lock, locks.HeldLock, locks.ReadWriteLock,
-        counters.Counter, counters.Barrier, counters.Event,
+        counters.Counter, counters.Barrier, counters.Event, periodic.PeriodicTask,
     ),
 }  # fmt: skip
 

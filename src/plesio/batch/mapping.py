@@ -125,7 +125,7 @@ def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> 
     except TaskFailed as error:
         if error.kind == failures.NOT_FOUND:
             raise UserError(error.message) from error
-        raise UserError(f"{stage.fn!r} cannot be set up on a worker: {error}") from error
+        raise UserError(f"{stage.fn!r} cannot be set up on a worker: {error.kind}: {error.message}") from error
     except BaseException:
         future.cancel()
         raise

@@ -58,6 +58,8 @@ def show(
     row = client.ask("task", name)
     if row["state"] == "done" and row["result_bytes"] <= MOST_SHOWN_BYTES:
         row["result"] = plain(client.follow([name])[0].result(10.0))
+    elif row["state"] == "leased" and (progress := client.follow([name])[0].progress()) is not None:
+        row["progress"] = progress
     show_record(row, as_json)
 
 

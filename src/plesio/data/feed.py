@@ -118,7 +118,7 @@ class Feed:
         error = future.exception()
         if error is not None and not self.warned:
             self.warned = True
-            reason = str(error).strip().rpartition("\n")[2]
+            reason = str(getattr(error, "message", error)).strip().rpartition("\n")[2]
             print(f"plesio: the pool could not prepare a batch; this learner prepares it: {reason}", file=sys.stderr)
         return error is None
 

@@ -31,7 +31,7 @@ FROM_CLIENT = (
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "client": FROM_CLIENT,
     "node": (s.NodeUp, s.SlotExited),
-    "slot": (s.SlotUp, s.Finished, s.Failed, s.DeclareConcurrent, s.ReturnTasks, s.SlotLeaves),
+    "slot": (s.SlotUp, s.Finished, s.Failed, s.DeclareConcurrent, s.ReturnTasks, s.SlotLeaves, s.ReportProgress),
 }
 
 # "to": messages to the coordinator; "from": messages that the coordinator sends

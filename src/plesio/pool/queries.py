@@ -69,6 +69,13 @@ def _task(state: PoolState, name: str) -> dict[str, Any]:
     }
 
 
+def _progress(state: PoolState, name: str) -> tuple[bool, str]:
+    """Return whether a slot has this task, and the task's progress as JSON text. The task may be unknown."""
+    task = state.durable.tasks.records.get(id_of(name))
+    slot = state.volatile.slots.get(task.owner) if task is not None else None
+    return slot is not None, "null" if slot is None else slot.reports.get(id_of(name), b"null").decode()
+
+
 def _queues(state: PoolState, _: str) -> list[dict[str, Any]]:
     tasks = state.durable.tasks
     running = Counter(task.recipe.queue for leased in tasks.leases.values() for task in leased.values())
@@ -149,5 +156,5 @@ def _locks(state: PoolState, _: str) -> list[dict[str, Any]]:
 
 _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
-    "peek": _peek, "locks": _locks, "unmet": _unmet,
+    "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress,
 }  # fmt: skip

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import concurrent.futures
+import contextlib
 import functools
-from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from plesio.errors import UserError
+from plesio.errors import CannotSend, UserError
+from plesio.pool.client.arguments import RECIPE_OPTIONS, check_keywords, with_references
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
 from plesio.pool.client.dial import Address
-from plesio.pool.client.functions import recipe_of
+from plesio.pool.client.functions import ExceptionClasses, name_of, recipe_of
 from plesio.pool.client.future import Future
 from plesio.pool.client.locks import Lock, ReadWriteLock
+from plesio.pool.client.map_results import MappedTasks
+from plesio.pool.client.periodic import PeriodicTask, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import LOCK, SEMAPHORE
@@ -25,28 +31,70 @@ from plesio.values import Ref, Shares, encode_call
 
 WINDOW = 1000  # the default `window` of Client.map
 
+NOTICE_S = 10.0  # `shutdown` tells the user when it has waited this long for one task
+NO_OPTIONS = (None,) * len(RECIPE_OPTIONS)
 
-class Client:
-    """A client of a pool. Create it with `plesio.connect`. Threads may share it. The end of a `with` block closes it."""
+
+class Client(concurrent.futures.Executor):
+    """A client of a pool, and a `concurrent.futures.Executor`. Create it with `plesio.connect`. Threads may share it.
+
+    The end of a `with` block closes it. If the pool is embedded and the block has raised no exception, the client first
+    waits for its tasks, because they would stop with the pool.
+    """
 
     def __init__(self, connection: PoolConnection) -> None:
         self._connection = connection
         self._submitter = connection.submitter
         self._recipes: dict[Any, Recipe] = {}  # by function: its name and its default options
+        self._unread: dict[MappedTasks, None] = {}  # maps with unsubmitted items, whose results were never read
+        self._schedules: list[PeriodicTask] = []
 
     def __enter__(self) -> Client:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, kind: object = None, *_: object) -> None:
+        if kind is None:
+            self.shutdown(wait=self._connection.address.embedded)
+        else:
+            self.close()
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Wait for this client's tasks, and close it. `cancel_futures`: first cancel them, even those that are running."""
+        try:
+            self._stop_schedules()
+            if cancel_futures:
+                self._submitter.cancel([future.id for future in self._submitter.unfinished(self)])
+            else:
+                for tasks in tuple(self._unread):
+                    tasks.submit_rest()
+            if wait:
+                self._wait_for_tasks()
+        finally:
+            self.close()
+
+    def _wait_for_tasks(self) -> None:
+        timeout: float | None = NOTICE_S
+        while futures := self._submitter.unfinished(self):
+            try:
+                while futures:
+                    futures.pop().exception(timeout)
+            except TimeoutError:
+                count, timeout = len(self._submitter.unfinished(self)), None
+                print(f"plesio: waiting for unfinished tasks ({count}); `plesio tasks ls` lists them", file=sys.stderr)
+
+    def _stop_schedules(self) -> None:
+        for schedule in self._schedules:
+            schedule.stop()
 
     def close(self) -> None:
         """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client."""
+        self._stop_schedules()
         self._connection.close()
 
-    def submit(
+    def submit(  # type: ignore[override]
         self,
         fn: str | Callable[..., Any],
+        /,
         *args: Any,
         queue: str | None = None,
         priority: int | None = None,
@@ -54,16 +102,19 @@ class Client:
         delay_s: float = 0.0,
         timeout_s: float | None = None,
         retries: int | None = None,
+        retry_for: ExceptionClasses | None = None,
+        backoff_s: float | None = None,
         requires: dict[str, float] | None = None,
         yields_s: float | None = None,
         block: bool = True,
         kwargs: dict[str, Any] | None = None,
         on_durable: Callable[[], object] | None = None,
+        **keywords: Any,
     ) -> Future:
-        """Submit one call of a function as a task. If an argument is a Future, the function gets the Future's result.
+        """Submit one call of a function as a task. For each Future in the arguments, the function gets its result.
 
         `fn`: a function at the top level of a module, or its name 'package.module:function'.
-        `kwargs`: keyword arguments of the function.
+        `keywords`, `kwargs`: keyword arguments of the function. Use `kwargs` for those with the name of an option.
         `queue`: the name of the queue in which the task waits.
         `priority`: tasks with a higher priority start earlier. A waiting task's priority grows, so no task waits forever.
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
@@ -71,6 +122,8 @@ class Client:
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
+        `retry_for`: retry only after exceptions of these classes. TimeoutError also stands for `timeout_s`.
+        `backoff_s`: the mean pause before the first retry. It doubles each time, up to 60 s or 32 times its first value.
         `requires`: how much of a worker's tags the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
         `yields_s`: if it is set, tasks of a higher priority may interrupt this task. The function then gets the exception
         `errors.Stopped`, and must end within `yields_s` seconds. The pool runs the task again later.
@@ -80,21 +133,45 @@ class Client:
         If an option is None, the function's default applies, which `plesio.task` sets.
         Raises UserError if workers cannot import the function, and CannotSend if an argument cannot be sent.
         """
-        while type(fn) is functools.partial:
-            fn, args, kwargs = fn.func, (*fn.args, *args), fn.keywords | (kwargs or {})
-        recipe = self._recipe(fn, queue, priority, timeout_s, retries, requires, yields_s)
-        if any(type(arg) is Future for arg in args) or kwargs:
-            args = tuple(_refer(arg) for arg in args)
-            kwargs = {name: _refer(arg) for name, arg in (kwargs or {}).items()}
-        data, needs = encode_call(args, kwargs or {}, self._submitter.shares)
-        return self._submitter.submit(recipe, data, needs, key, delay_s, block, on_durable)
+        if kwargs:
+            keywords = dict(**kwargs, **keywords)
+        while isinstance(fn, functools.partial):
+            args, keywords = (*fn.args, *args), fn.keywords | keywords
+            fn = fn.func
+        options = (queue, priority, timeout_s, retries, retry_for, backoff_s, requires, yields_s)
+        if not isinstance(fn, str) and (keywords or key != "" or delay_s or block is not True or options != NO_OPTIONS):
+            name_of(fn)  # refuses objects that are not functions
+            given = [name for name, value in zip(RECIPE_OPTIONS, options, strict=True) if value is not None]
+            others = {"key": key != "", "delay_s": bool(delay_s), "block": block is not True}
+            check_keywords(fn, len(args), keywords, [*given, *filter(others.get, others)])
+        if not isinstance(key, str):
+            raise UserError(
+                f"the option key must be a text, not {key!r}; give the function a key with kwargs={{'key': ...}}"
+            )
+        recipe = self._recipe(fn, options)
+        data, needs = self._encode(args, keywords)
+        future = self._submitter.submit(recipe, data, needs, key, float(delay_s), block, on_durable)
+        future.submitted_by = self
+        return future
 
-    def _recipe(self, fn: Any, *options: Any) -> Recipe:
-        plain = all(option is None for option in options) and isinstance(fn, Hashable)
+    def _encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, tuple[int, ...]]:
+        if Future in map(type, args):
+            args = tuple(self._refer(arg) if type(arg) is Future else arg for arg in args)
+        try:
+            return encode_call(args, kwargs, self._submitter.shares)
+        except CannotSend:  # search the arguments only now, because most have no futures inside
+            with contextlib.suppress(RecursionError):  # `encode_call` explains this
+                args, kwargs = with_references((args, kwargs), self._refer)
+        return encode_call(args, kwargs, self._submitter.shares)
+
+    def _refer(self, future: Future) -> Ref:
+        return future.reference(self._submitter.token)
+
+    def _recipe(self, fn: Any, options: tuple[Any, ...]) -> Recipe:
+        plain = options == NO_OPTIONS and type(fn).__hash__ is not None
         recipe = self._recipes.get(fn) if plain else None
         if recipe is None:
-            names = ("queue", "priority", "timeout_s", "retries", "requires", "yields_s")
-            recipe = self._submitter.intern(recipe_of(fn, dict(zip(names, options, strict=True))))
+            recipe = self._submitter.intern(recipe_of(fn, dict(zip(RECIPE_OPTIONS, options, strict=True))))
             self._connection.requirements.required.add(recipe.requires)
             if plain:
                 self._recipes[fn] = recipe
@@ -109,37 +186,46 @@ class Client:
     def map(
         self,
         fn: str | Callable[..., Any],
-        items: Iterable[Any],
-        *,
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
         window: int = WINDOW,
         ordered: bool = True,
         **options: Any,
     ) -> Iterator[Any]:
-        """Yield fn(item) for each item, in the order of the items. With ordered=False, yield each result when it arrives.
+        """Run `fn` with one item of each iterable, like the built-in `map`. Return an iterator over the results.
 
-        `window`: how many tasks to submit ahead of the last yielded result. `options`: options of `submit` for each task.
+        `ordered`: with ordered=False, yield each result when it arrives. `timeout`: seconds for all results together.
+        `window`: how many tasks to submit ahead of the last yielded result. If the program never reads the iterator,
+        `shutdown` or the end of the `with` block submits the other tasks.
+        `chunksize` is ignored, because the pool groups short tasks itself. `options`: options of `submit` for each task.
         If a task fails, the iterator raises the task's error and cancels the remaining tasks.
         """
-        pending: deque[Future] = deque()
-        try:
-            for item in items:
-                pending.append(self.submit(fn, item, **options))
-                while len(pending) >= window:
-                    yield self._next(pending, ordered)
-            while pending:
-                yield self._next(pending, ordered)
-        finally:
-            if pending:
-                self._submitter.cancel([future.id for future in pending])
+        if not iterables:
+            raise UserError("map needs items; write map(function, items)")
+        until_s = None if timeout is None else time.monotonic() + timeout
+        futures = (self.submit(fn, *items, **options) for items in zip(*iterables, strict=False))
+        tasks = MappedTasks(self._submitter, futures, max(1, window))
+        if tasks.fill():
+            self._unread[tasks] = None
+        return tasks.results(ordered, until_s, lambda: self._unread.pop(tasks, None))
 
-    def _next(self, pending: deque[Future], ordered: bool) -> Any:
-        while not ordered:
-            for index, future in enumerate(pending):
-                if future.done():
-                    del pending[index]
-                    return future.result()
-            self._submitter.wait_any(pending)
-        return pending.popleft().result()
+    def schedule(
+        self, fn: str | Callable[..., Any], /, *args: Any, every_s: float | None = None, cron: str | None = None,
+        **options: Any,
+    ) -> PeriodicTask:  # fmt: skip
+        """Submit a call again and again, until the schedule is stopped or this client is closed.
+
+        `every_s`: seconds between two starts, and before the first one. `cron`: local times, such as '30 6 * * MON'.
+        `options`: see `submit`. A start is skipped if the previous task has not ended. Failures are printed to stderr.
+        """
+        name_of(fn.func if isinstance(fn, functools.partial) else fn)  # refuses a wrong function now, and not on Monday
+        if options.get("key"):
+            raise UserError("a periodic task with a key would run only once; remove the key")
+        schedule = PeriodicTask(lambda: self.submit(fn, *args, **options), *timetable(every_s, cron))
+        self._schedules.append(schedule)
+        schedule.thread.start()
+        return schedule
 
     def gather(self, futures: Iterable[Future], timeout: float | None = None) -> list[Any]:
         """Wait up to `timeout` seconds for each future in turn. Return all results, or raise the first error."""
@@ -246,7 +332,3 @@ def open_client(address: Address, shares: Shares | None = None, resubmit: bool =
     connection = PoolConnection(address, shares, resubmit)
     connection.open()
     return Client(connection)
-
-
-def _refer(arg: Any) -> Any:
-    return Ref(arg.id) if type(arg) is Future else arg

@@ -183,7 +183,8 @@ class PoolConnection:
             if self.submitter.submissions.has_postponed:
                 self._send(self.submitter.due())
             if time.perf_counter() - self._read_s < PARK_S or not self._reading.acquire(blocking=False):
-                self._wake.wait(PARK_S)
+                long_wait = self.address.in_task and time.perf_counter() - self._read_s > 2 * PARK_S
+                self._wake.wait(QUICK_S if long_wait else PARK_S)  # many waiting tasks must not keep a core busy
                 continue
             try:
                 if self._error is None:

@@ -29,6 +29,7 @@ class Address:
     token: str
     tls: Tls | None = None
     restart: Callable[[], None] | None = None
+    embedded: bool = False  # whether the pool ends with its last client
     in_task: bool = False  # whether this process runs tasks of the same pool
 
     def __str__(self) -> str:

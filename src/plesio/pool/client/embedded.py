@@ -101,14 +101,23 @@ def attach(folder: str | Path, *, patient: bool = True) -> Client:
 def _client(pool: RunningPool, folder: Path, restart: Callable[[], None] | None, patient: bool = True) -> Client:
     local = socket_path(folder)
     host = local if local and Path(local).exists() else pool.host
-    address = Address(host, pool.port, read(Path(pool.token_file)), load(pool.tls) if pool.tls else None, restart)
+    address = Address(
+        host,
+        pool.port,
+        read(Path(pool.token_file)),
+        load(pool.tls) if pool.tls else None,
+        restart,
+        pool.embedded and restart is not None,
+    )
     return _open(address, shares_in(folder.absolute()), patient)
 
 
 def _open(address: Address, shares: Shares | None = None, patient: bool = True) -> Client:
     """Connect. A task may name its own pool by address or by folder."""
     own = context.in_slot() and (address.port, address.token) == (context.slot().port, context.slot().token)
-    return open_client(replace(address, in_task=True, restart=None) if own else address, shares, patient)
+    return open_client(
+        replace(address, in_task=True, restart=None, embedded=False) if own else address, shares, patient
+    )
 
 
 class _HostProcess(subprocess.Popen[bytes]):

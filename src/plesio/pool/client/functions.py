@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
+from enum import Enum
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal, TypeVar
@@ -12,9 +13,11 @@ from typing import Any, Literal, TypeVar
 from msgspec.structs import replace
 
 from plesio.errors import UserError
-from plesio.pool.core.options import DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe
+from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe
+from plesio.pool.exceptions import class_names
 from plesio.pool.worker import modules
 
+ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -24,6 +27,8 @@ def task(
     priority: int = 0,
     timeout_s: float = 0.0,
     retries: int = 0,
+    retry_for: ExceptionClasses = (),
+    backoff_s: float = BACKOFF_S,
     requires: dict[str, float] | None = None,
     yields_s: float = 0.0,
     run: Literal["process", "thread"] = "process",
@@ -35,6 +40,7 @@ def task(
     For the other options see Client.submit.
     """
     options = Recipe("", queue, priority, timeout_s, retries, tuple(sorted((requires or {}).items())), yields_s)
+    options = replace(options, retry_for=_class_names(retry_for), backoff_s=backoff_s)
 
     def mark(function: F) -> F:
         function.__plesio_options__ = options  # type: ignore[attr-defined]
@@ -42,6 +48,13 @@ def task(
         return function
 
     return mark
+
+
+def _class_names(retry_for: ExceptionClasses) -> tuple[str, ...]:
+    classes = retry_for if isinstance(retry_for, (tuple, list)) else (retry_for,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in classes):
+        raise UserError(f"retry_for needs classes of exceptions, such as (ConnectionError,), but got {retry_for!r}")
+    return tuple(class_names(kind)[0] for kind in classes)
 
 
 def name_of(function: str | Callable[..., Any]) -> str:
@@ -94,8 +107,8 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str]:
         found = getattr(found, part, None)
     if found != function:
         raise UserError(
-            f"workers would import another function under the name {path}, because it was wrapped or replaced while the "
-            "program ran; apply decorators with @ where the function is defined"
+            f"workers would import another function under the name {path}, which was wrapped or replaced; "
+            "apply decorators with @ where the function is defined, or submit a function of your own that calls it"
         )
     file = getattr(sys.modules[module], "__file__", None) or ""
     users = file.endswith(".py") and not modules.is_installed(file)
@@ -111,11 +124,21 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
     changes = {key: value for key, value in changes.items() if value is not None}
     if "requires" in changes:
         changes["requires"] = tuple(sorted((str(tag), float(amount)) for tag, amount in changes["requires"].items()))
+    if "retry_for" in changes:
+        changes["retry_for"] = _class_names(changes["retry_for"])
     recipe = replace(options, fn=name_of(function), **changes)
-    for option in ("timeout_s", "retries", "yields_s"):
+    if recipe.retry_for and not recipe.retries and "retries" not in changes:
+        raise UserError("retry_for has no effect without retries; add for example retries=3")
+    # The pool drops the connection after a message with a wrong type, and the client would send it again for ever.
+    for option, kind in (("queue", str), ("priority", int), ("retries", int)):
+        if type(getattr(recipe, option)) is not kind and not isinstance(getattr(recipe, option), Enum):
+            raise UserError(f"{option} is {getattr(recipe, option)!r}; it must be of type {kind.__name__}")
+    for option in ("timeout_s", "retries", "backoff_s", "yields_s"):
         if getattr(recipe, option) < 0:
             raise UserError(f"{option} is {getattr(recipe, option)}; it must not be negative")
     if not any(tag.startswith(RESERVED) for tag, _ in recipe.requires):  # a reserved slot runs only plesio's code
         digest = "" if isinstance(function, str) else _identify(function)[1]
         recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest))
-    return replace(recipe, timeout_s=float(recipe.timeout_s), yields_s=float(recipe.yields_s))
+    return replace(
+        recipe, timeout_s=float(recipe.timeout_s), yields_s=float(recipe.yields_s), backoff_s=float(recipe.backoff_s)
+    )

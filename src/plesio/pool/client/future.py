@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import sys
+import threading
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Protocol
 
-from plesio.errors import PlesioError, TaskCancelled, TaskFailed
-from plesio.pool.core import failures as outcome
+import msgspec
+
+from plesio.errors import PlesioError, TaskCancelled, UserError
+from plesio.pool import exceptions
 from plesio.pool.core.options import LARGE_VALUE, name_of
-from plesio.values import Shares, decode
+from plesio.values import Ref, Shares, decode
 
 _MISSING = object()
 
@@ -21,6 +25,10 @@ class FutureOwner(Protocol):
 
     shares: Shares | None
 
+    @property
+    def token(self) -> str: ...
+    def ask(self, what: str, argument: str) -> Any: ...
+
     def wait(self, future: Future, timeout: float | None) -> None: ...
     def cancel(self, ids: Sequence[int]) -> None: ...
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None: ...
@@ -28,14 +36,20 @@ class FutureOwner(Protocol):
     def release(self, id: int, large: bool) -> None: ...
 
 
-class Future:
-    """The result of one task. `Client.submit` makes it; any thread may use it, and any coroutine may await it."""
+class Future(concurrent.futures.Future[Any]):
+    """The result of one task. `Client.submit` makes it; any thread may use it, and any coroutine may await it.
 
-    __slots__ = ("_data", "_error", "_owner", "_value", "callbacks", "id")
+    It also works with `as_completed` and `wait` of `concurrent.futures`, and with `asyncio.wrap_future`.
+    """
 
     def __init__(self, owner: FutureOwner, id: int) -> None:
+        # `as_completed` and `wait` use these three attributes. The base class would make a Condition, which is slow.
+        self._condition = threading.RLock()  # type: ignore[assignment]
+        self._state = "PENDING"
+        self._waiters = []
         self.id = id
         self.callbacks: tuple[Callable[[Future], object], ...] = ()
+        self.submitted_by: object = None  # the Client; None for a message, or for a task that is only followed
         self._owner = owner
         self._data: bytes | None = None
         self._value: Any = _MISSING
@@ -62,13 +76,24 @@ class Future:
 
     def done(self) -> bool:
         """Return whether the task has ended, successfully or not."""
-        if self._data is None and self._error is None:
+        if self._state == "PENDING":
             self._owner.note_waiting()
             return False
         return True
 
+    def running(self) -> bool:
+        """Ask the pool whether a worker has the task."""
+        return not self.done() and self._owner.ask("progress", self.name)[0]
+
+    def progress(self) -> Any:
+        """Ask the pool what the running task last passed to `plesio.progress`. None: nothing, or the task does not run."""
+        return None if self.done() else msgspec.json.decode(self._owner.ask("progress", self.name)[1])
+
     def result(self, timeout: float | None = None) -> Any:
-        """Wait for the task's end and return its result. Raises TaskFailed, TaskCancelled, or TimeoutError."""
+        """Wait for the task's end and return its result. Raises TaskFailed, TaskCancelled, or TimeoutError.
+
+        If the function raised an exception, the TaskFailed is also an instance of that exception's class.
+        """
         if not self.done():
             self._owner.wait(self, timeout)
         if self._error is not None:
@@ -84,9 +109,15 @@ class Future:
             self._owner.wait(self, timeout)
         return self._error
 
-    def cancel(self) -> None:
-        """Cancel the task, even if it is already running. `result` then raises TaskCancelled, unless the task had ended."""
+    def cancel(self) -> bool:
+        """Ask the pool to cancel the task, even if it is running. Return False if it has already succeeded or failed.
+
+        `result` then raises TaskCancelled, unless the task ends before the pool gets the request.
+        """
+        if self.done():
+            return self.cancelled()
         self._owner.cancel((self.id,))
+        return True
 
     def cancelled(self) -> bool:
         """Return whether the task was cancelled."""
@@ -121,14 +152,30 @@ class Future:
             except PlesioError as error:
                 self._error = error
         self._data = data
+        self._finish()
 
-    def fail(self, kind: str, message: str) -> None:
+    def fail(self, kind: str, message: str, exception: bytes = b"") -> None:
         """Set the failure that the pool reported."""
-        self._error = (TaskCancelled if kind == outcome.CANCELLED else TaskFailed)(kind, message)
+        self.end(exceptions.unpack(kind, message, exception))
 
     def end(self, error: PlesioError) -> None:
         """Set an error that the task itself did not cause, for example QueueFull or a lost connection."""
         self._error = error
+        self._finish()
+
+    def _finish(self) -> None:
+        with self._condition:
+            self._state = "FINISHED"
+            for waiter in self._waiters:
+                (waiter.add_result if self._error is None or self.cancelled() else waiter.add_exception)(self)
+
+    def has_waiters(self) -> bool:
+        return bool(self.callbacks or self._waiters)
+
+    def reference(self, token: str) -> Ref:
+        if self._owner.token != token:  # each pool has a task with this name
+            raise UserError(f"task {self.name} belongs to another pool; pass future.result() instead of the future")
+        return Ref(self.id)
 
     def run_callbacks(self) -> None:
         """Call the callbacks of this future. A second call of this method does nothing."""

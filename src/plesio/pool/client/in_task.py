@@ -23,6 +23,7 @@ class TaskClient(Client):
     def close(self) -> None:
         """Disconnect if this is the slot's last open client."""
         global _clients
+        self._stop_schedules()
         with _lock:
             if not self._open:
                 return

@@ -7,9 +7,13 @@ from typing import Any, Protocol
 
 import msgspec
 
+from plesio.pool.client.dial import Address
+
 
 class Link(Protocol):
     """The connection to the pool. PoolConnection describes these methods. Any thread may call them."""
+
+    address: Address
 
     def check(self) -> None: ...
     def flush(self) -> None: ...

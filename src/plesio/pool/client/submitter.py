@@ -107,10 +107,25 @@ class TaskSubmitter:
         if not self._link.wait_until(future.done, timeout):
             raise TimeoutError(f"task {future.name} has not ended within {timeout:g} s; it goes on")
 
-    def wait_any(self, futures: Iterable[Future]) -> None:
-        """Wait until the task of at least one of these futures has ended."""
+    def wait_any(self, futures: Iterable[Future], timeout: float | None) -> None:
+        """Wait until the task of at least one of these futures has ended. Raises TimeoutError after `timeout` seconds."""
         self._link.flush()
-        self._link.wait_until(lambda: any(future.done() for future in futures), None)
+        if not self._link.wait_until(lambda: any(future.done() for future in futures), timeout):
+            raise TimeoutError(f"no task has ended within {timeout:g} s")
+
+    @property
+    def token(self) -> str:
+        """The token of the pool, which tells it from other pools."""
+        return self._link.address.token
+
+    def ask(self, what: str, argument: str) -> Any:
+        """Return the pool's answer to a query."""
+        return self._link.ask(what, argument)
+
+    def unfinished(self, submitted_by: object) -> list[Future]:
+        """Return the futures of one client's tasks that have not ended."""
+        with self._lock:
+            return [future for future in self._futures.values() if future.submitted_by is submitted_by]
 
     def note_waiting(self) -> None:
         """Record that the program has asked for a task that has not ended."""
@@ -120,7 +135,7 @@ class TaskSubmitter:
     def is_awaited(self) -> bool:
         """Whether the program waits for a future without reading the connection, for example in a coroutine."""
         with self._lock:
-            return any(future.callbacks for future in self._futures.values())
+            return any(future.has_waiters() for future in self._futures.values())
 
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the future's task ends, or immediately if it has ended."""
@@ -182,7 +197,7 @@ class TaskSubmitter:
             elif isinstance(message, e.SendFailure):
                 future = self._futures.pop(message.id, None)
                 if future is not None:
-                    future.fail(message.kind, message.message)
+                    future.fail(message.kind, message.message, message.exception)
                     ended.append(future)
             elif isinstance(message, e.AcceptTasks):
                 ended, durable = self._confirmed(message)

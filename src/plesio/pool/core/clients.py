@@ -120,7 +120,7 @@ def fail_dependent(tx: PoolTransaction, task: TaskRecord, failed: TaskRecord) ->
     kind, message = failed.kind, failed.message
     if task.recipe.fn:
         kind, message = failures.NEEDED, f"the task needs task {name_of(failed.id)}, which failed ({kind}): {message}"
-    tx.emit(f.TaskDied(task.id, "", kind, message, tx.now_s))
+    tx.emit(f.TaskDied(task.id, "", kind, message, tx.now_s, failed.exception))
 
 
 def end_alias(tx: PoolTransaction, alias: TaskRecord) -> None:

@@ -111,6 +111,7 @@ _HANDLERS: dict[type, Callable[[PoolTransaction, Any], None]] = {
     s.SlotExited: workers.slot_exited,
     s.Finished: workers.finished,
     s.Failed: workers.failed,
+    s.ReportProgress: workers.report_progress,
     s.DeclareConcurrent: workers.declare_concurrent,
     s.ReturnTasks: workers.return_tasks,
     s.SlotLeaves: workers.slot_leaves,

@@ -57,6 +57,7 @@ class SendFailure(Effect, frozen=True):
     id: int
     kind: str
     message: str
+    exception: bytes = b""  # see pool/exceptions.py
 
 
 class TaskBatch(msgspec.Struct, frozen=True, array_like=True):

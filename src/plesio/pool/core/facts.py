@@ -113,6 +113,7 @@ class TaskDied(Fact, frozen=True):
     kind: str
     message: str
     at_s: float
+    exception: bytes = b""  # see pool/exceptions.py
 
 
 class TasksCancelled(Fact, frozen=True):

@@ -8,6 +8,8 @@ from plesio.errors import UserError
 
 DEFAULT_QUEUE = "default"
 MAX_PRIORITY = 1000
+MAX_PROGRESS_BYTES = 4096
+BACKOFF_S = 0.1
 MAX_NAME = 400  # the largest number of characters in a name, a task's key or a lock's owner
 LARGE_VALUE = b"\xc1"  # first byte of each encoded value that has large buffers; see values/encoding.py
 TOPIC = "@topic"  # the `fn` of messages to a topic; used only inside the client and never sent to the pool
@@ -38,6 +40,8 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     `requires`: (tag, amount) pairs; the task starts on a node where these amounts are free. See resources.py.
     `yields_s`: how long the task may take to leave its slot when a more urgent task needs the slot; 0: it never leaves.
     `depth`: 0 if a program submitted the task, 1 if such a task submitted it, and so on.
+    `retry_for`: names of the exception classes after which the task is retried; (): all.
+    `backoff_s`: the mean pause before the first retry. It doubles with each further retry.
     """
 
     fn: str
@@ -49,6 +53,8 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     yields_s: float = 0.0
     origin: CodeOrigin = CodeOrigin()
     depth: int = 0
+    retry_for: tuple[str, ...] = ()
+    backoff_s: float = BACKOFF_S
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True):

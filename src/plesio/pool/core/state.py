@@ -103,7 +103,7 @@ def freeze(state: DurablePool) -> SavedPool:
         indexes.setdefault(task.recipe, len(indexes))
     tasks = [
         (t.id, indexes[t.recipe], t.args, t.order, t.queued_s, t.due_s, t.needs, t.key, t.state, t.owner, t.failures,
-         t.crashes, t.losses, t.unmet, t.result, t.kind, t.message, t.ended_s, t.attempt)
+         t.crashes, t.losses, t.unmet, t.result, t.kind, t.message, t.ended_s, t.attempt, t.exception)
         for t in table.records.values()
     ]  # fmt: skip
     queues = {name: queue.settings for name, queue in table.queues.items()}
@@ -239,6 +239,7 @@ def _attempt_failed(state: DurablePool, fact: f.AttemptFailed) -> None:
 
 def _task_died(state: DurablePool, fact: f.TaskDied) -> None:
     state.latest_s = max(state.latest_s, fact.at_s)
+    state.tasks.records[fact.id].exception = fact.exception
     state.tasks.end(state.tasks.records[fact.id], TaskState.DEAD, fact.at_s, fact.kind, fact.message)
 
 

@@ -156,6 +156,16 @@ class Failed(Stimulus, frozen=True):
     kind: str
     message: str
     attempt: int = 0
+    classes: tuple[str, ...] = ()  # names of the raised exception's class and its bases
+    exception: bytes = b""  # see pool/exceptions.py
+
+
+class ReportProgress(Stimulus, frozen=True):
+    """A running task reports how far it is. `value`: JSON."""
+
+    slot: str
+    id: int
+    value: bytes
 
 
 class DeclareConcurrent(Stimulus, frozen=True):
@@ -284,5 +294,5 @@ AnyStimulus = (
     TakeLead | ClientUp | ClientLost | Submit | AwaitTasks | AckResults | Cancel | Revive | SetQueue | RemoveQueue
     | NodeUp | NodeLost | SlotUp | SlotLost | SlotExited | Finished | Failed | DeclareConcurrent | ReturnTasks | SlotLeaves
     | TakeMessages | SettleMessages | Publish | SubscribeTopic | Acquire | Release | AccessValue | AckReplies | RenewLeases
-    | Refused | Tick
+    | ReportProgress | Refused | Tick
 )  # fmt: skip

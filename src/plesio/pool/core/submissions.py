@@ -135,6 +135,8 @@ def _find_problem(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit)
     if not (recipe.timeout_s >= 0 and recipe.retries >= 0 and 0 <= stimulus.delay_s < 1e9):
         given = f"timeout_s={recipe.timeout_s:g}, retries={recipe.retries} and delay_s={stimulus.delay_s:g}"
         return f"the task has {given}; none of them may be negative, and delay_s must be less than 1e9"
+    if not 0 <= recipe.backoff_s < 1e9:
+        return f"the task has backoff_s={recipe.backoff_s:g}; use a number from 0 to 1e9"
     if len(stimulus.needs) > MAX_NEEDS:
         return f"the task needs the results of {len(stimulus.needs)} other tasks; the limit is {MAX_NEEDS}"
     if stimulus.key and len(stimulus.args) != 1:

@@ -43,6 +43,7 @@ class TaskRecord(msgspec.Struct, gc=False):
     message: str = ""
     ended_s: float = 0.0
     attempt: int = 0  # number of the present attempt; the pool ignores reports about earlier attempts
+    exception: bytes = b""  # what a dead task raised; see pool/exceptions.py
 
     @property
     def ended(self) -> bool:
@@ -194,7 +195,7 @@ class TaskTable:
         task.recipe = self.intern(msgspec.structs.replace(task.recipe, origin=CodeOrigin(task.recipe.origin.folders)))
         task.failures = task.crashes = task.losses = task.unmet = 0
         task.attempt += 1
-        task.kind = task.message = ""
+        task.kind, task.message, task.exception = "", "", b""
         for need in task.needs:
             self.pins[need] = self.pins.get(need, 0) + 1
         if task.key:

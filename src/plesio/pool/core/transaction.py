@@ -40,7 +40,8 @@ class SlotSchedule:
     """What the scheduler knows about a connected slot. `tasks`: task id -> expected seconds, in the order of execution."""
 
     __slots__ = (
-        "backlog_s", "exited", "leaving", "name", "node", "progress_s", "reserved", "spare", "speed", "tags", "tasks",
+        "backlog_s", "exited", "leaving", "name", "node", "progress_s", "reports", "reserved", "spare", "speed", "tags",
+        "tasks",
     )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
@@ -50,6 +51,7 @@ class SlotSchedule:
         self.reserved = any(tag.startswith(RESERVED) for tag in self.tags)  # see RESERVED
         self.spare = name.endswith(SPARE)
         self.tasks: dict[int, float] = {}
+        self.reports: dict[int, bytes] = {}  # by task: the progress that it has last reported
         self.backlog_s = 0.0  # expected seconds of all tasks together
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
@@ -65,6 +67,7 @@ class SlotSchedule:
     def drop(self, id: int) -> None:
         """Remove a task from the slot's tasks, if it is one of them."""
         cost_s = self.tasks.pop(id, 0.0)
+        self.reports.pop(id, None)
         self.backlog_s = self.backlog_s - cost_s if self.tasks else 0.0
 
 
@@ -182,7 +185,7 @@ class PoolTransaction:
             ids.append(task.id)
             results.append(task.result)
         else:
-            self.order(e.SendFailure(session, task.id, task.kind, task.message))
+            self.order(e.SendFailure(session, task.id, task.kind, task.message, task.exception))
 
     def drop_moved_tasks(self) -> None:
         """Remove duplicates from `to_run`, and also tasks that their slots have lost because of a later stimulus."""

@@ -10,14 +10,15 @@ from plesio.pool.core import failures, spares
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
-from plesio.pool.core.options import MAX_NAME
+from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES
 from plesio.pool.core.schedule import LONG_S
 from plesio.pool.core.state import SlotRecord
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule
 from plesio.pool.policies.power_of_two import draw
 
-BACKOFF_S, MAX_BACKOFF_S = 0.1, 60.0  # pause in seconds before a task's first retry, and the longest pause
+MAX_BACKOFF_S, MAX_GROWTH = 60.0, 32  # the pause before a retry grows to this time or by this factor, whichever is more
+TIMEOUT_CLASSES = ("builtins:TimeoutError", "builtins:Exception")  # in `retry_for`, these also stand for `timeout_s`
 # A task with `yields_s` is requeued after these failures. CANCELLED: the pool stopped the attempt, but not the task.
 PREEMPTED = (failures.CANCELLED, failures.LOST, failures.CRASHED)
 WEIGHT = 0.3  # weight of the newest measurement in a function's average cost; in a slot's speed, it is 0.3 * WEIGHT
@@ -203,32 +204,48 @@ def failed(tx: PoolTransaction, stimulus: s.Failed) -> None:
         slot.drop(stimulus.id)
         slot.progress_s = tx.now_s
     if task is not None:  # otherwise the task has ended, or another slot has it
-        fail(tx, task, stimulus.slot, stimulus.kind, stimulus.message)
+        fail(tx, task, stimulus.slot, stimulus.kind, stimulus.message, stimulus.classes, stimulus.exception)
 
 
-def fail(tx: PoolTransaction, task: TaskRecord, slot: str, kind: str, message: str) -> None:
+def report_progress(tx: PoolTransaction, stimulus: s.ReportProgress) -> None:
+    """Keep the progress of a task while it runs. It is not journaled."""
+    slot = tx.volatile.slots.get(stimulus.slot)
+    if slot is not None and stimulus.id in slot.tasks and len(stimulus.value) <= MAX_PROGRESS_BYTES:
+        slot.reports[stimulus.id] = stimulus.value
+
+
+def _may_retry(task: TaskRecord, classes: tuple[str, ...]) -> bool:
+    wanted = task.recipe.retry_for
+    return task.failures < task.recipe.retries and (not wanted or any(name in classes for name in wanted))
+
+
+def fail(
+    tx: PoolTransaction, task: TaskRecord, slot: str, kind: str, message: str, classes: tuple[str, ...] = (),
+    exception: bytes = b"",
+) -> None:  # fmt: skip
     """Handle a failed attempt of a leased task: requeue the task, or end it as a dead letter."""
     kind = kind if kind in failures.KINDS else failures.RAISED
     if task.recipe.yields_s > 0 and kind in PREEMPTED:
         tx.emit(f.TaskYielded(task.id, slot, tx.now_s))
     elif kind == failures.NOT_FOUND:
         _try_other_nodes(tx, task, slot, message)
-    elif kind in failures.BY_RETRIES and task.failures < task.recipe.retries:
+    elif kind in failures.BY_RETRIES and _may_retry(task, TIMEOUT_CLASSES if kind == failures.TIMED_OUT else classes):
+        first_s = task.recipe.backoff_s
         spread = 0.5 + draw(task.id, task.failures) / (1 << 64)
-        pause_s = min(MAX_BACKOFF_S, BACKOFF_S * 2.0 ** min(task.failures, 20)) * spread
+        pause_s = min(max(MAX_BACKOFF_S, MAX_GROWTH * first_s), first_s * 2.0 ** min(task.failures, 20)) * spread
         tx.emit(f.AttemptFailed(task.id, slot, kind, message, tx.now_s + pause_s))
     elif kind in failures.BY_CRASHES and task.crashes + 1 < failures.CRASHES:
         tx.emit(f.AttemptFailed(task.id, slot, kind, message, 0.0))
     elif kind == failures.LOST and task.losses + 1 < failures.LOSSES:
         tx.emit(f.TasksReturned(slot, (task.id,), "lost", task.id))
     else:
-        die(tx, task, slot, kind, message)
+        die(tx, task, slot, kind, message, exception)
 
 
-def die(tx: PoolTransaction, task: TaskRecord, slot: str, kind: str, message: str) -> None:
+def die(tx: PoolTransaction, task: TaskRecord, slot: str, kind: str, message: str, exception: bytes = b"") -> None:
     """End a task as a dead letter."""
     stop_running(tx, task, slot)
-    tx.emit(f.TaskDied(task.id, slot, kind, message, tx.now_s))
+    tx.emit(f.TaskDied(task.id, slot, kind, message, tx.now_s, exception))
     propagate_end(tx, task)
 
 

@@ -115,7 +115,7 @@ class ConcurrentTasks:
                 reason = f"the task ran for longer than its timeout of {item.timeout_s:g} s"
                 self._fail(item, failures.TIMED_OUT, reason)
             else:
-                self._fail(item, failures.RAISED, describe_error(error))
+                self._fail(item, failures.RAISED, describe_error(error), error)
         finally:
             self.active.pop(item.id, None)
             self._yielding.discard(item.id)
@@ -127,9 +127,9 @@ class ConcurrentTasks:
         with_context = contextvars.copy_context().run
         return await self.loop.run_in_executor(self.threads, with_context, _call_in_thread, function, args, kwargs)
 
-    def _fail(self, item: QueuedTask, kind: str, message: str) -> None:
+    def _fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
         try:
-            self.slot.fail(item, kind, message)
+            self.slot.fail(item, kind, message, error)
         except WireError:
             self._disconnect()
 

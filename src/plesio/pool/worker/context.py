@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from plesio.errors import UserError
-from plesio.pool.core.options import MAX_DEPTH
+import msgspec
+
+from plesio.errors import CannotSend, UserError
+from plesio.pool.core.options import MAX_DEPTH, MAX_PROGRESS_BYTES
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.status import SlotStatus
 
@@ -48,6 +51,7 @@ def pool() -> PoolAddress | None:
 _slot: SlotSettings | None = None
 _tls: Tls | None = None
 _status: SlotStatus | None = None
+on_progress: Callable[[int, bytes], None] | None = None  # the slot's function that sends the progress of a task
 concurrent_task: ContextVar[tuple[int, int]] = ContextVar("task")  # (id, depth) of a coroutine's or thread's task
 plain_task = (0, 0)  # (id, depth) of the slot's latest plain task; the threads that it starts see it, too
 
@@ -66,6 +70,21 @@ def in_slot() -> bool:
 def child_depth() -> int:
     """Return the `Recipe.depth` of the tasks that the calling task submits."""
     return min(MAX_DEPTH, concurrent_task.get(plain_task)[1] + 1)
+
+
+def progress(value: Any) -> None:
+    """Report how far the calling task is, for `Future.progress`. Outside of a task, the value goes nowhere.
+
+    `value`: a number, a text, or other JSON data of up to 4 KiB. Calls are cheap, because only the newest value is sent.
+    """
+    try:
+        data = msgspec.json.encode(value)
+    except TypeError as error:
+        raise CannotSend(f"the progress cannot be sent: {error}; use plain numbers, texts, lists and dicts") from None
+    if len(data) > MAX_PROGRESS_BYTES:
+        raise CannotSend(f"the progress has {len(data)} bytes; report at most {MAX_PROGRESS_BYTES}, or use a queue")
+    if on_progress is not None:
+        on_progress(concurrent_task.get(plain_task)[0], data)
 
 
 def note_waiting() -> None:

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import msgspec
 
 from plesio.errors import CannotSend, Stopped
+from plesio.pool import exceptions
 from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
@@ -79,6 +80,7 @@ class WorkerSlot:
         self.recent: deque[msgspec.Struct] = deque(maxlen=RECENT)
         self.channel: BlockingChannel | None = None
         self.flush_soon = threading.Event()  # set when a task starts while results of earlier tasks are unsent
+        self._progress: dict[int, bytes] = {}  # by task id: the newest progress, if it is not sent yet
         self.leaving = False
         self.current = 0  # id of the running task; 0: none
         self.shares: Shares | None = shares_in(settings.pool) if settings.pool else None
@@ -94,6 +96,7 @@ class WorkerSlot:
     def serve(self) -> None:
         """Run tasks until SIGTERM arrives. Raises AccessRefused if the pool refuses the slot."""
         modules.record_imports()
+        context.on_progress = self._add_progress
         signal.signal(signal.SIGTERM, self._on_term)
         signal.signal(signal.SIGUSR1, self._on_stop)
         signal.signal(signal.SIGALRM, self._on_alarm)
@@ -265,17 +268,26 @@ class WorkerSlot:
         except MemoryError:
             self.fail(item, failures.MEMORY, "the task ran out of memory")
         except BaseException as error:  # a task's code can raise anything
-            self.fail(item, failures.RAISED, describe_error(error))
+            self.fail(item, failures.RAISED, describe_error(error), error)
         self.current = 0
         with self.sending:
             self.busy_s += time.perf_counter() - began_s
 
-    def fail(self, item: QueuedTask, kind: str, message: str) -> None:
-        """Report that a task failed. `kind`: a constant from core/failures.py."""
+    def fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
+        """Report that a task failed. `kind`: a constant from core/failures.py. `error`: what the task raised."""
         self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
         self.flush()
-        known, message = self.settings, message[-MESSAGE_LENGTH:]
-        self._send_reliably(s.Failed(known.slot, known.incarnation, item.id, kind, message, item.attempt))
+        known, message = self.settings, message[-MESSAGE_LENGTH:].encode(errors="backslashreplace").decode()
+        classes, data = ((), b"") if error is None else (exceptions.class_names(type(error)), exceptions.pack(error))
+        self._send_reliably(
+            s.Failed(known.slot, known.incarnation, item.id, kind, message, item.attempt, classes, data)
+        )
+
+    def _add_progress(self, id: int, value: bytes) -> None:
+        """Let the thread send a task's progress. The task must not send it, because a signal could interrupt the message."""
+        self._progress[id] = value
+        if not self.flush_soon.is_set():
+            self.flush_soon.set()
 
     def add_result(self, id: int, result: bytes) -> None:
         """Keep the result of task `id` until the next `flush` sends it."""
@@ -295,7 +307,7 @@ class WorkerSlot:
                 self._send_reliably(s.Finished(known.slot, known.incarnation, ids, results, busy_s))
 
     def _flush_while_running(self) -> None:
-        """Send the results of earlier tasks while a long task runs. This method runs in its own thread."""
+        """Send progress, and the results of earlier tasks, while a long task runs. This method runs in its own thread."""
         signals = {signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM}
         signal.pthread_sigmask(signal.SIG_BLOCK, signals)  # so that the system delivers them to the main thread
         while self.flush_soon.wait():
@@ -306,6 +318,8 @@ class WorkerSlot:
                     continue
                 try:
                     self.flush()
+                    while self._progress:
+                        self._send(s.ReportProgress(self.settings.slot, *self._progress.popitem()))
                 except Exception:  # the main thread notices the closed channel, reconnects, and sends everything again
                     self.channel.close()
 

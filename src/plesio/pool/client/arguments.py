@@ -1,0 +1,63 @@
+"""Checks the keywords of `Client.submit`, and finds the futures in a task's arguments."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+import inspect
+from collections.abc import Callable, Collection
+from typing import Any
+
+from plesio.errors import UserError
+from plesio.pool.client.future import Future
+from plesio.values import Ref
+
+RECIPE_OPTIONS = ("queue", "priority", "timeout_s", "retries", "retry_for", "backoff_s", "requires", "yields_s")
+
+
+def with_references(value: Any, refer: Callable[[Future], Ref]) -> Any:
+    """Return a copy of a value in which references replace all futures."""
+    kind = type(value)
+    if kind is Future:
+        return refer(value)
+    if kind is dict:
+        return {with_references(key, refer): with_references(part, refer) for key, part in value.items()}
+    return kind([with_references(part, refer) for part in value]) if kind in (list, tuple, set, frozenset) else value
+
+
+def check_keywords(fn: Callable[..., Any], count: int, keywords: Collection[str], options: Collection[str]) -> None:
+    """Raise UserError if an option may be meant for the function, or if the function does not take a keyword.
+
+    `count`: the number of positional arguments. `keywords`, `options`: the names given for the function and for the task.
+    """
+    names, takes_any = _open_parameters(fn, count)
+    for name in options:
+        if name in names and name not in keywords:
+            raise UserError(
+                f"{name!r} is an option of submit and also a parameter of {fn.__qualname__}; pass the function's "
+                f"argument as kwargs={{{name!r}: ...}}"
+            )
+    for name in keywords:
+        if name not in names and not takes_any:
+            similar = difflib.get_close_matches(name, (*names, *RECIPE_OPTIONS, "key", "delay_s"), 1)
+            advice = (
+                f"did you mean {similar[0]!r}?" if similar else "check its spelling, and that it is given only once"
+            )
+            if name in ("every_s", "cron"):
+                advice = "use client.schedule for periodic tasks"
+            raise UserError(f"{name!r} is neither an option of submit nor a parameter of {fn.__qualname__}; {advice}")
+
+
+@functools.lru_cache(maxsize=256)
+def _open_parameters(fn: Callable[..., Any], count: int) -> tuple[set[str], bool]:
+    """Return the keywords that a function takes after `count` positional arguments, and whether it may take others."""
+    try:
+        parameters = inspect.signature(fn).parameters.values()
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return set(), True
+    names = {
+        p.name
+        for n, p in enumerate(parameters)
+        if p.kind is p.KEYWORD_ONLY or (p.kind is p.POSITIONAL_OR_KEYWORD and n >= count)
+    }
+    return names, hasattr(fn, "__wrapped__") or any(p.kind is p.VAR_KEYWORD for p in parameters)

@@ -1,0 +1,108 @@
+"""Carries the exception of a task to its client, without pickle.
+
+The client imports nothing that a worker names, and calls no constructor. It looks for the exception's class among the
+modules that it has imported; a program that catches the exception has imported its class.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import functools
+import os
+import sys
+from typing import Any
+
+import msgspec
+
+from plesio.errors import CannotSend, PlesioError, TaskCancelled, TaskFailed
+from plesio.pool.core import failures
+from plesio.pool.worker import modules
+from plesio.values import decode, encode
+
+MAX_BYTES = 8000  # an attribute with a larger value is left out
+MAX_ATTRIBUTES = 32
+BUILT_IN = ("args", "errno", "strerror", "filename", "filename2", "name", "path")  # attributes outside of __dict__
+# These would end the caller's loop, look like errors of the client itself, or cannot exist without their parts.
+NOT_KEPT = (StopIteration, StopAsyncIteration, PlesioError, ExceptionGroup)
+
+
+class SentException(msgspec.Struct, array_like=True):
+    """An exception as data. `classes`: see `class_names`. `attributes`: encoded values by name."""
+
+    classes: tuple[str, ...]
+    text: str
+    attributes: dict[str, bytes]
+
+
+class FutureCancelled(TaskCancelled, concurrent.futures.CancelledError):
+    """The task was cancelled."""
+
+
+def class_names(kind: type) -> tuple[str, ...]:
+    """Return the names of a class and its bases. The classes of a script have the same names in all processes."""
+    return tuple(f"{_module_name(base.__module__)}:{base.__qualname__}" for base in kind.__mro__[:-1])
+
+
+def _module_name(name: str) -> str:
+    return os.path.basename(modules.import_name(name))
+
+
+def pack(error: BaseException) -> bytes:
+    """Return an exception as bytes, without the attributes that cannot be sent. Return b'' if that is impossible."""
+    try:
+        values = {name: value for name in BUILT_IN if (value := getattr(error, name, None)) is not None} | vars(error)
+        if isinstance(error, TaskFailed):  # the failure of a child: its kind and traceback are not those of this task
+            values = {name: value for name, value in values.items() if name not in ("kind", "message")}
+        attributes = {}
+        for name, value in list(values.items())[:MAX_ATTRIBUTES]:
+            with contextlib.suppress(CannotSend):
+                if len(data := encode(value)) <= MAX_BYTES:
+                    attributes[name] = data
+        return msgspec.msgpack.encode(SentException(class_names(type(error)), str(error)[:MAX_BYTES], attributes))
+    except Exception:  # the exception's own methods can raise anything; the client still gets the traceback
+        return b""
+
+
+def unpack(kind: str, message: str, data: bytes) -> TaskFailed:
+    """Return the error of a failed task. If possible, it is also an instance of the class that the task raised."""
+    if kind == failures.CANCELLED:
+        return FutureCancelled(kind, message)
+    with contextlib.suppress(Exception):  # the data may be empty or invalid, and a class may forbid subclasses
+        sent = msgspec.msgpack.decode(data, type=SentException)
+        original = next(filter(None, map(_find_class, sent.classes)))
+        if original is not Exception and not issubclass(original, NOT_KEPT):
+            return _rebuild(original, sent, kind, message)
+    return TaskFailed(kind, message)
+
+
+def _find_class(name: str) -> type[Exception] | None:
+    module, _, path = name.partition(":")
+    scripts = (other for other in tuple(sys.modules) if other == "__main__" or other.startswith(modules.SCRIPT))
+    found: Any = sys.modules.get(next((other for other in scripts if _module_name(other) == module), module))
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)  # `getattr` could make a module import another one
+    return found if isinstance(found, type) and issubclass(found, Exception) else None
+
+
+@functools.lru_cache(maxsize=256)
+def _combined(original: type) -> type:
+    """Return a class that `except original` and `except TaskFailed` both catch."""
+    names = {"__module__": original.__module__, "__qualname__": original.__qualname__}
+    return type(original.__name__, (original, TaskFailed), names | {"__str__": lambda self: self.__text__})
+
+
+def _rebuild(original: type, sent: SentException, kind: str, message: str) -> TaskFailed:
+    base: Any = _combined(original)
+    while base.__module__ != "builtins" or issubclass(base, TaskFailed):
+        base = base.__base__
+    error: TaskFailed = base.__new__(_combined(original))
+    error.args = (sent.text,)
+    vars(error).update(kind=kind, message=message, __text__=sent.text)
+    for name, data in sent.attributes.items():
+        if name in BUILT_IN and hasattr(base, name):
+            getattr(base, name).__set__(error, decode(data))
+        elif not name.startswith("__") and not callable(getattr(original, name, None)):
+            vars(error)[name] = decode(data)
+    error.add_note(f"\nOn the worker: {message}")
+    return error

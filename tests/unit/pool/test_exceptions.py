@@ -1,0 +1,71 @@
+"""The exception of a task keeps its class, and decides whether the task is retried."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import traceback
+
+import msgspec
+import pytest
+
+from plesio.errors import QueueFull, TaskFailed
+from plesio.pool.core import effects as e
+from plesio.pool.core import failures
+from plesio.pool.core import stimuli as s
+from plesio.pool.exceptions import SentException, class_names, pack, unpack
+from tests.pool_by_hand import ANN, Bench
+
+ERRORS = [
+    KeyError("a"), FileNotFoundError(2, "missing", "a.txt"), json.JSONDecodeError("bad", "{", 1), SyntaxError("bad"),
+    subprocess.CalledProcessError(3, ["ls"]), UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"), AttributeError("a"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("raised", ERRORS, ids=lambda error: type(error).__name__)
+def test_an_exception_keeps_its_class_text_and_attributes(raised: Exception) -> None:
+    in_parent = unpack("raised", "the child's traceback", pack(raised))
+    error = unpack("raised", "the traceback", pack(in_parent))
+    assert isinstance(error, type(raised)) and isinstance(error, TaskFailed) and error.message == "the traceback"
+    assert (str(error), error.args) == (str(raised), raised.args) and vars(raised).items() <= vars(error).items()
+    assert "the traceback" in "".join(traceback.format_exception(error))
+
+
+@pytest.mark.parametrize("raised", [SystemExit(1), KeyboardInterrupt(), StopIteration(), QueueFull()], ids=repr)
+def test_an_exception_that_would_mislead_the_client_loses_its_class(raised: BaseException) -> None:
+    assert type(unpack("raised", "", pack(raised))) is TaskFailed
+
+
+def test_a_worker_cannot_make_the_client_import_or_call_anything() -> None:
+    sent = SentException(("this:s", "os:abort", "subprocess:Popen", "builtins:KeyError"), "", {})
+    assert isinstance(unpack("raised", "", msgspec.msgpack.encode(sent)), KeyError) and "this" not in sys.modules
+    assert type(unpack("raised", "", b"nonsense")) is TaskFailed
+
+
+def test_an_exception_survives_a_restart_and_a_snapshot() -> None:
+    pool = Bench("x")
+    pool.submit(1)
+    pool.fail("x", 1, exception=b"data")
+    pool.restart()
+    id = pool.task(1).id
+    assert e.SendFailure(ANN, id, "raised", "it", b"data") in pool.handle(s.ClientUp(ANN), s.AwaitTasks(ANN, (id,)))
+    assert pool.thawed().tasks.records[id].exception == b"data"
+
+
+@pytest.mark.parametrize(("wanted", "retried"), [(TimeoutError, True), (ConnectionError, False)])
+def test_retry_for_decides_about_timeouts(wanted: type, retried: bool) -> None:
+    pool = Bench("x")
+    pool.submit(1, retries=1, retry_for=class_names(wanted)[:1])
+    pool.fail("x", 1, failures.TIMED_OUT)
+    assert pool.task(1).ended is not retried
+
+
+def test_the_pause_before_a_retry_doubles_up_to_a_limit() -> None:
+    pool = Bench("x")
+    pool.submit(1, retries=9, backoff_s=10.0)
+    for attempt, mean_s in enumerate((10, 20, 40, 80, 160, 320, 320, 320, 320)):
+        pool.fail("x", 1, attempt=attempt)
+        assert 0.5 * mean_s <= pool.task(1).due_s - pool.now_s <= 1.5 * mean_s
+        pool.now_s = pool.task(1).due_s
+        pool.handle()
