@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -18,6 +19,8 @@ from plesio.pool.address import (
     RunningPool,
     announce,
     bind_socket,
+    check_disk,
+    disk_problem,
     folder_lock,
     running_pool,
     socket_path,
@@ -26,11 +29,16 @@ from plesio.pool.address import (
 )
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
+from plesio.pool.client.in_task import connect_task
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
+from plesio.pool.worker.functions import refuse_during_import
 from plesio.processes import logs
+from plesio.values import Shares
 from plesio.wire.tls import load
 from plesio.wire.token_file import read, read_or_create
+
+FOLDER = "runs/pool"
 
 
 def connect(
@@ -38,13 +46,13 @@ def connect(
     *,
     token_file: str = "",
     tls: str = "",
-    folder: str | Path = "runs/pool",
+    folder: str | Path = FOLDER,
     workers: int = 0,
     sync: Literal["normal", "full"] = "normal",
 ) -> Client:
     """Return a client of the pool at `url` (HOST:PORT). `token_file`: a copy of that pool's token file.
 
-    Without `url`, a script that was started by a pool's task connects to that pool. Any other program connects to the
+    Without `url`, a task or a training script connects to the pool that runs it. Any other program connects to the
     pool in `folder`. If no pool runs there, the program starts one: an embedded pool, which stops when its last client
     disconnects. When a program starts the pool again, the pool continues its unfinished tasks.
 
@@ -55,6 +63,9 @@ def connect(
 
     Raises UserError for a wrong argument, AccessRefused if the pool refuses the client, WireError if no pool answers.
     """
+    refuse_during_import()
+    if not url and context.in_slot() and folder == FOLDER:
+        return connect_task()
     if not url and (pool := context.pool()) is not None:
         url, token_file, tls = pool.url, pool.token_file, pool.tls
     if url:
@@ -63,7 +74,7 @@ def connect(
             raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT")
         if not token_file:
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
-        return open_client(Address(name, int(number), read(Path(token_file)), load(tls) if tls else None))
+        return _open(Address(name, int(number), read(Path(token_file)), load(tls) if tls else None))
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
     try:
@@ -78,6 +89,7 @@ def attach(folder: str | Path, *, patient: bool = True) -> Client:
     `patient`: if a task's queue is full, submit the task again until the queue has room. With patient=False, the task's
     Future raises QueueFull.
     """
+    refuse_during_import()
     found = running_pool(Path(folder))
     if found is None:
         raise UserError(
@@ -89,8 +101,23 @@ def attach(folder: str | Path, *, patient: bool = True) -> Client:
 def _client(pool: RunningPool, folder: Path, restart: Callable[[], None] | None, patient: bool = True) -> Client:
     local = socket_path(folder)
     host = local if local and Path(local).exists() else pool.host
-    address = Address(host, pool.port, read(Path(pool.token_file)), load(pool.tls) if pool.tls else None, restart)
-    return open_client(address, shares_in(folder.absolute()), patient)
+    address = Address(
+        host,
+        pool.port,
+        read(Path(pool.token_file)),
+        load(pool.tls) if pool.tls else None,
+        restart,
+        pool.embedded and restart is not None,
+    )
+    return _open(address, shares_in(folder.absolute()), patient)
+
+
+def _open(address: Address, shares: Shares | None = None, patient: bool = True) -> Client:
+    """Connect. A task may name its own pool by address or by folder."""
+    own = context.in_slot() and (address.port, address.token) == (context.slot().port, context.slot().token)
+    return open_client(
+        replace(address, in_task=True, restart=None, embedded=False) if own else address, shares, patient
+    )
 
 
 class _HostProcess(subprocess.Popen[bytes]):
@@ -112,9 +139,12 @@ class EmbeddedPool:
 
     def start(self) -> RunningPool:
         """Return the pool that runs in this folder. If none runs, start one."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        with folder_lock(self.folder):
-            self.address = running_pool(self.folder) or self._start()
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            with folder_lock(self.folder):
+                self.address = running_pool(self.folder) or self._start()
+        except OSError as error:
+            raise UserError(f"cannot start a pool in {self.folder}: {error.strerror}; choose another folder") from error
         return self.address
 
     def restart(self) -> None:
@@ -126,12 +156,15 @@ class EmbeddedPool:
                 return  # the process still runs: it is starting, or it will end soon
             if code > 0:
                 raise WireError(f"the pool in {self.folder} ended: {self.last_log_line()}")
+        if running_pool(self.folder) is None and (problem := disk_problem(self.folder)):
+            raise WireError(f"the pool in {self.folder} ended: {problem}")
         with folder_lock(self.folder):
             if self.address.embedded and running_pool(self.folder) is None:
                 with contextlib.suppress(OSError):  # if the port is still in use, the client soon calls `restart` again
                     self._start(self.address.port)
 
     def _start(self, port: int = 0) -> RunningPool:
+        check_disk(self.folder)
         listener = socket.create_server(("127.0.0.1", port), backlog=128)
         token_file = self.folder / "token"
         local = bind_socket(self.folder)
@@ -162,7 +195,7 @@ class EmbeddedPool:
         return pool
 
     def last_log_line(self) -> str:
-        """Return the last line that the pool's processes logged."""
+        """Return the last line that the pool's processes logged, or a message that the disk is full."""
         folder = self.folder / "logs"
         lines = (logs.last_line(folder / f"{name}.log") for name in ("host", "coordinator"))
-        return next((line for line in lines if line), f"see the logs in {folder}")
+        return disk_problem(self.folder) or next((line for line in lines if line), f"see the logs in {folder}")

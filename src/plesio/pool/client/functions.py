@@ -5,14 +5,19 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
+from enum import Enum
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Literal, TypeVar
 
 from msgspec.structs import replace
 
 from plesio.errors import UserError
-from plesio.pool.core.options import DEFAULT_QUEUE, Recipe
+from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe
+from plesio.pool.exceptions import class_names
+from plesio.pool.worker import modules
 
+ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -22,6 +27,8 @@ def task(
     priority: int = 0,
     timeout_s: float = 0.0,
     retries: int = 0,
+    retry_for: ExceptionClasses = (),
+    backoff_s: float = BACKOFF_S,
     requires: dict[str, float] | None = None,
     yields_s: float = 0.0,
     run: Literal["process", "thread"] = "process",
@@ -33,6 +40,7 @@ def task(
     For the other options see Client.submit.
     """
     options = Recipe("", queue, priority, timeout_s, retries, tuple(sorted((requires or {}).items())), yields_s)
+    options = replace(options, retry_for=_class_names(retry_for), backoff_s=backoff_s)
 
     def mark(function: F) -> F:
         function.__plesio_options__ = options  # type: ignore[attr-defined]
@@ -42,6 +50,13 @@ def task(
     return mark
 
 
+def _class_names(retry_for: ExceptionClasses) -> tuple[str, ...]:
+    classes = retry_for if isinstance(retry_for, (tuple, list)) else (retry_for,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in classes):
+        raise UserError(f"retry_for needs classes of exceptions, such as (ConnectionError,), but got {retry_for!r}")
+    return tuple(class_names(kind)[0] for kind in classes)
+
+
 def name_of(function: str | Callable[..., Any]) -> str:
     """Return the name by which workers import a function: 'package.module:name' or '/path/script.py:name'."""
     if isinstance(function, str):
@@ -49,7 +64,18 @@ def name_of(function: str | Callable[..., Any]) -> str:
         if not module or not path:
             raise UserError(f"{function!r} is not the name of a function; write package.module:function")
         return function
-    return _name(function)
+    owner = getattr(function, "__self__", None)
+    if owner is not None and not isinstance(owner, (type, ModuleType)):
+        raise UserError(
+            f"{function.__qualname__} is a method of an object, and workers would not get the object; submit a function "
+            "at the top level of a module, and pass the object's data as arguments"
+        )
+    if not callable(function) or not hasattr(function, "__qualname__"):
+        raise UserError(
+            f"a task needs a function, but got an object of type {type(function).__name__}; write submit(function, "
+            "arguments), with a function at the top level of a module"
+        )
+    return _identify(function)[0]
 
 
 def from_anywhere(name: str) -> str:
@@ -61,20 +87,35 @@ def from_anywhere(name: str) -> str:
 
 
 @functools.lru_cache(maxsize=1024)
-def _name(function: Callable[..., Any]) -> str:
-    module, path = getattr(function, "__module__", None), getattr(function, "__qualname__", "")
+def _identify(function: Callable[..., Any]) -> tuple[str, str]:
+    """Return the name of a function, and the digest of its file. An installed function has the digest ''."""
+    module, path = getattr(function, "__module__", None), function.__qualname__
+    owner = getattr(function, "__self__", None)
+    if isinstance(owner, type):  # an inherited class method has the name of the base class
+        module, path = owner.__module__, f"{owner.__qualname__}.{function.__name__}"
     if not module or not path or "<" in path:
         shown = path or type(function).__name__
         raise UserError(
             f"workers cannot import {shown}, because it is created while the program runs; "
             "define it at the top level of a module"
         )
-    if module == "__main__":
-        file = getattr(sys.modules["__main__"], "__file__", None)
-        if file is None:
-            raise UserError(f"workers cannot import {path} from an interactive session; define it in a file")
-        return f"{Path(file).resolve()}:{path}"
-    return f"{module}:{path}"
+    name = modules.import_name(module)
+    if not name:
+        raise UserError(f"workers cannot import {path} from an interactive session; define it in a file")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, part, None)
+    if found != function:
+        raise UserError(
+            f"workers would import another function under the name {path}, which was wrapped or replaced; "
+            "apply decorators with @ where the function is defined, or submit a function of your own that calls it"
+        )
+    file = getattr(sys.modules[module], "__file__", None) or ""
+    users = file.endswith(".py") and not modules.is_installed(file)
+    return f"{name}:{path}", modules.digest_of(sys.modules[module]) if users else ""
+
+
+modules.on_unload.append(_identify.cache_clear)
 
 
 def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Recipe:
@@ -83,8 +124,21 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
     changes = {key: value for key, value in changes.items() if value is not None}
     if "requires" in changes:
         changes["requires"] = tuple(sorted((str(tag), float(amount)) for tag, amount in changes["requires"].items()))
+    if "retry_for" in changes:
+        changes["retry_for"] = _class_names(changes["retry_for"])
     recipe = replace(options, fn=name_of(function), **changes)
-    for option in ("timeout_s", "retries", "yields_s"):
+    if recipe.retry_for and not recipe.retries and "retries" not in changes:
+        raise UserError("retry_for has no effect without retries; add for example retries=3")
+    # The pool drops the connection after a message with a wrong type, and the client would send it again for ever.
+    for option, kind in (("queue", str), ("priority", int), ("retries", int)):
+        if type(getattr(recipe, option)) is not kind and not isinstance(getattr(recipe, option), Enum):
+            raise UserError(f"{option} is {getattr(recipe, option)!r}; it must be of type {kind.__name__}")
+    for option in ("timeout_s", "retries", "backoff_s", "yields_s"):
         if getattr(recipe, option) < 0:
             raise UserError(f"{option} is {getattr(recipe, option)}; it must not be negative")
-    return replace(recipe, timeout_s=float(recipe.timeout_s), yields_s=float(recipe.yields_s))
+    if not any(tag.startswith(RESERVED) for tag, _ in recipe.requires):  # a reserved slot runs only plesio's code
+        digest = "" if isinstance(function, str) else _identify(function)[1]
+        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest))
+    return replace(
+        recipe, timeout_s=float(recipe.timeout_s), yields_s=float(recipe.yields_s), backoff_s=float(recipe.backoff_s)
+    )

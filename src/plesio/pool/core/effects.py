@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from plesio.core.shared_messages import Effect as Effect
+from plesio.pool.core.options import CodeOrigin
 
 
 class WelcomeClient(Effect, frozen=True):
@@ -56,6 +57,7 @@ class SendFailure(Effect, frozen=True):
     id: int
     kind: str
     message: str
+    exception: bytes = b""  # see pool/exceptions.py
 
 
 class TaskBatch(msgspec.Struct, frozen=True, array_like=True):
@@ -73,6 +75,8 @@ class TaskBatch(msgspec.Struct, frozen=True, array_like=True):
     inputs: tuple[tuple[tuple[int, bytes], ...], ...] = ()
     attempt: int = 0
     yields: bool = False
+    origin: CodeOrigin = CodeOrigin()
+    depth: int = 0
 
 
 class RunTasks(Effect, frozen=True):

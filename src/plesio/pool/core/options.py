@@ -8,11 +8,27 @@ from plesio.errors import UserError
 
 DEFAULT_QUEUE = "default"
 MAX_PRIORITY = 1000
+MAX_PROGRESS_BYTES = 4096
+BACKOFF_S = 0.1
 MAX_NAME = 400  # the largest number of characters in a name, a task's key or a lock's owner
 LARGE_VALUE = b"\xc1"  # first byte of each encoded value that has large buffers; see values/encoding.py
 TOPIC = "@topic"  # the `fn` of messages to a topic; used only inside the client and never sent to the pool
 MESSAGE = "@message"  # the `fn` of messages in a queue; they call no function, because clients take them out
+RESERVED = "@"  # a slot with a tag that begins with this character runs only tasks that require such a tag
+SPARE = "+"  # the name of a spare slot is the name of the slot that it replaces, and this character; see spares.py
+MAX_DEPTH = 100  # `Recipe.depth` grows no further, because a task may submit its successor for ever
 CLIENT_SHIFT = 40  # a task's id is its client's number, shifted left by this many bits, plus the task's number
+
+
+class CodeOrigin(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
+    """Identifies the code of a task.
+
+    `folders`: where the client finds modules that are not installed. Workers search these folders first.
+    `digest`: the digest of the function's file; '': the worker uses the file that it has.
+    """
+
+    folders: tuple[str, ...] = ()
+    digest: str = ""
 
 
 class Recipe(msgspec.Struct, frozen=True, array_like=True):
@@ -21,8 +37,11 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     `fn`: "package.module:function" or "path/to/script.py:function".
     `timeout_s`: an attempt fails when it takes longer than this; 0: no limit.
     `retries`: how often a task runs again after it raised an exception or timed out.
-    `requires`: (tag, amount) pairs; a slot can run the task if it offers at least these amounts.
+    `requires`: (tag, amount) pairs; the task starts on a node where these amounts are free. See resources.py.
     `yields_s`: how long the task may take to leave its slot when a more urgent task needs the slot; 0: it never leaves.
+    `depth`: 0 if a program submitted the task, 1 if such a task submitted it, and so on.
+    `retry_for`: names of the exception classes after which the task is retried; (): all.
+    `backoff_s`: the mean pause before the first retry. It doubles with each further retry.
     """
 
     fn: str
@@ -32,6 +51,10 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     retries: int = 0
     requires: tuple[tuple[str, float], ...] = ()
     yields_s: float = 0.0
+    origin: CodeOrigin = CodeOrigin()
+    depth: int = 0
+    retry_for: tuple[str, ...] = ()
+    backoff_s: float = BACKOFF_S
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True):

@@ -16,11 +16,13 @@ class ClientUp(Stimulus, frozen=True):
     `session`: the client's secret id, which stays the same after a reconnection.
     `same_host`: whether the client can read the pool's shared memory segments.
     `holds`: ids of the messages that the client has received, except those whose ack or nack the pool has confirmed.
+    `in_task`: whether a task of this pool uses the client. Such a client does not keep an embedded pool alive.
     """
 
     session: str
     same_host: bool = False
     holds: tuple[int, ...] = ()
+    in_task: bool = False
 
 
 class ClientLost(Stimulus, frozen=True):
@@ -88,11 +90,13 @@ class NodeUp(Stimulus, frozen=True):
 
     `slots`: (name, id of the slot's process) for each slot whose process is alive.
     `running`: for each of these slots, the id of the task that it runs; 0: none.
+    `waiting`: names of the slots whose task waits for the pool.
     """
 
     node: str
     slots: tuple[tuple[str, str], ...]
     running: tuple[int, ...] = ()
+    waiting: tuple[str, ...] = ()
 
 
 class NodeLost(Stimulus, frozen=True):
@@ -152,6 +156,16 @@ class Failed(Stimulus, frozen=True):
     kind: str
     message: str
     attempt: int = 0
+    classes: tuple[str, ...] = ()  # names of the raised exception's class and its bases
+    exception: bytes = b""  # see pool/exceptions.py
+
+
+class ReportProgress(Stimulus, frozen=True):
+    """A running task reports how far it is. `value`: JSON."""
+
+    slot: str
+    id: int
+    value: bytes
 
 
 class DeclareConcurrent(Stimulus, frozen=True):
@@ -160,6 +174,7 @@ class DeclareConcurrent(Stimulus, frozen=True):
     slot: str
     incarnation: str
     fn: str
+    concurrent: bool = True  # False: the function was edited, and is now a plain function
 
 
 class ReturnTasks(Stimulus, frozen=True):
@@ -279,5 +294,5 @@ AnyStimulus = (
     TakeLead | ClientUp | ClientLost | Submit | AwaitTasks | AckResults | Cancel | Revive | SetQueue | RemoveQueue
     | NodeUp | NodeLost | SlotUp | SlotLost | SlotExited | Finished | Failed | DeclareConcurrent | ReturnTasks | SlotLeaves
     | TakeMessages | SettleMessages | Publish | SubscribeTopic | Acquire | Release | AccessValue | AckReplies | RenewLeases
-    | Refused | Tick
+    | ReportProgress | Refused | Tick
 )  # fmt: skip

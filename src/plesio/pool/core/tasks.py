@@ -13,10 +13,10 @@ from collections import defaultdict, deque
 import msgspec
 
 from plesio.core.task_states import TaskState, check_move
-from plesio.pool.core.options import MESSAGE, QueueSettings, Recipe
+from plesio.pool.core.options import MESSAGE, CodeOrigin, QueueSettings, Recipe
 
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
-ReadyKey = tuple[str, int, tuple[tuple[str, float], ...]]  # (queue, priority, requirements)
+ReadyKey = tuple[str, int, tuple[tuple[str, float], ...], int]  # (queue, priority, requirements, depth)
 PENDING = (TaskState.READY, TaskState.WAITING)
 FAILED = (TaskState.DEAD, TaskState.CANCELLED)
 
@@ -43,6 +43,7 @@ class TaskRecord(msgspec.Struct, gc=False):
     message: str = ""
     ended_s: float = 0.0
     attempt: int = 0  # number of the present attempt; the pool ignores reports about earlier attempts
+    exception: bytes = b""  # what a dead task raised; see pool/exceptions.py
 
     @property
     def ended(self) -> bool:
@@ -51,10 +52,10 @@ class TaskRecord(msgspec.Struct, gc=False):
 
 
 class ReadyQueue:
-    """Ready tasks in the order of submission. They have the same queue, the same priority and the same requirements."""
+    """Ready tasks in the order of submission. They have the same queue, priority, requirements and depth."""
 
     def __init__(self, key: ReadyKey) -> None:
-        self.queue, self.priority, self.requires = key
+        self.queue, self.priority, self.requires, _ = key
         self.for_slots = self.requires != FOR_CLIENTS
         self._new: deque[TaskRecord] = deque()
         self._requeued: list[tuple[int, TaskRecord]] = []  # a heap of (order, task)
@@ -163,7 +164,7 @@ class TaskTable:
 
     def ready_queue(self, recipe: Recipe) -> ReadyQueue:
         """Return the ready queue for tasks of this recipe."""
-        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires)
+        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires, recipe.depth)
         ready = self.ready_queues.get(key)
         if ready is None:
             ready = self.ready_queues[key] = ReadyQueue(key)
@@ -190,10 +191,11 @@ class TaskTable:
         self.enqueue(task)
 
     def revive(self, task: TaskRecord) -> None:
-        """Requeue a task that failed for good, as if it were new."""
+        """Requeue a task that failed for good, as if it were new. It runs the newest code, which may fix the failure."""
+        task.recipe = self.intern(msgspec.structs.replace(task.recipe, origin=CodeOrigin(task.recipe.origin.folders)))
         task.failures = task.crashes = task.losses = task.unmet = 0
         task.attempt += 1
-        task.kind = task.message = ""
+        task.kind, task.message, task.exception = "", "", b""
         for need in task.needs:
             self.pins[need] = self.pins.get(need, 0) + 1
         if task.key:

@@ -14,7 +14,7 @@ from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core.lock_table import ReplyLog
-from plesio.pool.core.options import MESSAGE, client_of
+from plesio.pool.core.options import MESSAGE, RESERVED, SPARE, client_of
 from plesio.pool.core.state import ClientRecord, DurablePool, apply
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.wait_queues import WaitQueues
@@ -24,7 +24,6 @@ from plesio.pool.policies.rate_aware import RateAware
 from plesio.pool.policies.speculation import Speculation
 from plesio.pool.policies.stealing import Stealing
 
-RESERVED = "@"  # a slot with a tag that begins with this character runs only tasks that require such a tag
 MESSAGE_BYTES = 16 << 20  # one message carries at most this many bytes of values, unless a single value is larger
 
 
@@ -40,14 +39,19 @@ class Policies(msgspec.Struct, frozen=True):
 class SlotSchedule:
     """What the scheduler knows about a connected slot. `tasks`: task id -> expected seconds, in the order of execution."""
 
-    __slots__ = ("backlog_s", "exited", "leaving", "name", "node", "progress_s", "reserved", "speed", "tags", "tasks")
+    __slots__ = (
+        "backlog_s", "exited", "leaving", "name", "node", "progress_s", "reports", "reserved", "spare", "speed", "tags",
+        "tasks",
+    )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
         self.name = name
         self.node = node
         self.tags = dict(tags)
         self.reserved = any(tag.startswith(RESERVED) for tag in self.tags)  # see RESERVED
+        self.spare = name.endswith(SPARE)
         self.tasks: dict[int, float] = {}
+        self.reports: dict[int, bytes] = {}  # by task: the progress that it has last reported
         self.backlog_s = 0.0  # expected seconds of all tasks together
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
@@ -63,6 +67,7 @@ class SlotSchedule:
     def drop(self, id: int) -> None:
         """Remove a task from the slot's tasks, if it is one of them."""
         cost_s = self.tasks.pop(id, 0.0)
+        self.reports.pop(id, None)
         self.backlog_s = self.backlog_s - cost_s if self.tasks else 0.0
 
 
@@ -90,6 +95,9 @@ class VolatilePool:
         self.not_importable: dict[tuple[str, str], str] = {}  # (node, function) -> why the import failed
         self.concurrent: set[str] = set()  # functions of which a slot can run many tasks at once
         self.yield_requests: dict[str, tuple[int, float]] = {}  # by slot: (task that was asked to leave, when)
+        self.waiting: dict[str, int] = {}  # by slot: its task that waits for the pool; 0: a concurrent task
+        self.unblocked: set[str] = set()  # names of spare slots; see spares.py
+        self.active_s = 0.0  # when a task last ran without waiting
         self.copies: dict[int, str] = {}  # by task: the slot that runs a second copy of it
         self.buckets: dict[str, TokenBucket] = {}  # by queue, if it has a rate limit
         # By queue, then by (session, request number): how many messages the client requests.
@@ -177,7 +185,7 @@ class PoolTransaction:
             ids.append(task.id)
             results.append(task.result)
         else:
-            self.order(e.SendFailure(session, task.id, task.kind, task.message))
+            self.order(e.SendFailure(session, task.id, task.kind, task.message, task.exception))
 
     def drop_moved_tasks(self) -> None:
         """Remove duplicates from `to_run`, and also tasks that their slots have lost because of a later stimulus."""
@@ -215,8 +223,9 @@ class PoolTransaction:
         inputs = tuple((need, records[need].result) for need in group[0].needs)
         ids, args = tuple(task.id for task in group), tuple(task.args for task in group)
         return e.TaskBatch(
-            recipe.fn, recipe.timeout_s, ids, args, (inputs,) if inputs else (), group[0].attempt, recipe.yields_s > 0
-        )
+            recipe.fn, recipe.timeout_s, ids, args, (inputs,) if inputs else (), group[0].attempt, recipe.yields_s > 0,
+            recipe.origin, recipe.depth,
+        )  # fmt: skip
 
 
 def _split(sizes: list[int]) -> Iterator[tuple[int, int]]:

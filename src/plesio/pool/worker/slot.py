@@ -18,12 +18,14 @@ from typing import Any, Protocol
 import msgspec
 
 from plesio.errors import CannotSend, Stopped
+from plesio.pool import exceptions
 from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import LARGE_VALUE
 from plesio.pool.segments import shares_in
+from plesio.pool.worker import context, modules
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
@@ -78,18 +80,23 @@ class WorkerSlot:
         self.recent: deque[msgspec.Struct] = deque(maxlen=RECENT)
         self.channel: BlockingChannel | None = None
         self.flush_soon = threading.Event()  # set when a task starts while results of earlier tasks are unsent
+        self._progress: dict[int, bytes] = {}  # by task id: the newest progress, if it is not sent yet
         self.leaving = False
         self.current = 0  # id of the running task; 0: none
         self.shares: Shares | None = shares_in(settings.pool) if settings.pool else None
         self.concurrent: ConcurrentCalls | None = None
         self._make_concurrent = make_concurrent
         self._is_concurrent: dict[str, bool] = {}  # by function name: can many calls of it run in parallel?
+        self._declared: set[str] = set()  # the functions that the slot has reported as concurrent
+        modules.on_unload.append(self._is_concurrent.clear)
         self._yields = False  # whether to interrupt the running task when the slot must end
         self._stopped = 0  # id of the last task that was interrupted; the slot does not interrupt it a second time
         self._last_attempts = 0
 
     def serve(self) -> None:
         """Run tasks until SIGTERM arrives. Raises AccessRefused if the pool refuses the slot."""
+        modules.record_imports()
+        context.on_progress = self._add_progress
         signal.signal(signal.SIGTERM, self._on_term)
         signal.signal(signal.SIGUSR1, self._on_stop)
         signal.signal(signal.SIGALRM, self._on_alarm)
@@ -123,9 +130,8 @@ class WorkerSlot:
             self._send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds), bool(known.pool)))
             for message in self.recent:
                 self._send(message)
-            for fn, concurrent in self._is_concurrent.items():
-                if concurrent:  # a restarted coordinator does not know which functions are concurrent
-                    self._send(s.DeclareConcurrent(known.slot, known.incarnation, fn))
+            for fn in tuple(self._declared):  # a restarted coordinator does not know which functions are concurrent
+                self._send(s.DeclareConcurrent(known.slot, known.incarnation, fn))
 
     def _send(self, message: msgspec.Struct) -> None:
         with self.sending:
@@ -163,6 +169,8 @@ class WorkerSlot:
                 if not self.queue or self.leaving:
                     continue
             item = self.queue.popleft()
+            if not self.load(item):
+                continue
             if self.is_concurrent(item):
                 if self.concurrent is None:
                     self.concurrent = self._make_concurrent(self)
@@ -189,9 +197,8 @@ class WorkerSlot:
             inputs = order.inputs or ((),) * len(order.ids)
             for id, args, needs in zip(order.ids, order.args, inputs, strict=True):
                 if id not in known and id != self.current:
-                    self.queue.append(
-                        QueuedTask(id, order.fn, order.timeout_s, args, needs, order.attempt, order.yields)
-                    )
+                    options = (order.attempt, order.yields, order.origin, order.depth)
+                    self.queue.append(QueuedTask(id, order.fn, order.timeout_s, args, needs, *options))
 
     def _return_tasks(self, ids: tuple[int, ...]) -> None:
         """Give up these tasks: cancel those that run concurrently, and give the queued ones back to the pool."""
@@ -203,16 +210,23 @@ class WorkerSlot:
         if returned:
             self._send(s.ReturnTasks(self.settings.slot, self.settings.incarnation, tuple(returned)))
 
+    def load(self, item: QueuedTask) -> bool:
+        """Import the task's function. If that is impossible, report that the task has failed, and return False."""
+        try:
+            self.functions.select_code(item)
+            self.functions.get(item.fn)
+        except NotImportable as error:
+            self.fail(item, failures.NOT_FOUND, str(error))
+            return False
+        return True
+
     def is_concurrent(self, item: QueuedTask) -> bool:
-        """Can many calls of the task's function run in parallel? If so, tell the pool when the function is first used."""
+        """Can many calls of the loaded function run in parallel? Tell the pool if it assumes the opposite."""
         if item.fn not in self._is_concurrent:
-            try:
-                concurrent = self.functions.is_concurrent(item.fn)
-            except NotImportable:
-                concurrent = False  # `run_item` will report why the import fails
-            self._is_concurrent[item.fn] = concurrent
-            if concurrent:
-                self._send(s.DeclareConcurrent(self.settings.slot, self.settings.incarnation, item.fn))
+            concurrent = self._is_concurrent[item.fn] = self.functions.is_concurrent(item.fn)
+            if concurrent != (item.fn in self._declared):
+                self._declared ^= {item.fn}
+                self._send(s.DeclareConcurrent(self.settings.slot, self.settings.incarnation, item.fn, concurrent))
         return self._is_concurrent[item.fn]
 
     def inputs_of(self, item: QueuedTask) -> dict[int, Any] | None:
@@ -223,6 +237,7 @@ class WorkerSlot:
         """Run a task in this thread until it ends. Keep its result for the next `flush`, or report its failure."""
         began_s = time.perf_counter()
         id, self._yields = item.id, item.yields
+        context.plain_task = (id, item.depth)
         if self.result_ids and not self.flush_soon.is_set():
             self.flush_soon.set()
         self.current = id
@@ -252,18 +267,27 @@ class WorkerSlot:
             self.fail(item, failures.UNSENDABLE, str(error))
         except MemoryError:
             self.fail(item, failures.MEMORY, "the task ran out of memory")
-        except (SystemExit, KeyboardInterrupt, GeneratorExit, Exception) as error:  # a task's code can raise anything
-            self.fail(item, failures.RAISED, describe_error(error))
+        except BaseException as error:  # a task's code can raise anything
+            self.fail(item, failures.RAISED, describe_error(error), error)
         self.current = 0
         with self.sending:
             self.busy_s += time.perf_counter() - began_s
 
-    def fail(self, item: QueuedTask, kind: str, message: str) -> None:
-        """Report that a task failed. `kind`: a constant from core/failures.py."""
+    def fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
+        """Report that a task failed. `kind`: a constant from core/failures.py. `error`: what the task raised."""
         self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
         self.flush()
-        known, message = self.settings, message[-MESSAGE_LENGTH:]
-        self._send_reliably(s.Failed(known.slot, known.incarnation, item.id, kind, message, item.attempt))
+        known, message = self.settings, message[-MESSAGE_LENGTH:].encode(errors="backslashreplace").decode()
+        classes, data = ((), b"") if error is None else (exceptions.class_names(type(error)), exceptions.pack(error))
+        self._send_reliably(
+            s.Failed(known.slot, known.incarnation, item.id, kind, message, item.attempt, classes, data)
+        )
+
+    def _add_progress(self, id: int, value: bytes) -> None:
+        """Let the thread send a task's progress. The task must not send it, because a signal could interrupt the message."""
+        self._progress[id] = value
+        if not self.flush_soon.is_set():
+            self.flush_soon.set()
 
     def add_result(self, id: int, result: bytes) -> None:
         """Keep the result of task `id` until the next `flush` sends it."""
@@ -283,7 +307,7 @@ class WorkerSlot:
                 self._send_reliably(s.Finished(known.slot, known.incarnation, ids, results, busy_s))
 
     def _flush_while_running(self) -> None:
-        """Send the results of earlier tasks while a long task runs. This method runs in its own thread."""
+        """Send progress, and the results of earlier tasks, while a long task runs. This method runs in its own thread."""
         signals = {signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM}
         signal.pthread_sigmask(signal.SIG_BLOCK, signals)  # so that the system delivers them to the main thread
         while self.flush_soon.wait():
@@ -294,6 +318,8 @@ class WorkerSlot:
                     continue
                 try:
                     self.flush()
+                    while self._progress:
+                        self._send(s.ReportProgress(self.settings.slot, *self._progress.popitem()))
                 except Exception:  # the main thread notices the closed channel, reconnects, and sends everything again
                     self.channel.close()
 
