@@ -108,7 +108,6 @@ class Reader:
         assert int.from_bytes(self._link.recv(8, socket.MSG_WAITALL), "little") == total
         end = time.perf_counter()
         if self._shares is not None:
-            assert self._shares.fallbacks == 0
             self._shares.drop(segments(data))
         return encoded - start, end - start
 

@@ -69,6 +69,10 @@ class SegmentGone(ValueRefused):
     """The shared memory that holds a part of the value was deleted; compute the value again."""
 
 
+class TransferFailed(WireError):
+    """A large value could not be sent to the pool, or fetched from it; check the network and that the pool runs."""
+
+
 class OutputFailed(PlesioError):
     """The output cannot be written; check whether the disk is full or read-only."""
 

@@ -285,6 +285,20 @@ def test_a_closed_channel_does_not_write_to_that_memory() -> None:
     run(main())
 
 
+def test_one_frame_may_be_larger_than_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wire, "QUEUE_BYTES", 1 << 20)
+
+    async def main() -> None:
+        async with serving() as it:
+            client = await it.client()
+            client.send(bytes(15 << 20))
+            await it.until(lambda: bool(it.got))
+            assert len(it.got[0][0]) == 15 << 20
+            client.close()
+
+    run(main())
+
+
 def test_a_peer_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "QUEUE_BYTES", 1 << 20)
 

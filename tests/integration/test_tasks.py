@@ -216,7 +216,7 @@ def test_large_arrays_go_through_shared_memory_and_leave_nothing_behind(tmp_path
             return bool((chained.result(WAIT_S) == 2 * array + x).all() and (total.result(WAIT_S) == array + x).all())
 
         assert all(compute(x) for x in range(3))
-        assert client.ask("counts")["done"] == 6 and client._submitter.shares.fallbacks == 0
+        assert client.ask("counts")["done"] == 6
         wait_for(lambda: not files(), "segments that no task needs are deleted")
         dead = client.submit(fn("leave"), array)
         with pytest.raises(TaskFailed):

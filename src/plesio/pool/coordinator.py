@@ -13,8 +13,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-import msgspec
-
 from plesio.clock import Clock, ContinuedClock
 from plesio.errors import WireError
 from plesio.journal.driver import CoreDriver, run_inline, run_until
@@ -24,11 +22,14 @@ from plesio.pool import protocol as m
 from plesio.pool.core import coordinator as core
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
+from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.state import POOL, DurablePool
 from plesio.pool.core.transaction import Policies, PoolState
+from plesio.pool.outbox import Outbox
 from plesio.pool.queries import answer
 from plesio.pool.segments import Segments, shares_in
+from plesio.pool.transfers.service import SegmentService
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
 from plesio.wire.frames import Limits
@@ -40,7 +41,7 @@ LIMITS = {  # role of a peer -> size of the largest message that it may send aft
     "node": Limits(1 << 20, 0),
 }
 COMPACTION = Compaction(history=3)  # keeps old facts for `plesio log` until 3 more snapshots are written
-CONFIRMATION_DELAY_S = 0.002  # how long the confirmation of tasks may wait, so that messages are sent together
+SWEEP_S = 60.0  # seconds between two searches for segments that nothing needs
 IDLE_S = 1.0  # an embedded pool ends this long after its last client has disconnected
 
 
@@ -62,6 +63,7 @@ class PoolCoordinator:
     ) -> None:
         self.token = token
         self.tls = tls
+        self.sync = sync
         self.embedded = embedded
         self.clock = ContinuedClock(clock)
         self.state = PoolState(policies=policies)
@@ -71,11 +73,10 @@ class PoolCoordinator:
         self.peers: dict[str, dict[str, wire.Channel]] = {role: {} for role in LIMITS}  # by role, then by name
         self.identities: dict[wire.Channel, tuple[str, str]] = {}  # (name, incarnation) of each channel's peer
         self.segments = Segments(shares_in(folder))
-        self.sharing: set[wire.Channel] = set()  # channels of peers on this machine, which can read shared memory
+        self.transfers = SegmentService(self.segments.shares, sync == "full")
         self.inbox: list[s.Stimulus] = []
         self.questions: list[tuple[wire.Channel, m.Query]] = []
-        self.outbox: dict[wire.Channel, list[bytes]] = {}
-        self.confirmations: dict[wire.Channel, list[bytes]] = {}  # messages to send after CONFIRMATION_DELAY_S
+        self.outbox = Outbox(self._on_too_large)
         self.failure: Exception | None = None
         self.stopping = asyncio.Event()
 
@@ -88,7 +89,7 @@ class PoolCoordinator:
         gc.set_threshold(50_000, 20, 100)
         self.clock.continue_from(self.state.durable.latest_s)
         core.recover(self.state, self.clock.now_s())
-        self.segments.recover(self.state.durable.tasks)
+        self.segments.recover(self.state.durable)
         self._handle([s.TakeLead(self.journal.epoch)])
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
@@ -97,12 +98,19 @@ class PoolCoordinator:
         if local is not None:
             await server.listen_also(local)
         try:
-            await run_until(self.stopping, self._tick())
+            await run_until(self.stopping, self._tick(), self._sweep())
         finally:
             await server.close()
             await self.journal.store.close()
         if self.failure is not None:
             raise self.failure
+        self.segments.sweep()
+
+    async def _sweep(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_S)  # first, so that after a restart peers have time to repeat their messages
+            if self.failure is None:
+                self.segments.sweep()
 
     async def _tick(self) -> None:
         last_client_s = self.clock.now_s()
@@ -133,16 +141,17 @@ class PoolCoordinator:
                 if batch:
                     self._handle(batch)
                 for channel, question in questions:  # after the commit, so that answers show only durable facts
-                    self._put(channel, answer(self.state, question))
+                    self.outbox.put(channel, answer(self.state, question))
         except Exception as error:  # asyncio would only log the error and go on
             self.failure = error
             self.stopping.set()
-        self._send_outbox()
+        self.outbox.send()
 
     def _handle(self, batch: Sequence[s.Stimulus]) -> None:
+        if self.sync == "full":
+            self.segments.sync(batch)
         facts, effects = run_inline(self.driver.handle(batch, time.time()))
-        if facts:
-            self.segments.update(facts, batch)
+        self.segments.update(self.state.durable, batch, facts, effects)
         for effect in effects:
             self._carry_out(effect)
         if facts:
@@ -161,42 +170,41 @@ class PoolCoordinator:
         if isinstance(effect, e.Disconnect):
             channel.abort()
         elif isinstance(effect, e.AcceptTasks) and not effect.soon:
-            if not self.confirmations:
-                asyncio.get_running_loop().call_later(CONFIRMATION_DELAY_S, self._send_confirmations)
-            self.confirmations.setdefault(channel, []).append(m.encode(effect))
+            self.outbox.put_delayed(channel, effect)
         else:
-            self._put(channel, effect if channel in self.sharing else self.segments.for_remote(effect))
+            self.outbox.put(channel, effect)
 
-    def _put(self, channel: wire.Channel, message: msgspec.Struct) -> None:
-        """Add a message to the outbox. If confirmations for this channel are delayed, add them before the message."""
-        bodies = self.outbox.get(channel)
-        if bodies is None:
-            bodies = self.outbox[channel] = self.confirmations.pop(channel, [])
-        bodies.append(m.encode(message))
-
-    def _send_outbox(self) -> None:
-        outbox, self.outbox = self.outbox, {}
-        for channel, bodies in outbox.items():
-            try:
-                channel.send_many(bodies)
-            except WireError:
-                channel.abort()
-
-    def _send_confirmations(self) -> None:
-        self.outbox, self.confirmations = self.confirmations, {}
-        self._send_outbox()
+    def _on_too_large(self, channel: wire.Channel, message: Any, problem: str) -> Any:
+        """Refuse the task or query whose message the peer would not accept. Return the message to send instead."""
+        if isinstance(message, m.QueryReply):
+            return m.QueryReply(message.number, b"", f"the answer has {problem}; ask for less")
+        if not isinstance(message, e.RunTasks) or channel not in self.identities:
+            raise WireError(f"a message has {problem}")
+        reason = (
+            f"the small results that the task needs have {problem}; combine them in several steps, as `reduce` does"
+        )
+        for batch in message.batches:
+            for id in batch.ids:
+                self._receive(s.Failed(*self.identities[channel], id, failures.UNSENDABLE, reason, batch.attempt))
+        return e.RunTasks(message.slot, ())
 
     def _on_channel(self, channel: wire.Channel) -> None:
         if channel.role not in LIMITS:
             raise WireError(
                 f"unexpected role {channel.role!r} on a pool's port; learners connect to the port of their run"
             )
+        if channel.kind == "bulk" and channel.role != "node":
+            self.transfers.accept(channel)
+            return
         if channel.kind != "control":
-            raise WireError(f"a pool accepts only connections of kind 'control', not {channel.kind!r}")
+            raise WireError(f"a pool accepts no connection of kind {channel.kind!r} from a {channel.role}")
         channel.accept_frames(LIMITS[channel.role])
         channel.after_read = self._handle_inbox
 
     def _on_message(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
+        if channel.kind == "bulk":
+            self.transfers.on_message(channel, body, payload)
+            return
         try:
             message = m.decode("to", body)
             m.check_role(channel.role, message)
@@ -210,6 +218,8 @@ class PoolCoordinator:
             return
         if isinstance(message, m.Query):
             self.questions.append((channel, message))
+        elif isinstance(message, m.ReleaseSegments):
+            self.segments.release(message.names)
         else:
             self.inbox.append(message)
 
@@ -223,8 +233,6 @@ class PoolCoordinator:
             raise WireError(
                 f"this connection belongs to {channel.role} {self.identities[channel][0]!r}; open a new one"
             )
-        if not isinstance(message, s.NodeUp) and message.same_host:
-            self.sharing.add(channel)
         peers = self.peers[channel.role]
         old = peers.get(identity[0])
         peers[identity[0]] = channel
@@ -240,7 +248,7 @@ class PoolCoordinator:
             raise WireError(f"{channel.role} {own!r} sent a message in the name of {name!r}")
 
     def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
-        self.sharing.discard(channel)
+        self.transfers.on_close(channel)
         name, incarnation = self.identities.pop(channel, ("", ""))
         if self.peers.get(channel.role, {}).get(name) is not channel:
             return

@@ -23,10 +23,16 @@ class QueryReply(WireMessage, frozen=True):
     error: str = ""
 
 
+class ReleaseSegments(WireMessage, frozen=True):
+    """A client will not submit these segments again. The pool deletes those that no task names."""
+
+    names: tuple[str, ...]
+
+
 FROM_CLIENT = (
     s.ClientUp, s.Submit, s.AwaitTasks, s.AckResults, s.Cancel, s.Revive, s.SetQueue, s.RemoveQueue, s.TakeMessages,
     s.SettleMessages, s.Publish, s.SubscribeTopic, s.Acquire, s.Release, s.AccessValue, s.AckReplies, s.RenewLeases,
-    s.Refused, Query,
+    s.Refused, Query, ReleaseSegments,
 )  # fmt: skip
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "client": FROM_CLIENT,
@@ -35,5 +41,5 @@ MAY_SEND: dict[str, tuple[type, ...]] = {
 }
 
 # "to": messages to the coordinator; "from": messages that the coordinator sends
-_tables = MessageTables({"to": s.AnyStimulus | Query, "from": e.AnyEffect | QueryReply}, MAY_SEND)
+_tables = MessageTables({"to": s.AnyStimulus | Query | ReleaseSegments, "from": e.AnyEffect | QueryReply}, MAY_SEND)
 encode, decode, check_role = _tables.encode, _tables.decode, _tables.check_role

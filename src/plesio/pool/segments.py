@@ -1,26 +1,27 @@
 """Keep track of the shared memory segments that contain large arguments and results, and delete those that no task needs.
 
-Clients and slots on other machines cannot read segments, so the coordinator sends them the values themselves.
+Clients and slots on other machines reach the segments through the coordinator, see transfers/.
 """
 
 from __future__ import annotations
 
 import contextlib
+import sys
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from msgspec.structs import replace
-
-from plesio.errors import ValueRefused
+from plesio.errors import SegmentGone, ValueRefused
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import LARGE_VALUE, task_id
-from plesio.pool.core.tasks import TaskTable
-from plesio.values import Shares, inlined, segments
+from plesio.pool.core.options import LARGE_VALUE, client_of, task_id
+from plesio.pool.core.state import DurablePool
+from plesio.values import Shares, segments
 
 FOLDER = "segments"  # a folder inside the pool's folder
-LIMIT_BYTES = 4 << 30  # the maximum size of all segments of a pool together
+LIMIT_BYTES = 1 << 60  # only the disk limits the segments of a pool
+UNNAMED_S = 3600.0  # how long the pool keeps a segment that no task names, because its task may still arrive
 
 
 def shares_in(folder: str | Path) -> Shares:
@@ -28,80 +29,123 @@ def shares_in(folder: str | Path) -> Shares:
     return Shares(Path(folder) / FOLDER, LIMIT_BYTES)
 
 
+def segments_of(values: Iterable[bytes]) -> list[str]:
+    """Return the names of the segments of these encoded values. Skip invalid values."""
+    names: list[str] = []
+    for data in values:
+        if data[:1] == LARGE_VALUE:
+            with contextlib.suppress(ValueRefused):
+                names += segments(data)
+    return names
+
+
 class Segments:
-    """Records which shared memory segments each task uses. The coordinator owns it, and calls `update` after each commit."""
+    """Records which segment each task uses. The coordinator owns it, and calls `update` after each batch of stimuli.
+
+    Several tasks can use one segment: the copies of a topic's message, and tasks with the same key.
+    """
 
     def __init__(self, shares: Shares) -> None:
         self.shares = shares
-        self.args: dict[int, tuple[str, ...]] = {}  # by task id: the segments that contain its arguments
-        self.results: dict[int, tuple[str, ...]] = {}
+        self.args: dict[int, str] = {}  # by task id: the segment that contains its arguments
+        self.results: dict[int, str] = {}
+        self.users: Counter[str] = Counter()  # by segment: how often `args` and `results` name it
+        self.lent: set[str] = set()  # results that another client than the task's own may still fetch
 
-    def recover(self, tasks: TaskTable) -> None:
-        """After a restart, find out which segments the tasks use, and delete the rest. Call it before new tasks arrive."""
-        for task in tasks.records.values():
+    def recover(self, pool: DurablePool) -> None:
+        """After a restart, find out which segments the tasks use."""
+        for task in pool.tasks.records.values():
             self._add(self.args, task.id, task.args)
             self._add(self.results, task.id, task.result)
-        names = {name for table in (self.args, self.results) for names in table.values() for name in names}
-        if names or self.shares.folder.exists():
-            self.shares.sweep(names)
 
-    def update(self, facts: Sequence[f.AnyFact], stimuli: Sequence[s.Stimulus]) -> None:
-        """Update `args` and `results` after a commit. Delete segments that no task needs any more."""
+    def sweep(self) -> None:
+        """Delete the old segments that no task names, and the files that are kept for reuse."""
+        try:
+            if self.shares.folder.exists():
+                self.shares.sweep(self.users, UNNAMED_S)
+        except OSError as error:  # the pool can go on, and tries again later
+            print(f"cannot clean up {self.shares.folder}: {error}", file=sys.stderr, flush=True)
+
+    def sync(self, stimuli: Sequence[s.Stimulus]) -> None:
+        """Make the segments of new tasks and results survive a power failure. Call it before they are journaled."""
+        for stimulus in stimuli:
+            if isinstance(stimulus, (s.Submit, s.Publish, s.Finished)):
+                for name in segments_of(stimulus.results if isinstance(stimulus, s.Finished) else stimulus.args):
+                    with contextlib.suppress(SegmentGone):  # a repeated message can name a deleted segment
+                        self.shares.sync(name)
+
+    def update(
+        self, pool: DurablePool, stimuli: Sequence[s.Stimulus], facts: Sequence[f.AnyFact], effects: Sequence[e.Effect]
+    ) -> None:
+        """Update the tables after a commit. Delete segments that no task needs any more."""
+        unused: list[str] = []
         for fact in facts:
-            if isinstance(fact, f.TasksSubmitted):
-                for n, data in enumerate(fact.args, fact.first):
-                    self._add(self.args, task_id(fact.client, n), data)
-            elif isinstance(fact, f.TasksDone):
-                for id, data in zip(fact.ids, fact.results, strict=True):
-                    self._add(self.results, id, data)
-                self._remove(self.args, fact.ids)
-            elif isinstance(fact, f.TasksCancelled):
-                self._remove(self.args, fact.ids)
-            elif isinstance(fact, f.TasksForgotten):
-                self._remove(self.args, fact.ids)
-                self._remove(self.results, fact.ids)
+            self._apply(fact, unused)
         for stimulus in stimuli:
             if isinstance(stimulus, s.Finished):
-                names = [name for data in stimulus.results if data[:1] == LARGE_VALUE for name in _names(data)]
-                self._delete(name for name in names if not any(name in kept for kept in self.results.values()))
+                for id, data in zip(stimulus.ids, stimulus.results, strict=False):
+                    # The pool may have ignored the result. If the task has not ended, the slot sends the result again.
+                    if data[:1] == LARGE_VALUE and (id not in pool.tasks.records or pool.tasks.records[id].ended):
+                        unused += segments_of([data])
+        for effect in effects:
+            if isinstance(effect, e.DeclineTasks):
+                self._keep_postponed(effect, stimuli)
+            elif (self.results or unused) and isinstance(effect, e.SendResults):
+                self._lend(pool, effect)
+        if unused:
+            self.release(unused)
 
-    def _add(self, table: dict[int, tuple[str, ...]], id: int, data: bytes) -> None:
-        if data[:1] == LARGE_VALUE and (names := _names(data)):
-            table[id] = names
+    def release(self, names: Iterable[str]) -> None:
+        """Delete those of these segments that no task names. Leave lent segments to `sweep`."""
+        for name in set(names):
+            if name in self.users:
+                continue
+            if name in self.lent:
+                self.lent.remove(name)
+                continue
+            with contextlib.suppress(ValueRefused, OSError):  # peers can send invalid names; `sweep` tries again
+                self.shares.drop([name])
 
-    def _remove(self, table: dict[int, tuple[str, ...]], ids: Iterable[int]) -> None:
-        if table:
-            for id in ids:
-                self._delete(table.pop(id, ()))
+    def _apply(self, fact: f.AnyFact, unused: list[str]) -> None:
+        if isinstance(fact, f.TasksSubmitted):
+            for n, data in enumerate(fact.args, fact.first):
+                self._add(self.args, task_id(fact.client, n), data)
+        elif isinstance(fact, f.TasksDone):
+            for id, data in zip(fact.ids, fact.results, strict=True):
+                self._add(self.results, id, data)
+            self._remove(self.args, fact.ids, unused)
+        elif isinstance(fact, f.Published):
+            for _, first in fact.copies:
+                for n, data in enumerate(fact.args, first):
+                    self._add(self.args, task_id(0, n), data)
+        elif isinstance(fact, (f.TasksCancelled, f.TasksForgotten)):
+            self._remove(self.args, fact.ids, unused)
+            self._remove(self.results, fact.ids, unused)
 
-    def _delete(self, names: Iterable[str]) -> None:
-        with contextlib.suppress(ValueRefused):  # clients and slots can send invalid names
-            self.shares.drop(list(names))
+    def _keep_postponed(self, declined: e.DeclineTasks, stimuli: Sequence[s.Stimulus]) -> None:
+        """Keep the segments of tasks that wait for room in a queue. Their client repeats them every few seconds."""
+        for group in stimuli:
+            if isinstance(group, (s.Submit, s.Publish)) and 0 <= declined.first - group.first < len(group.args):
+                for name in segments_of(group.args):
+                    self.shares.touch(name)
 
-    def for_remote(self, effect: e.Effect) -> e.Effect:
-        """Return a message for another machine: with the large values themselves instead of the names of their segments."""
-        if isinstance(effect, e.RunTasks):
-            return e.RunTasks(effect.slot, tuple(self._inline_batch(batch) for batch in effect.batches))
-        if isinstance(effect, e.SendResults):
-            return e.SendResults(effect.session, effect.ids, tuple(self._inline(data) for data in effect.results))
-        return effect
+    def _lend(self, pool: DurablePool, sent: e.SendResults) -> None:
+        for id, data in zip(sent.ids, sent.results, strict=True):
+            if data[:1] == LARGE_VALUE and pool.sessions.get(client_of(id)) != sent.session:
+                for name in segments_of([data]):
+                    self.lent.add(name)
+                    self.shares.touch(name)
 
-    def _inline_batch(self, batch: e.TaskBatch) -> e.TaskBatch:
-        inputs = tuple(tuple((id, self._inline(data)) for id, data in needed) for needed in batch.inputs)
-        return replace(batch, args=tuple(self._inline(data) for data in batch.args), inputs=inputs)
+    def _add(self, table: dict[int, str], id: int, data: bytes) -> None:
+        if data[:1] == LARGE_VALUE:
+            for name in segments_of([data]):
+                table[id] = name
+                self.users[name] += 1
 
-    def _inline(self, data: bytes) -> bytes:
-        if data[:1] != LARGE_VALUE or not _names(data):
-            return data
-        try:
-            return inlined(data, self.shares)
-        except ValueRefused:
-            return data  # send the data unchanged: the receiver cannot decode them either, and reports the error
-
-
-def _names(data: bytes) -> tuple[str, ...]:
-    """Return the names of the segments that contain parts of an encoded value. Return () if the data are invalid."""
-    try:
-        return segments(data)
-    except ValueRefused:
-        return ()
+    def _remove(self, table: dict[int, str], ids: Iterable[int], unused: list[str]) -> None:
+        for id in ids if table else ():
+            if name := table.pop(id, ""):
+                self.users[name] -= 1
+                if not self.users[name]:
+                    del self.users[name]
+                    unused.append(name)

@@ -5,8 +5,8 @@ outside of the message, for processes on one machine. Importing this package loa
 """
 
 from plesio.values.decoding import decode, decode_call
-from plesio.values.encoding import encode, encode_call, inlined
-from plesio.values.layout import Ref, refs, segments
+from plesio.values.encoding import encode, encode_call
+from plesio.values.layout import Ref, SegmentStore, refs, segments
 from plesio.values.shared_memory import Shares
 
-__all__ = ["Ref", "Shares", "decode", "decode_call", "encode", "encode_call", "inlined", "refs", "segments"]
+__all__ = ["Ref", "SegmentStore", "Shares", "decode", "decode_call", "encode", "encode_call", "refs", "segments"]

@@ -12,21 +12,20 @@ import msgspec
 
 from plesio.errors import ValueRefused
 from plesio.values import arrays, layout
-from plesio.values.layout import Buffer, Ref
-from plesio.values.shared_memory import Shares
+from plesio.values.layout import Buffer, Ref, SegmentStore
 
 _read_array = msgspec.msgpack.Decoder(layout.EncodedArray).decode
 _read_timedelta = msgspec.msgpack.Decoder(tuple[int, int, int]).decode
 _read_tuples = msgspec.msgpack.Decoder(list[tuple]).decode  # type: ignore[type-arg]
 
 
-def decode(data: Buffer, shares: Shares | None = None, results: Mapping[int, Any] | None = None) -> Any:
+def decode(data: Buffer, shares: SegmentStore | None = None, results: Mapping[int, Any] | None = None) -> Any:
     """Return the value that `encode` wrote. `results`: task id -> result, to replace the value's Refs; None: keep the Refs.
 
     The caller may write to the arrays. A large array uses the memory of `data` if that is writable, so do not change
     `data` afterwards. An array in shared memory uses a private mapping of its segment. Other arrays are copies.
 
-    `shares`: this machine's shared memory, which holds the large arrays of some values. None: refuse these values.
+    `shares`: the store that holds the segments of large values. None: refuse these values.
     Raises ValueRefused for bytes that are not an encoded value, and SegmentGone if the value's segment was deleted. Even
     for invalid bytes, it allocates at most a small multiple of the length of `data`.
     """
@@ -39,7 +38,7 @@ def decode(data: Buffer, shares: Shares | None = None, results: Mapping[int, Any
 
 
 def decode_call(
-    data: Buffer, shares: Shares | None = None, results: Mapping[int, Any] | None = None
+    data: Buffer, shares: SegmentStore | None = None, results: Mapping[int, Any] | None = None
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the (args, kwargs) that `encode_call` wrote. See `decode`."""
     call = decode(data, shares, results)
@@ -58,7 +57,7 @@ class _Reader:
     """
 
     def __init__(self) -> None:
-        self.buffers: Sequence[memoryview] = ()
+        self.buffers: Sequence[Any] = ()  # writable memory for arrays, and `bytes` objects
         self.results: Mapping[int, Any] | None = None
         self.decode = msgspec.msgpack.Decoder(ext_hook=self._read).decode
 
@@ -71,6 +70,8 @@ class _Reader:
             array = _read_array(data)
             buffer = bytearray(array.data) if isinstance(array.data, bytes) else self.buffers[array.data]
             return arrays.from_buffer(array.kind, array.dtype, array.shape, buffer)
+        if code == layout.LARGE_BYTES and type(found := self.buffers[self.decode(data)]) is bytes:
+            return found
         if code == layout.REFERENCE:
             return self._reference(*layout.REFERENCE_ID.unpack(data))
         if code == layout.PAIRS:
@@ -105,29 +106,36 @@ def _read_datetime(text: str) -> datetime:
     return datetime.fromisoformat(text.removesuffix("F")).replace(fold=text.endswith("F"))
 
 
-def _decode_with_head(data: memoryview, shares: Shares | None, results: Mapping[int, Any] | None) -> Any:
-    head, body, tail = layout.split(data)
-    mapped: memoryview | None = None
+def _buffers(head: layout.EncodedHead, tail: memoryview, shares: SegmentStore | None) -> list[bytes | memoryview]:
+    """Return the buffers of a value, from its segment or from the bytes behind its body."""
+    stored: list[bytes | memoryview] = []
     if head.segment:
         if shares is None:
-            raise ValueRefused(
-                f"the value needs shared memory segment {head.segment}; only the machine that wrote it can read it"
-            )
-        mapped = shares.open(head.segment)
-    buffers: list[memoryview] = []
-    for shared, offset, length in head.buffers:
-        source = mapped if shared else tail
-        part = memoryview(b"") if source is None else source[offset : offset + length]
+            raise ValueRefused(f"the value is in segment {head.segment}; only the clients of its pool can read it")
+        stored = shares.read(head.segment, head.shared_parts())[::-1]
+    buffers: list[bytes | memoryview] = []
+    for number, (shared, offset, length) in enumerate(head.buffers):
+        if shared:
+            part = stored.pop()
+        else:
+            view = tail[offset : offset + length]
+            part = bytes(view) if number in head.as_bytes else memoryview(bytearray(view)) if view.readonly else view
         if len(part) != length:
             raise ValueRefused(f"the value has a buffer of {length} bytes, but only {len(part)} of them arrived")
-        buffers.append(memoryview(bytearray(part)) if part.readonly else part)
+        buffers.append(part)
+    return buffers
+
+
+def _decode_with_head(data: memoryview, shares: SegmentStore | None, results: Mapping[int, Any] | None) -> Any:
+    head, body, tail = layout.split(data)
+    buffers = _buffers(head, tail, shares)
     try:
         reader = _idle_readers.pop()
     except IndexError:
         reader = _Reader()
     reader.buffers, reader.results = buffers, results
     try:
-        return reader.decode(body)
+        return reader.decode(buffers.pop() if head.body_is_buffer else body)
     finally:
         reader.buffers, reader.results = (), None
         _idle_readers.append(reader)

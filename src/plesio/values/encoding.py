@@ -22,22 +22,25 @@ from msgspec.msgpack import Ext
 
 from plesio.errors import CannotSend
 from plesio.values import arrays, layout
-from plesio.values.layout import Buffer, Ref
-from plesio.values.shared_memory import Shares
+from plesio.values.layout import THRESHOLD_BYTES, Ref, SegmentStore
 
 INLINE_BYTES = 4096  # larger buffers are written behind the body, so that they are copied only once
+MAX_BUFFERS = 1_000_000  # the head lists every buffer, and must fit into one message
 
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_SCALARS = frozenset({type(None), bool, int, float, str})
+_FLAT = _SCALARS | {bytes}  # bytes are no scalars, because large ones become buffers
+_ONLY_BYTES = frozenset({bytes})
 _ONLY_TUPLES = frozenset({tuple})
-_UNFIT = (CannotSend, OverflowError, UnicodeEncodeError, RecursionError)  # raised for values that cannot be sent
+# Raised for values that cannot be sent.
+_UNFIT = (CannotSend, OverflowError, UnicodeEncodeError, RecursionError, msgspec.EncodeError)
 
-_Extras = tuple[list[int], list[memoryview]]  # (task ids of the value's Refs, the value's large buffers)
+_Extras = tuple[list[int], list[bytes | memoryview]]  # (task ids of the value's Refs, the value's large buffers)
 
 _pack = msgspec.msgpack.Encoder().encode
 
 
-def encode(value: Any, shares: Shares | None = None, what: str = "value") -> bytes:
-    """Return the value as bytes. With `shares`, large buffers go to a shared segment, and the bytes contain its name.
+def encode(value: Any, shares: SegmentStore | None = None, what: str = "value") -> bytes:
+    """Return the value as bytes. With `shares`, a large value goes to a segment, and the bytes contain its name.
 
     Raises CannotSend when a part of the value cannot be sent. The message names the part: `result["a"][3]: a Model
     cannot be sent; ...`, where `what` is "result".
@@ -47,11 +50,11 @@ def encode(value: Any, shares: Shares | None = None, what: str = "value") -> byt
         body = _pack(_plain(value, extras))
     except _UNFIT as error:
         raise CannotSend(_explain(value, what, error)) from None
-    return _assemble(body, extras, shares) if extras[0] or extras[1] else body
+    return _assemble(body, extras, shares) if extras[0] or extras[1] or len(body) >= THRESHOLD_BYTES else body
 
 
 def encode_call(
-    args: Sequence[Any], kwargs: Mapping[str, Any], shares: Shares | None = None
+    args: Sequence[Any], kwargs: Mapping[str, Any], shares: SegmentStore | None = None
 ) -> tuple[bytes, tuple[int, ...]]:
     """Return the arguments of a call as bytes, and the ids of the tasks whose results it needs. See `encode`."""
     extras: _Extras = [], []
@@ -62,26 +65,9 @@ def encode_call(
         body = _pack((plain, named))
     except _UNFIT as error:
         raise CannotSend(_explain_call(args, kwargs, error)) from None
-    if not extras[0] and not extras[1]:
+    if not extras[0] and not extras[1] and len(body) < THRESHOLD_BYTES:
         return body, ()
     return _assemble(body, extras, shares), tuple(dict.fromkeys(extras[0]))
-
-
-def inlined(data: Buffer, shares: Shares) -> bytes:
-    """Return the encoded value `data` in a form that needs no shared memory, so that other machines can decode it.
-
-    Raises ValueRefused if `data` is not an encoded value, or if its shared memory was deleted.
-    """
-    try:
-        head, body, tail = layout.split(memoryview(data).cast("B"))
-        if not head.segment:
-            return bytes(data)
-        mapped, buffers = shares.open(head.segment), []
-        for shared, offset, length in head.buffers:
-            buffers.append((mapped if shared else tail)[offset : offset + length])
-        return _assemble(bytes(body), (list(head.refs), buffers), None)
-    except layout.MALFORMED as error:
-        raise layout.not_a_value(error) from error
 
 
 def _plain(value: Any, extras: _Extras) -> Any:
@@ -89,17 +75,22 @@ def _plain(value: Any, extras: _Extras) -> Any:
     kind = type(value)
     if kind in _SCALARS or (kind is dict and not value):
         return value
+    if kind is bytes:
+        if len(value) < THRESHOLD_BYTES:
+            return value
+        extras[1].append(value)
+        return Ext(layout.LARGE_BYTES, _pack(len(extras[1]) - 1))
     if kind is tuple:
         scalars = _SCALARS.issuperset(map(type, value))
         return Ext(layout.TUPLE, _pack(value if scalars else [_plain(part, extras) for part in value]))
     if kind is list:
-        if _SCALARS.issuperset(map(type, value)):
+        if _SCALARS.issuperset(map(type, value)) or (type(value[0]) is bytes and _holds_small_bytes(value)):
             return value
         if type(value[0]) is tuple and _holds_flat_tuples(value):
             return Ext(layout.TUPLES, _pack(value))
         return [_plain(part, extras) for part in value]
     if kind is dict:
-        if not _SCALARS.issuperset(map(type, value)):
+        if not _FLAT.issuperset(map(type, value)):
             return Ext(layout.PAIRS, _pack([_plain(part, extras) for part in chain.from_iterable(value.items())]))
         if _SCALARS.issuperset(map(type, value.values())):
             return value
@@ -112,9 +103,13 @@ def _plain(value: Any, extras: _Extras) -> Any:
     return _reference_or_array(value, extras)
 
 
+def _holds_small_bytes(value: list[Any]) -> bool:
+    return _ONLY_BYTES.issuperset(map(type, value)) and max(map(len, value)) < THRESHOLD_BYTES
+
+
 def _holds_flat_tuples(value: list[Any]) -> bool:
     """Does the list contain only tuples of scalars?"""
-    return _ONLY_TUPLES.issuperset(map(type, value)) and _SCALARS.issuperset(map(type, chain.from_iterable(value)))
+    return _ONLY_TUPLES.issuperset(map(type, value)) and _FLAT.issuperset(map(type, chain.from_iterable(value)))
 
 
 def _reference_or_array(value: Any, extras: _Extras) -> Ext:
@@ -141,25 +136,26 @@ _WRITERS: dict[type, Callable[[Any], tuple[int, bytes]]] = {
 }
 
 
-def _assemble(body: bytes, extras: _Extras, shares: Shares | None) -> bytes:
-    """Join the head, the body and the buffers of an encoded value. Large buffers go to shared memory if there is room."""
-    ids, buffers = extras
-    segment, shared = "", {}
-    if shares is not None:
-        large = [number for number, buffer in enumerate(buffers) if len(buffer) >= shares.threshold_bytes]
-        if large and (put := shares.put([buffers[number] for number in large])) is not None:
-            segment, shared = put[0], dict(zip(large, put[1], strict=True))
+def _assemble(body: bytes, extras: _Extras, shares: SegmentStore | None) -> bytes:
+    """Join the head, the body and the buffers of an encoded value. Of a large value, little more than the head remains."""
+    ids, buffers = tuple(dict.fromkeys(extras[0])), extras[1]
+    if len(buffers) > MAX_BUFFERS:
+        raise CannotSend(f"a value with more than {MAX_BUFFERS} arrays cannot be sent; join them into larger arrays")
+    as_bytes = tuple([number for number, buffer in enumerate(buffers) if type(buffer) is bytes])
+    views = [memoryview(buffer) for buffer in buffers]
+    segment, body_is_buffer = "", False
+    if shares is not None and len(body) + sum(map(len, views)) >= THRESHOLD_BYTES:
+        if body_is_buffer := len(body) > INLINE_BYTES:
+            views.append(memoryview(body))
+            body = b""
+        segment = shares.put(views)
     places: list[layout.BufferPlace] = []
     pieces: list[bytes | memoryview] = []
-    end = 0
-    for number, buffer in enumerate(buffers):
-        if number in shared:
-            places.append((True, shared[number], len(buffer)))
-        else:
-            places.append((False, end, len(buffer)))
-            pieces += (buffer, bytes(-len(buffer) % layout.ALIGNMENT))
-            end += len(buffer) + -len(buffer) % layout.ALIGNMENT
-    head = _pack(layout.EncodedHead(layout.VERSION, tuple(dict.fromkeys(ids)), segment, tuple(places)))
+    for offset, view in zip(layout.offsets(views), views, strict=False):
+        places.append((bool(segment), offset, len(view)))
+        if not segment:
+            pieces += (view, bytes(-len(view) % layout.ALIGNMENT))
+    head = _pack(layout.EncodedHead(layout.VERSION, ids, segment, tuple(places), as_bytes, body_is_buffer))
     start = layout.PREFIX.size + len(head) + len(body)
     return b"".join(
         (layout.PREFIX.pack(layout.ESCAPE, len(head), len(body)), head, body, bytes(-start % layout.ALIGNMENT), *pieces)

@@ -11,7 +11,8 @@ Types that msgpack does not have are msgpack extensions in the body. The constan
 from __future__ import annotations
 
 import struct
-from typing import Annotated
+from collections.abc import Sequence
+from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
 
@@ -21,13 +22,14 @@ from plesio.values import arrays
 Buffer = bytes | bytearray | memoryview
 
 ALIGNMENT = 64
+THRESHOLD_BYTES = 1 << 20  # a value of this size or more goes to a segment
 VERSION = 1
 ESCAPE = 0xC1  # no plain msgpack starts with this byte
 PREFIX = struct.Struct("<BII")
 COMPLEX = struct.Struct("<dd")
 REFERENCE_ID = struct.Struct("<Q")
 
-TUPLE, TUPLES, PAIRS, SET, FROZENSET, ARRAY, REFERENCE = range(1, 8)
+TUPLE, TUPLES, PAIRS, SET, FROZENSET, ARRAY, REFERENCE, LARGE_BYTES = range(1, 9)
 DATETIME, DATE, TIMEDELTA, DECIMAL, UUID_BYTES, COMPLEX_NUMBER = range(16, 22)
 
 MALFORMED = (
@@ -37,6 +39,32 @@ MALFORMED = (
 NaturalInt = Annotated[int, msgspec.Meta(ge=0)]
 # Where a buffer is: (True, offset in the segment, length) or (False, offset in the bytes after the padding, length).
 BufferPlace = tuple[bool, NaturalInt, NaturalInt]
+
+
+class SegmentPart(NamedTuple):
+    """A buffer in a segment. `as_bytes`: whether the reader needs a `bytes` object instead of writable memory."""
+
+    offset: int
+    length: int
+    as_bytes: bool
+
+
+class SegmentStore(Protocol):
+    """The place that holds the buffers of large values. A segment contains the buffers of one value."""
+
+    def put(self, buffers: Sequence[memoryview]) -> str:
+        """Store the buffers at their `offsets` in a new segment. Return its name. Raises CannotSend if it has no room."""
+
+    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+        """Return parts of a segment. Raises SegmentGone if the segment was deleted."""
+
+
+def offsets(buffers: Sequence[memoryview]) -> list[int]:
+    """Return where each buffer begins if they are aligned and follow each other. One more element is the total size."""
+    starts = [0]
+    for buffer in buffers:
+        starts.append(starts[-1] + len(buffer) + -len(buffer) % ALIGNMENT)
+    return starts
 
 
 class Ref(msgspec.Struct, frozen=True):
@@ -52,6 +80,13 @@ class EncodedHead(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     refs: tuple[int, ...]
     segment: str
     buffers: tuple[BufferPlace, ...]
+    as_bytes: tuple[int, ...] = ()  # indexes of the buffers that are `bytes` objects
+    body_is_buffer: bool = False  # whether the body is large, and is therefore the last buffer
+
+    def shared_parts(self) -> list[SegmentPart]:
+        """Return the buffers that are in the segment."""
+        as_bytes = set(self.as_bytes)
+        return [SegmentPart(at, size, n in as_bytes) for n, (shared, at, size) in enumerate(self.buffers) if shared]
 
 
 class EncodedArray(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -84,16 +119,17 @@ def split(data: memoryview) -> tuple[EncodedHead, memoryview, memoryview]:
 
 def refs(data: Buffer) -> tuple[int, ...]:
     """Return the ids of all Refs in an encoded value, each once. Reads only the head. Raises ValueRefused."""
-    return _head(data).refs
+    return head_of(data).refs
 
 
 def segments(data: Buffer) -> tuple[str, ...]:
     """Return (name,) of the segment that a value uses; () if it uses none. Reads only the head. Raises ValueRefused."""
-    segment = _head(data).segment
+    segment = head_of(data).segment
     return (segment,) if segment else ()
 
 
-def _head(data: Buffer) -> EncodedHead:
+def head_of(data: Buffer) -> EncodedHead:
+    """Return the head of an encoded value; an empty head if it has none. Raises ValueRefused."""
     try:
         return _PLAIN_HEAD if data[0] != ESCAPE else split(memoryview(data).cast("B"))[0]
     except MALFORMED as error:

@@ -1,12 +1,11 @@
 """Segments: files through which the processes of one machine share the large buffers of values.
 
 A segment contains the large buffers of one value. The writer writes it once. Readers map it without a copy; a page is
-copied only when a reader writes to it. The folder of the segments is on tmpfs, or on a disk with a page cache. Values
-for other machines are encoded without segments.
+copied only when a reader writes to it. The folder of the segments is on tmpfs, or on a disk with a page cache.
 
-Ownership: a segment belongs to its writer until the task that names it is journaled (`hand_over`). Then it belongs to the
-pool, which drops it with the task. After a crash, `sweep` deletes the segments that no task names and no process uses.
-Writers and readers hold a lock on the segment's file, and the kernel releases the lock when these processes end.
+Ownership: the pool drops a segment with the last task that names it. If a writer is killed before its task is journaled, no
+task names the segment, and `sweep` deletes it when it is old. Writers and readers hold a lock on the segment's file, and
+the kernel releases the lock when these processes end.
 
 When no process maps a dropped segment any more, its file is reused for a new segment of the same size. Allocating the
 pages of a new file would take twice as long as copying the data. A segment needs no temporary name, because no other
@@ -20,19 +19,22 @@ import errno
 import fcntl
 import mmap
 import os
+import shutil
 import stat
 import struct
+import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
-from plesio.errors import SegmentGone, UserError, ValueRefused
+from plesio.errors import CannotSend, SegmentGone, UserError, ValueRefused
+from plesio.values.layout import SegmentPart, offsets
 
-THRESHOLD_BYTES = 1 << 20
-ALIGNMENT = 64
 FREE_SHARE = 1 / 4  # the part of `limit_bytes` that files kept for reuse may take
+FREE_BYTES = 1 << 30  # files kept for reuse never take more than this
+RESERVE_BYTES = 256 << 20  # segments leave this much of the disk to the journal, or a tenth of a small disk
 _HEX = frozenset("0123456789abcdef")
 _COUNT = struct.Struct("<q")
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _OPEN = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 
 
@@ -40,45 +42,57 @@ class Shares:
     """The segments in one folder. Many processes and threads can use the folder at once.
 
     `limit_bytes`: the maximum size of all files in the folder, including those kept for reuse.
-    `threshold_bytes`: smaller buffers stay in the message. `fallbacks`: how many values of this process stayed in their
-    message because the folder had no room.
     """
 
-    def __init__(self, folder: Path | str, limit_bytes: int, threshold_bytes: int = THRESHOLD_BYTES) -> None:
+    def __init__(self, folder: Path | str, limit_bytes: int) -> None:
         self.folder = Path(folder)
         self.limit_bytes = limit_bytes
-        self.threshold_bytes = threshold_bytes
-        self.fallbacks = 0
         self._free = self.folder / "free"  # files for reuse, named <size>-<name>
-        self._owned: dict[str, int] = {}  # this process's own segments: name -> descriptor that locks the file
 
-    def put(self, buffers: Sequence[memoryview]) -> tuple[str, list[int]] | None:
-        """Write contiguous buffers to a new segment. Return its name and the buffers' offsets, or None if there is no room.
+    def put(self, buffers: Sequence[memoryview]) -> str:
+        """Write contiguous buffers to a new segment, and return its name. Errors: see `create`."""
+        *starts, size = offsets(buffers)
+        with self.create(size) as (name, descriptor):
+            for offset, buffer in zip(starts, buffers, strict=True):
+                write_at(descriptor, buffer, offset)
+        return name
 
-        Raises UserError when the folder cannot be used.
+    @contextlib.contextmanager
+    def create(self, size: int) -> Iterator[tuple[str, int]]:
+        """Yield the name and the file descriptor of a new segment. If the `with` block raises, delete the segment.
+
+        Raises CannotSend if there is no room, and UserError when the folder cannot be used.
         """
-        offsets, size = [], 0
-        for buffer in buffers:
-            offsets.append(size)
-            size += len(buffer) + -len(buffer) % ALIGNMENT
         name = os.urandom(16).hex()
         try:
             descriptor = self._make(name, _size_class(size))
-            if descriptor is None:
-                self.fallbacks += 1
-                return None
-            self._owned[name] = descriptor
-            for offset, buffer in zip(offsets, buffers, strict=True):
-                _write(descriptor, buffer, offset)
-        except OSError as error:
+            try:
+                yield name, descriptor
+            finally:
+                os.close(descriptor)
+        except BaseException as error:
             self._discard(name)
-            if error.errno not in _NO_ROOM:
-                raise UserError(
-                    f"cannot write shared memory to {self.folder}: {error}; check that you own this folder"
+            if not isinstance(error, OSError):
+                raise
+            if error.errno in _NO_ROOM:
+                raise CannotSend(
+                    f"there is no room for a value of {size >> 20} MiB in {self.folder}: {error.strerror}; free some "
+                    "space there, or delete the futures of results that you no longer need"
                 ) from error
-            self.fallbacks += 1
-            return None
-        return name, offsets
+            raise UserError(
+                f"cannot write shared memory to {self.folder}: {error}; check that you own this folder"
+            ) from error
+
+    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+        """Return parts of a segment. Only `bytes` objects are copies; for the others, and for errors, see `open`."""
+        with self._reading(name) as descriptor, open(descriptor, "rb", closefd=False) as file:
+            mapped = _mapped(descriptor)
+            found: list[bytes | memoryview] = []
+            for offset, length, as_bytes in parts:
+                view = mapped[offset : offset + length]
+                file.seek(offset)
+                found.append(file.read(len(view)) if as_bytes else view)  # a copy of `view` would count twice as memory
+            return found
 
     def open(self, name: str) -> memoryview:
         """Map a whole segment privately: the memory is writable, and no other process sees the changes.
@@ -87,6 +101,12 @@ class Shares:
         SegmentGone when the segment was dropped, ValueRefused when the file is not a segment, and UserError when this
         process has too many open files.
         """
+        with self._reading(name) as descriptor:
+            return _mapped(descriptor)
+
+    @contextlib.contextmanager
+    def _reading(self, name: str) -> Iterator[int]:
+        """Yield a descriptor of a segment. It locks the file, so that the file is not reused."""
         path = self._path(name)
         try:
             descriptor = os.open(path, os.O_RDONLY | _OPEN)
@@ -95,7 +115,7 @@ class Shares:
                 found = os.fstat(descriptor)
                 if not stat.S_ISREG(found.st_mode) or found.st_ino != os.stat(path, follow_symlinks=False).st_ino:
                     raise FileNotFoundError(errno.ENOENT, "the segment was dropped meanwhile")
-                return memoryview(mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY))  # the mapping keeps the lock
+                yield descriptor
             finally:
                 os.close(descriptor)
         except (FileNotFoundError, BlockingIOError) as error:
@@ -106,16 +126,25 @@ class Shares:
                 raise UserError(f"segment {name} cannot be mapped: {error}; {advice}") from error
             raise ValueRefused(f"segment {name} in {self.folder} cannot be read: {error}") from error
 
-    def hand_over(self, names: Collection[str]) -> None:
-        """Pass segments to the pool after their task was journaled. They then outlive this process. Idempotent."""
-        for name in names:
-            if (descriptor := self._owned.pop(name, None)) is not None:
-                os.close(descriptor)
+    def touch(self, name: str) -> None:
+        """Make a segment young again, so that `sweep` keeps it. Do nothing if there is no such segment."""
+        with contextlib.suppress(OSError, ValueRefused):
+            os.utime(self._path(name), follow_symlinks=False)
+
+    def sync(self, name: str) -> None:
+        """Make a segment survive a power failure. Errors: see `open`."""
+        with self._reading(name) as descriptor:
+            os.fsync(descriptor)
+            for folder in (self.folder, self.folder.parent):
+                entries = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+                try:
+                    os.fsync(entries)
+                finally:
+                    os.close(entries)
 
     def drop(self, names: Collection[str]) -> None:
         """Delete segments, or keep their files for reuse. Processes can still read segments that they have mapped."""
         paths = [self._path(name) for name in names]
-        self.hand_over(names)
         if not paths:
             return
         with self._locked_counter() as counter:
@@ -123,23 +152,25 @@ class Shares:
                 with contextlib.suppress(FileNotFoundError):
                     self._recycle(path, counter)
 
-    def sweep(self, keep: Collection[str]) -> int:
-        """Delete the segments that are neither in `keep` nor in use by a process. Return how many were deleted.
+    def sweep(self, keep: Collection[str], age_s: float = 0.0) -> int:
+        """Delete the segments that are not in `keep`, not in use, and at least `age_s` seconds old. Return their number.
 
         `keep`: the segments that tasks name. The pool must accept no task between collecting these names and the end of this
-        call. A sweep also corrects `used_bytes`.
+        call. A sweep also deletes the files kept for reuse, and corrects `used_bytes`.
         """
-        swept = 0
+        swept = used = 0
         with self._locked_counter() as counter:
-            used = sum(entry.stat().st_size for entry in os.scandir(self._free))
+            for entry in list(os.scandir(self._free)):
+                os.unlink(entry.path)
             for entry in list(os.scandir(self.folder)):
                 if not _is_name(entry.name):
                     continue
-                if entry.name not in keep and not _in_use(entry.path):
+                found = entry.stat(follow_symlinks=False)
+                if entry.name not in keep and abs(time.time() - found.st_mtime) >= age_s and not _in_use(entry.path):
                     os.unlink(entry.path)
                     swept += 1
                 else:
-                    used += entry.stat(follow_symlinks=False).st_size
+                    used += found.st_size
             counter.used_bytes = used
         return swept
 
@@ -148,13 +179,9 @@ class Shares:
         with self._locked_counter() as counter:
             return counter.used_bytes
 
-    def close(self) -> None:
-        """Give up the segments that this process still owns; the next sweep deletes them. Idempotent."""
-        self.hand_over(list(self._owned))
-
     def _path(self, name: str) -> Path:
         if not _is_name(name):
-            raise ValueRefused(f"{name[:40]!r} is not the name of a segment")
+            raise SegmentGone(f"{name[:40]!r} is not the name of a segment")
         return self.folder / name
 
     @contextlib.contextmanager
@@ -182,8 +209,8 @@ class Shares:
         finally:
             os.close(descriptor)
 
-    def _make(self, name: str, size: int) -> int | None:
-        """Reuse or create a file of this size. Return its descriptor, which locks it, or None if there is no room."""
+    def _make(self, name: str, size: int) -> int:
+        """Reuse or create a file of this size. Return its descriptor, which locks it. Raises OSError if there is no room."""
         with self._locked_counter() as counter:
             path = self.folder / name
             free = list(os.scandir(self._free))
@@ -192,33 +219,43 @@ class Shares:
                     os.rename(entry.path, path)
                     return _locked(path, os.O_RDWR)
             for entry in free:
-                if counter.used_bytes + size <= self.limit_bytes:
+                if size <= self._room(counter):
                     break
                 os.unlink(entry.path)
                 counter.used_bytes -= _free_size(entry.name)
-            if counter.used_bytes + size > self.limit_bytes:
-                return None
+            if size > (room := self._room(counter)):
+                raise OSError(errno.ENOSPC, f"the disk is too full, only {max(0, room) >> 20} MiB can be used")
             descriptor = _locked(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
-            os.ftruncate(descriptor, size)
-            counter.used_bytes += size
+            try:
+                os.ftruncate(descriptor, size)
+                counter.used_bytes += size
+                if hasattr(os, "posix_fallocate"):  # so that the next writer sees that this room is taken
+                    os.posix_fallocate(descriptor, 0, size)
+            except OSError:
+                os.close(descriptor)
+                raise
             return descriptor
+
+    def _room(self, counter: _ByteCounter) -> int:
+        disk = shutil.disk_usage(self.folder)
+        return min(self.limit_bytes - counter.used_bytes, disk.free - min(RESERVE_BYTES, disk.total // 10))
 
     def _recycle(self, path: Path, counter: _ByteCounter) -> None:
         """Keep the file for reuse. If the files kept for reuse would then exceed FREE_SHARE, delete it instead."""
         size = os.stat(path, follow_symlinks=False).st_size
+        most = min(self.limit_bytes * FREE_SHARE, FREE_BYTES)
         free = {entry.path: _free_size(entry.name) for entry in os.scandir(self._free)}
-        if sum(free.values()) + size > self.limit_bytes * FREE_SHARE:
+        if sum(free.values()) + size > most:
             for other in [other for other in free if _in_use(other)]:  # delete files that cannot be reused yet
                 os.unlink(other)
                 counter.used_bytes -= free.pop(other)
-        if sum(free.values()) + size > self.limit_bytes * FREE_SHARE:
+        if sum(free.values()) + size > most:
             os.unlink(path)
             counter.used_bytes -= size
         else:
             os.rename(path, self._free / f"{size}-{path.name}")
 
     def _discard(self, name: str) -> None:
-        self.hand_over([name])
         with contextlib.suppress(OSError), self._locked_counter() as counter:
             size = os.stat(self.folder / name).st_size
             os.unlink(self.folder / name)
@@ -247,7 +284,7 @@ def _free_size(name: str) -> int:
 
 
 def _in_use(path: str) -> bool:
-    """Does a process hold a lock on this file? Its writer does until `hand_over`, and readers while they map it."""
+    """Does a process hold a lock on this file? Its writer does while it writes, and readers while they map it."""
     descriptor = os.open(path, os.O_RDONLY | _OPEN)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -264,7 +301,11 @@ def _locked(path: Path, flags: int) -> int:
     return descriptor
 
 
-def _write(descriptor: int, buffer: memoryview, offset: int) -> None:
+def _mapped(descriptor: int) -> memoryview:
+    return memoryview(mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY))  # the mapping keeps the file's lock
+
+
+def write_at(descriptor: int, buffer: memoryview, offset: int) -> None:
     """Write a buffer to the file. Copying it to a mapping would be slower, because of page faults."""
     while buffer:
         written = os.pwrite(descriptor, buffer, offset)

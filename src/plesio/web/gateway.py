@@ -71,7 +71,7 @@ class Gateway:
         """Close the client. Submitted tasks still run."""
         self._reporting.cancel()
         self._threads.shutdown(wait=False, cancel_futures=True)
-        self.client.close()
+        self.client.close(keep_results=True)
 
     # -- queries and commands
 

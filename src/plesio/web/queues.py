@@ -13,6 +13,7 @@ from fastapi.responses import JSONResponse
 from starlette.convertors import PathConvertor, register_url_convertor
 
 from plesio.errors import PlesioError, UserError
+from plesio.pool.client.queues import ReceivedMessage
 from plesio.web import models as m
 from plesio.web.gateway import ANSWER_S, Gateway, gateway_of, refusal_of
 from plesio.web.guard import SIZE
@@ -78,7 +79,7 @@ async def take(name: QueueName, body: m.Take, request: Request) -> JSONResponse:
     if not taken and body.wait_s:
         await gateway.ask("waiting", name)  # raises 503 if no message came because the pool does not answer
     rows = [
-        {"id": leased.add(message, body.lease_s), "value": _value(message.value), "attempts": message.attempts}
+        {"id": leased.add(message, body.lease_s), "value": _value(message), "attempts": message.attempts}
         for message in taken
     ]
     return JSONResponse({"messages": rows})
@@ -127,10 +128,10 @@ async def _show(gateway: Gateway, name: str) -> m.Queue:
     return m.Queue(**row)
 
 
-def _value(value: Any) -> Any:
+def _value(message: ReceivedMessage) -> Any:
     """Convert a message's value to JSON. If that fails, return an error in its place, so that other messages arrive."""
     try:
-        return to_json(value)
+        return to_json(message.value)
     except PlesioError as error:
         reason = "the value is too large for JSON" if isinstance(error, TooLarge) else str(error)
         return {"$error": f"{reason}; nack the message and take it with plesio's Python client"}

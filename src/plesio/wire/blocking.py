@@ -1,4 +1,4 @@
-"""A channel for programs without an event loop. It carries the messages of `channel.Channel`, but not their payloads.
+"""A channel for programs without an event loop. It carries the frames of `channel.Channel`.
 
 One thread can receive while others send. With TLS only one thread at a time uses the socket, as OpenSSL requires.
 """
@@ -49,12 +49,14 @@ class BlockingChannel:
         """Has this side closed the channel?"""
         return self.sock.fileno() < 0
 
-    def send(self, body: bytes) -> None:
+    def send(self, body: bytes, payload: bytes | memoryview = b"") -> None:
         """Send one frame. Raises WireError when the connection is lost."""
-        data = HEADER.pack(len(body), 0) + body
+        data = HEADER.pack(len(body), len(payload)) + body
         with self._sending:
             try:
                 self.sock.sendall(data)
+                if payload:
+                    self.sock.sendall(payload)
             except (OSError, ValueError) as error:
                 self.close()
                 raise WireError(f"the connection broke: {error}") from error
@@ -86,6 +88,29 @@ class BlockingChannel:
             self._polls = False
             return []
         return self._bodies(data)
+
+    def receive_frame(self, memory: memoryview) -> tuple[bytes, int]:
+        """Receive one frame of a bulk channel, with its payload into `memory`. Return its body and the payload's size.
+
+        Only one thread may use the channel. Raises WireError, also if nothing arrives for SEND_S.
+        """
+        head = self._fill(memoryview(bytearray(HEADER.size)))
+        body_bytes, payload_bytes = lengths(head, 0, Limits(READ_BYTES, len(memory)))
+        body = self._fill(memoryview(bytearray(body_bytes)))
+        self._fill(memory[:payload_bytes])
+        return bytes(body), payload_bytes
+
+    def _fill(self, memory: memoryview) -> memoryview:
+        at = 0
+        while at < len(memory):
+            try:
+                count = self.sock.recv_into(memory[at:])
+            except (OSError, ValueError) as error:
+                raise WireError(f"the connection broke: {error}") from error
+            if not count:
+                raise WireError("the other side closed the connection")
+            at += count
+        return memory
 
     def _recv(self, flags: int) -> bytes | None:
         """Return received bytes; None if there are none yet. `flags`: see `socket.recv`. Raises WireError."""
@@ -146,12 +171,14 @@ class BlockingChannel:
 
 
 def connect(
-    host: str, port: int, token: str, role: str, tls: Tls | None = None, answer_s: float = AUTH_DEADLINE_S
-) -> BlockingChannel:
+    host: str, port: int, token: str, role: str, tls: Tls | None = None, answer_s: float = AUTH_DEADLINE_S,
+    kind: str = "control",
+) -> BlockingChannel:  # fmt: skip
     """Connect and authenticate. Raises the same exceptions as `channel.connect`.
 
     `host`: a name, an address, or the path of a Unix socket (then without TLS).
     `role`: what this client is, such as "slot". `answer_s`: how many seconds to wait for the server's reply.
+    `kind`: "control", or "bulk" for a channel that is read with `receive_frame`.
     """
     local = host.startswith("/")
     where = host if local else f"{host}:{port}"
@@ -165,11 +192,11 @@ def connect(
             sock = _wrapped(sock, tls, where)
         sock.settimeout(answer_s)
         channel = BlockingChannel(sock)
-        channel.send(greeting(token, role, "control"))
+        channel.send(greeting(token, role, kind))
         read_reply(_first_message(channel, where, answer_s), where)
         channel.limits = LIMITS
         sock.settimeout(SEND_S)
-        if tls is None or local:
+        if kind == "control" and (tls is None or local):
             sock.settimeout(None)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEVAL.pack(0, int(RECEIVE_S * 1e6)))
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(int(SEND_S), 0))

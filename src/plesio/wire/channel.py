@@ -129,8 +129,10 @@ class Channel(IncomingConnection):
     def send(self, body: bytes, payload: Buffer | None = None) -> None:
         """Send a frame without waiting. While a bulk frame is being sent, other frames are queued.
 
-        Raises WireError if the channel is closed. If more than QUEUE_BYTES wait to be sent, closes it and raises WireError.
+        Raises WireError if the channel is closed. If more than QUEUE_BYTES of earlier frames wait to be sent, closes it
+        and raises WireError.
         """
+        self._check_queue()
         view = memoryview(b"" if payload is None else payload).cast("B")
         head = header(len(body), len(view)) + body
         frame: list[Buffer] = [head, view] if view else [head]
@@ -140,7 +142,6 @@ class Channel(IncomingConnection):
         else:
             for part in frame:
                 self._write(part)
-        self._check_queue()
 
     def send_many(self, bodies: list[bytes]) -> None:
         """Send several frames without payloads in one write. See `send`."""
@@ -148,8 +149,12 @@ class Channel(IncomingConnection):
             for body in bodies:
                 self.send(body)
             return
-        self._write(b"".join([part for body in bodies for part in (header(len(body), 0), body)]))
         self._check_queue()
+        self._write(b"".join([part for body in bodies for part in (header(len(body), 0), body)]))
+
+    async def drain(self) -> None:
+        """Wait until the system has taken the data that asyncio holds, or until the channel is closed."""
+        await self._drained.wait()
 
     def undelivered_bytes(self) -> int:
         """Return how many bytes the peer's machine has not received yet, or `unsent_bytes` if the system cannot tell."""
@@ -243,7 +248,9 @@ class Channel(IncomingConnection):
     @property
     def unsent_bytes(self) -> int:
         """How many bytes wait in this process to be sent. Bytes in the system's buffers do not count."""
-        return self._queued_bytes + (self._transport.get_write_buffer_size() if self._transport is not None else 0)
+        if self._transport is None or self._aborted or self._closed.is_set():  # a closed TLS transport cannot tell
+            return 0
+        return self._queued_bytes + self._transport.get_write_buffer_size()
 
     def receive_into(self, buffer_for: Callable[[bytes, int], memoryview | None]) -> None:
         """Receive payloads into the memory that `buffer_for` returns; see FrameReader."""

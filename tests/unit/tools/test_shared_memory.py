@@ -17,12 +17,13 @@ import numpy as np
 import pytest
 import torch
 
-from plesio.errors import SegmentGone, UserError, ValueRefused
+from plesio.errors import CannotSend, SegmentGone, UserError, ValueRefused
 from plesio.values import Ref, Shares, decode, encode, encode_call, refs, segments
 from plesio.values import shared_memory as module
 
 MB = 1 << 20
 LIMIT = 64 * MB
+WRITING = "with shares.create(8 << 20) as (name, _): print(name, flush=True); sys.stdin.readline()"
 
 
 @pytest.fixture
@@ -80,8 +81,7 @@ def test_large_buffers_go_to_one_segment_and_the_message_is_small(shares: Shares
     back = decode(data, shares)
     assert all(np.array_equal(a, b) for a, b in zip(back["a"], value["a"], strict=True))
     assert back["t"].equal(value["t"]) and back["f"].flags.f_contiguous and np.array_equal(back["f"], value["f"])
-    assert shares.fallbacks == 0
-    with pytest.raises(ValueRefused, match="only the machine that wrote it can read it"):
+    with pytest.raises(ValueRefused, match="only the clients of its pool can read it"):
         decode(data)
 
 
@@ -142,8 +142,8 @@ def test_a_file_is_reused_but_never_while_it_is_mapped(shares: Shares) -> None:
     assert shares.used_bytes() == on_disk(shares)
 
 
-def test_a_file_is_not_reused_while_its_writer_owns_it(shares: Shares, child: Any) -> None:
-    writer = child("print(*segments(encode(np.ones(1 << 20), shares)), flush=True); sys.stdin.readline()")
+def test_a_file_is_not_reused_while_its_writer_writes(shares: Shares, child: Any) -> None:
+    writer = child(WRITING)
     shares.drop([writer.stdout.readline().strip()])
     assert len(kept(shares)) == 1
     encode(np.ones(1 << 20), shares)
@@ -158,10 +158,10 @@ def test_a_mapping_exists_as_long_as_its_views(shares: Shares) -> None:
     assert part.tolist() == [5.0] * 10
 
 
-def test_a_buffer_stays_in_its_message_when_the_folder_is_full(shares: Shares) -> None:
-    sent = [encode(full(10, number), shares) for number in range(10)]
-    inline = [data for data in sent if not segments(data)]
-    assert shares.fallbacks == len(inline) == 4
+def test_a_value_is_refused_when_the_folder_is_full(shares: Shares) -> None:
+    sent = [encode(full(10, number), shares) for number in range(6)]
+    with pytest.raises(CannotSend, match=r"no room for a value of 10 MiB .* only 4 MiB"):
+        encode(full(10), shares)
     assert shares.used_bytes() == on_disk(shares) <= LIMIT
     assert all((decode(data, shares) == number).all() for number, data in enumerate(sent))
     shares.drop([name for data in sent for name in segments(data)])
@@ -173,10 +173,12 @@ def test_a_buffer_stays_in_its_message_when_the_folder_is_full(shares: Shares) -
 def test_the_limit_counts_what_other_processes_wrote(shares: Shares, child: Any) -> None:
     other = child("encode(np.ones(6 << 20), shares); print(flush=True); sys.stdin.readline()")
     other.stdout.readline()
-    assert not segments(encode(full(20), shares)) and segments(encode(full(10), shares))
+    with pytest.raises(CannotSend):
+        encode(full(20), shares)
+    assert segments(encode(full(10), shares))
 
 
-def test_with_a_full_disk_a_buffer_stays_in_its_message_and_no_file_remains(
+def test_with_a_full_disk_a_value_is_refused_and_no_file_remains(
     shares: Shares, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     encode(full(1), shares)
@@ -189,8 +191,8 @@ def test_with_a_full_disk_a_buffer_stays_in_its_message_and_no_file_remains(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "pwrite", no_room)
-    data = encode(full(5, 3), shares)
-    assert shares.fallbacks == 1 and segments(data) == () and (decode(data) == 3).all()
+    with pytest.raises(CannotSend, match="No space left on device"):
+        encode(full(5, 3), shares)
     assert (names(shares), shares.used_bytes()) == before
 
 
@@ -270,10 +272,9 @@ def test_too_many_open_files_are_a_user_error(shares: Shares) -> None:
 
 
 def test_a_sweep_keeps_segments_that_tasks_name_or_processes_use(shares: Shares, child: Any) -> None:
-    writer = child("print(*segments(encode(np.ones(1 << 20), shares)), flush=True); sys.stdin.readline()")
+    writer = child(WRITING)
     unsettled = writer.stdout.readline().strip()
     named, forgotten, read = (segments(encode(full(2, number), shares))[0] for number in range(3))
-    shares.hand_over([named, forgotten, read])
     mapping = shares.open(read)
     assert shares.sweep({named}) == 1
     assert names(shares) == {named, read, unsettled}
@@ -284,17 +285,18 @@ def test_a_sweep_keeps_segments_that_tasks_name_or_processes_use(shares: Shares,
     assert names(shares) == {named} and shares.used_bytes() == on_disk(shares)
 
 
-def test_a_segment_that_was_never_handed_over_ends_with_its_writer(shares: Shares) -> None:
-    encode(full(2), shares)
-    assert shares.sweep(()) == 0
-    shares.close()
-    assert shares.sweep(()) == 1 and names(shares) == set() and shares.used_bytes() == 0
+def test_a_segment_that_no_task_names_is_deleted_when_it_is_old(shares: Shares) -> None:
+    [name] = segments(encode(full(2), shares))
+    os.utime(shares.folder / name, (1, 1))
+    shares.touch(name)
+    assert shares.sweep((), 3600) == 0
+    os.utime(shares.folder / name, (1, 1))
+    assert shares.sweep((), 3600) == 1 and names(shares) == set() and shares.used_bytes() == 0
 
 
 @pytest.mark.parametrize("point", ["pwrite", "ftruncate", "open"])
 def test_a_sweep_deletes_what_a_killed_writer_left(shares: Shares, child: Any, point: str) -> None:
     settled = encode(full(2, 5), shares)
-    shares.hand_over(segments(settled))
     writer = child(
         f"real, count = os.{point}, 0\n"
         "def halfway(*args, **kwargs):\n"

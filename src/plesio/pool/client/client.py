@@ -37,9 +37,12 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def close(self) -> None:
-        """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client."""
-        self._connection.close()
+    def close(self, *, keep_results: bool = False) -> None:
+        """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
+
+        The pool deletes the large results that this client has received, unless `keep_results` is true.
+        """
+        self._connection.close(keep_results)
 
     def submit(
         self,

@@ -25,6 +25,7 @@ from plesio.pool.client.dial import Address, dial
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import stimuli as s
+from plesio.pool.transfers.client_values import ClientValues
 from plesio.values import Shares
 from plesio.wire.blocking import BlockingChannel
 
@@ -46,7 +47,8 @@ class PoolConnection:
     def __init__(self, address: Address, shares: Shares | None = None, resubmit: bool = True) -> None:
         self.address = address
         self._session = secrets.token_hex(16)
-        self.submitter = TaskSubmitter(self, self._session, shares, resubmit)
+        self.large = ClientValues(address, address.tls, shares, self._on_fetched)
+        self.submitter = TaskSubmitter(self, self._session, self.large, resubmit)
         self.consumer = MessageConsumer(self, self._session)
         self.locks = LockRequests(self, self._session)
         self._channel: BlockingChannel | None = None
@@ -193,7 +195,12 @@ class PoolConnection:
             with self._received:
                 self._received.notify_all()
 
+    def _on_fetched(self, results: Any) -> None:
+        self.submitter.receive(results)
+        self._send((m.Query(0, "waiting"),))  # the answer wakes the thread that waits at the socket
+
     def _handle(self, message: Any) -> None:
+        message = self.large.receive(message)
         if self.submitter.receive(message) or self.consumer.receive(message) or self.locks.receive(message):
             return
         if isinstance(message, m.QueryReply) and message.number in self._queries:
@@ -230,9 +237,9 @@ class PoolConnection:
             self._handle(message)
 
     def _hello(self) -> s.ClientUp:
-        return s.ClientUp(self._session, self.submitter.shares is not None, self.consumer.messages.unsettled())
+        return s.ClientUp(self._session, self.large.same_host, self.consumer.messages.unsettled())
 
-    def close(self) -> None:
+    def close(self, keep_results: bool = False) -> None:
         """Release all locks, wait up to CLOSE_S seconds for the pool's confirmations, and disconnect."""
         if self._closed:
             return
@@ -247,6 +254,10 @@ class PoolConnection:
         if submissions.unconfirmed:
             lost = f"{submissions.unconfirmed} tasks or messages may be lost: the pool did not accept them in time"
             print(f"plesio: {lost}; to wait for longer, call flush() before close()", file=sys.stderr, flush=True)
+        for id in () if keep_results else tuple(self.large.received):
+            self.submitter.release(id, True)
+        self.flush()
+        self.large.close(lambda: self.ask("waiting"), CLOSE_S)
         self._closed = True
         self._wake.set()
         if self._channel is not None:

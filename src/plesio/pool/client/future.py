@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from plesio.errors import PlesioError, TaskCancelled, TaskFailed
 from plesio.pool.core import failures as outcome
 from plesio.pool.core.options import LARGE_VALUE, name_of
-from plesio.values import Shares, decode
+from plesio.values import SegmentStore, decode
 
 _MISSING = object()
 
@@ -19,7 +19,7 @@ _MISSING = object()
 class FutureOwner(Protocol):
     """The methods of TaskSubmitter that a Future calls."""
 
-    shares: Shares | None
+    shares: SegmentStore
 
     def wait(self, future: Future, timeout: float | None) -> None: ...
     def cancel(self, ids: Sequence[int]) -> None: ...
@@ -51,7 +51,7 @@ class Future:
 
     @property
     def large(self) -> bool:
-        """Whether the result has large arrays or tensors. Such a result is deleted once no Future refers to it."""
+        """Whether the result is large, or has large arrays. Such a result is deleted once no Future refers to it."""
         return self._data is not None and self._data[:1] == LARGE_VALUE
 
     @property

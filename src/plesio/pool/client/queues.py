@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any
 
-from plesio.errors import UserError
+from plesio.errors import PlesioError, SegmentGone, UserError
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.future import Future
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.effects import DeliverMessages
 from plesio.pool.core.options import MESSAGE, TOPIC, QueueChange, Recipe, name_of, queue_of
-from plesio.values import decode, encode
+from plesio.pool.segments import segments_of
+from plesio.values import SegmentStore, decode, encode
 
 
 class ReceivedMessage:
@@ -21,20 +24,30 @@ class ReceivedMessage:
     `with message as value:` acks the message at the end of the block, or nacks it if the block raises an exception.
     """
 
-    __slots__ = ("_consumer", "_data", "_number", "attempts", "id", "settled")
+    __slots__ = ("_consumer", "_data", "_large", "_number", "attempts", "id", "settled")
 
     def __init__(self, consumer: MessageConsumer, id: int, data: bytes, attempts: int) -> None:
         self.id = id
         self.attempts = attempts  # how many times the message was nacked before this delivery
         self._consumer = consumer
         self._data = data
+        self._large: Any = None  # the value if it is large, or the error that occurred while it was read
         self.settled = False  # whether this program has acked or nacked it
         self._number = 0  # the number of the ack or nack, for `wait_settled`
 
     @property
     def value(self) -> Any:
         """The value that was sent."""
-        return decode(self._data)
+        if isinstance(self._large, PlesioError):
+            raise self._large
+        return decode(self._data) if self._large is None else self._large
+
+    def _load(self, shares: SegmentStore) -> None:
+        """Read a large value now, because an ack deletes its segment."""
+        try:
+            self._large = decode(self._data, shares) if segments_of([self._data]) else None
+        except PlesioError as error:
+            self._large = error
 
     def ack(self, wait: bool = False) -> None:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack."""
@@ -86,7 +99,7 @@ class MessageQueue:
         """
         submitter = self._connection.submitter
         recipe = submitter.intern(Recipe(MESSAGE, self.name, priority))
-        return submitter.submit(recipe, encode(value), (), "", delay_s, block, on_durable)
+        return submitter.submit(recipe, encode(value, submitter.shares), (), "", delay_s, block, on_durable)
 
     def put_many(self, values: Iterable[Any], priority: int = 0) -> None:
         """Send each value as a message, in this order. Wait until the pool has stored all of them."""
@@ -111,13 +124,23 @@ class MessageQueue:
         return messages[0] if messages else None
 
     async def get_many_async(self, count: int, timeout: float | None = None) -> list[ReceivedMessage]:
-        return self._received(await self._connection.consumer.take_async(self.name, count, timeout))
+        delivered = await self._connection.consumer.take_async(self.name, count, timeout)
+        if delivered is None or not segments_of(delivered.values):
+            return self._received(delivered)
+        try:
+            return await asyncio.to_thread(self._received, delivered)
+        except asyncio.CancelledError:
+            self._connection.consumer.settle(delivered.ids, False)
+            raise
 
     def _received(self, delivered: DeliverMessages | None) -> list[ReceivedMessage]:
         if delivered is None:
             return []
         rows = zip(delivered.ids, delivered.values, delivered.attempts, strict=True)
-        return [ReceivedMessage(self._connection.consumer, id, data, attempts) for id, data, attempts in rows]
+        messages = [ReceivedMessage(self._connection.consumer, id, data, attempts) for id, data, attempts in rows]
+        for message in messages if segments_of(delivered.values) else ():
+            message._load(self._connection.large.shares)
+        return messages
 
     def ack_many(self, messages: Iterable[ReceivedMessage], wait: bool = False) -> None:
         """Acknowledge several messages at once. `wait`: wait until the pool has stored the acks."""
@@ -141,8 +164,11 @@ class MessageQueue:
 
     def peek(self, count: int = 1) -> list[Any]:
         """Return the values of the next `count` messages, at most 200. The messages stay in the queue."""
-        rows = self._connection.ask("peek", f"{count} {self.name}")
-        return [decode(bytes.fromhex(row)) for row in rows]
+        values = []
+        for row in self._connection.ask("peek", f"{count} {self.name}"):
+            with contextlib.suppress(SegmentGone):  # another program has acked the message meanwhile
+                values.append(decode(bytes.fromhex(row), self._connection.large.shares))
+        return values
 
     def __len__(self) -> int:
         """Return how many messages wait in the queue."""
@@ -186,7 +212,7 @@ class Topic:
         """Send a message to all subscriptions. The Future is done once the pool has stored it. See MessageQueue.put."""
         submitter = self._connection.submitter
         recipe = submitter.intern(Recipe(TOPIC, self.name, priority))
-        return submitter.submit(recipe, encode(value), block=block)
+        return submitter.submit(recipe, encode(value, submitter.shares), block=block)
 
     def subscribe(self, name: str, capacity: int | None = None) -> MessageQueue:
         """Create a subscription to the topic's later messages. Return its queue, which remains when this program ends."""

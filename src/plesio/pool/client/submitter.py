@@ -16,8 +16,8 @@ from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_submissions import ClientSubmissions, is_message
-from plesio.pool.core.options import LARGE_VALUE, Recipe
-from plesio.values import Shares, segments
+from plesio.pool.core.options import Recipe
+from plesio.pool.transfers.client_values import ClientValues
 
 MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's answer; if there are more, `submit` waits
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
@@ -31,8 +31,9 @@ class TaskSubmitter:
     `resubmit`: if a task's queue is full, submit the task again later. With resubmit=False, its Future raises QueueFull.
     """
 
-    def __init__(self, link: Link, session: str, shares: Shares | None, resubmit: bool) -> None:
-        self.shares = shares
+    def __init__(self, link: Link, session: str, large: ClientValues, resubmit: bool) -> None:
+        self.shares = large.shares
+        self._large = large
         self.submissions = ClientSubmissions(session)
         self._link = link
         self._session = session
@@ -62,7 +63,7 @@ class TaskSubmitter:
     ) -> Future:
         """Give a task an id and send it soon. `needs`: ids of tasks whose results are its arguments. See Client.submit."""
         if self.submissions.unconfirmed > MAX_UNCONFIRMED or self.submissions.has_postponed:
-            self._wait_for_room(block)
+            self._wait_for_room(block, args)
         with self._lock:
             self._link.check()
             id = self.submissions.add(recipe, args, delay_s, key, needs)
@@ -75,9 +76,10 @@ class TaskSubmitter:
             self._link.flush_soon()
         return future
 
-    def _wait_for_room(self, block: bool) -> None:
+    def _wait_for_room(self, block: bool, args: bytes) -> None:
         waiting = self.submissions
         if not block:
+            self._large.release([args])
             wait_s = max(0.0, waiting.next_retry_s() - time.monotonic())
             raise QueueFull(f"the queue is full; try again in {wait_s:.2f} s, or submit with block=True", wait_s)
         self._link.flush()
@@ -131,7 +133,7 @@ class TaskSubmitter:
     @property
     def must_release(self) -> bool:
         """Whether it is time to tell the pool which results this client no longer needs."""
-        return self._large_released or len(self._released) >= RELEASED_TOGETHER
+        return self._large_released or bool(self._large.released) or len(self._released) >= RELEASED_TOGETHER
 
     # -- called by the connection
 
@@ -143,7 +145,7 @@ class TaskSubmitter:
             return groups
         self._large_released = False
         ids = tuple([self._released.popleft() for _ in range(len(self._released))])
-        return [*groups, s.AckResults(self._session, ids)]
+        return [*groups, s.AckResults(self._session, ids), *self._large.unsent(ids)]
 
     def due(self) -> Sequence[msgspec.Struct]:
         """Return the messages that are due now: they submit tasks again that a full queue has refused."""
@@ -200,10 +202,7 @@ class TaskSubmitter:
         group = self.submissions.confirm(message.first, message.count)
         if group is None:
             return [], []
-        if self.shares is not None:
-            for data in group.args:
-                if data[:1] == LARGE_VALUE:
-                    self.shares.hand_over(segments(data))
+        self._large.release(group.args)
         ends = isinstance(message, e.DeclineTasks) or is_message(group)
         ids = self.submissions.task_ids(group.first, len(group.args)) if ends or self._on_durable else []
         futures = [self._futures.pop(id) for id in ids if id in self._futures] if ends else []

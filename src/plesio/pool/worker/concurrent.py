@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from plesio.errors import CannotSend, WireError
+from plesio.errors import CannotSend, TransferFailed, WireError
 from plesio.pool.core import failures
 from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.settings import QueuedTask
@@ -96,6 +96,8 @@ class ConcurrentTasks:
             slot.add_result(item.id, encode(value, slot.shares, "result"))
         except asyncio.CancelledError:
             self._fail(item, failures.CANCELLED, "the task was stopped")
+        except TransferFailed as error:
+            self._fail(item, failures.LOST, str(error))
         except CannotSend as error:
             self._fail(item, failures.UNSENDABLE, str(error))
         except Exception as error:  # a task's code can raise anything

@@ -17,17 +17,17 @@ from typing import Any, Protocol
 
 import msgspec
 
-from plesio.errors import CannotSend, Stopped
+from plesio.errors import CannotSend, Stopped, TransferFailed
 from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import LARGE_VALUE
 from plesio.pool.segments import shares_in
+from plesio.pool.transfers.remote import RemoteShares
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
-from plesio.values import Shares, decode, decode_call, encode, segments
+from plesio.values import SegmentStore, decode, decode_call, encode
 from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.reconnect import connect_and_serve
 from plesio.wire.tls import Tls
@@ -80,7 +80,8 @@ class WorkerSlot:
         self.flush_soon = threading.Event()  # set when a task starts while results of earlier tasks are unsent
         self.leaving = False
         self.current = 0  # id of the running task; 0: none
-        self.shares: Shares | None = shares_in(settings.pool) if settings.pool else None
+        remote = RemoteShares(settings, "slot", tls, lambda: self.leaving)
+        self.shares: SegmentStore = shares_in(settings.pool) if settings.pool else remote
         self.concurrent: ConcurrentCalls | None = None
         self._make_concurrent = make_concurrent
         self._is_concurrent: dict[str, bool] = {}  # by function name: can many calls of it run in parallel?
@@ -135,17 +136,8 @@ class WorkerSlot:
     def _send_reliably(self, message: msgspec.Struct) -> None:
         """Send a message now, and repeat it after each reconnection until RECENT newer messages were sent."""
         with self.sending:
-            if len(self.recent) == RECENT and isinstance(self.recent[0], s.Finished):
-                self._hand_over_segments(self.recent[0])
             self.recent.append(message)
             self._send(message)
-
-    def _hand_over_segments(self, message: s.Finished) -> None:
-        """Let the pool own the shared memory of an old message's results. The pool has certainly journaled them by now."""
-        if self.shares is not None:
-            for data in message.results:
-                if data[:1] == LARGE_VALUE:
-                    self.shares.hand_over(segments(data))
 
     def _work(self) -> None:
         received_s = 0.0
@@ -248,6 +240,8 @@ class WorkerSlot:
             self.fail(item, failures.CANCELLED, "the task was stopped")
         except NotImportable as error:
             self.fail(item, failures.NOT_FOUND, str(error))
+        except TransferFailed as error:
+            self.fail(item, failures.LOST, str(error))
         except CannotSend as error:
             self.fail(item, failures.UNSENDABLE, str(error))
         except MemoryError:

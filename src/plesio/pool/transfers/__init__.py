@@ -1,0 +1,1 @@
+"""Moves the segments of large values between a pool and its clients and slots on other machines."""

@@ -1,0 +1,125 @@
+"""The large values of one client: fetches results in a thread, and tells the pool which segments it no longer needs.
+
+A Future is done only when its result is on the client's machine. Meanwhile the client handles all other messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from plesio.errors import PlesioError
+from plesio.pool.core.effects import SendResults
+from plesio.pool.protocol import ReleaseSegments
+from plesio.pool.segments import segments_of
+from plesio.pool.transfers.remote import PoolPort, RemoteShares
+from plesio.values.layout import SegmentPart, SegmentStore, head_of
+from plesio.wire.tls import Tls
+
+
+class ClientValues:
+    """Owned by the client's connection. `local`: the pool's segments if the pool runs on this machine.
+
+    `on_fetched`: gets a result whose segment has arrived, and must decode it before it returns.
+    """
+
+    def __init__(
+        self, pool: PoolPort, tls: Tls | None, local: SegmentStore | None, on_fetched: Callable[[SendResults], None]
+    ) -> None:
+        self._remote = _FetchedShares(pool, tls, lambda: self._closed)
+        self.same_host = local is not None
+        self.shares: SegmentStore = local or self._remote
+        self.received: set[int] = set()  # ids of tasks whose large results have arrived, and which the pool still keeps
+        self.released: deque[str] = deque()  # names for the next ReleaseSegments
+        self._on_fetched = on_fetched
+        self._lock = threading.Lock()  # guards `_wanted`
+        self._wanted: dict[int, SendResults] = {}  # by task id; one thread runs while this is not empty
+        self._used = False  # whether this client has sent or received a segment
+        self._closed = False
+
+    def release(self, values: Iterable[bytes]) -> None:
+        """Record that the client will not submit these encoded values again."""
+        if names := segments_of(values):
+            self._used = True
+            self.released.extend(names)
+
+    def unsent(self, acknowledged: Sequence[int]) -> list[ReleaseSegments]:
+        """Return the messages to send. `acknowledged`: ids of the tasks whose results the client gives up with them."""
+        self.received.difference_update(acknowledged)
+        names = tuple([self.released.popleft() for _ in range(len(self.released))])
+        return [ReleaseSegments(names)] if names else []
+
+    def receive(self, message: Any) -> Any:
+        """Return a message of the pool without the results that must be fetched first. Begin to fetch these."""
+        if type(message) is not SendResults or not segments_of(message.results):
+            return message
+        self._used = True
+        ready = dict(zip(message.ids, message.results, strict=True))
+        for id in [id for id, data in ready.items() if segments_of([data])]:
+            if self.same_host:
+                self.received.add(id)
+                continue
+            with self._lock:
+                if not self._wanted:
+                    threading.Thread(target=self._fetch_all, name="plesio-results", daemon=True).start()
+                self._wanted[id] = SendResults(message.session, (id,), (ready.pop(id),))
+        return SendResults(message.session, tuple(ready), tuple(ready.values()))
+
+    def close(self, round_trip: Callable[[], object], timeout_s: float) -> None:
+        """Wait until the pool has handled the last releases, and close the bulk channels. `round_trip`: asks the pool."""
+
+        def wait() -> None:
+            with contextlib.suppress(PlesioError, TimeoutError):
+                round_trip()
+
+        if self._used:  # in a thread, because `round_trip` reconnects without a limit if the pool is down
+            with contextlib.suppress(RuntimeError):  # newer Pythons start no thread while the program ends
+                thread = threading.Thread(target=wait, daemon=True)
+                thread.start()
+                thread.join(timeout_s)
+        self._closed = True
+        self._remote.close()
+
+    def _fetch_all(self) -> None:
+        more = True
+        while more and not self._closed:
+            with self._lock:
+                id, result = next(iter(self._wanted.items()))
+            if self._remote.fetch(result.results[0]):
+                self.received.add(id)
+            with self._lock:
+                del self._wanted[id]
+                more = bool(self._wanted)
+            self._on_fetched(result)
+            self._remote.forget()
+
+
+class _FetchedShares(RemoteShares):
+    """Lets a thread download a segment first, so that it can later decode the value without waiting."""
+
+    def __init__(self, pool: PoolPort, tls: Tls | None, ending: Callable[[], bool]) -> None:
+        super().__init__(pool, "client", tls, ending)
+        self._own = threading.local()  # its attributes, by segment: the buffers, or the error of the download
+
+    def fetch(self, data: bytes) -> bool:
+        """Download the segment of an encoded value for this thread's next `read`. Return whether it has arrived."""
+        head = head_of(data)
+        try:
+            vars(self._own)[head.segment] = super().read(head.segment, head.shared_parts())
+        except PlesioError as error:
+            vars(self._own)[head.segment] = error
+            return False
+        return True
+
+    def forget(self) -> None:
+        """Free what this thread has fetched and not read."""
+        vars(self._own).clear()
+
+    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+        fetched = vars(self._own).pop(name, None)
+        if isinstance(fetched, PlesioError):
+            raise fetched
+        return fetched or super().read(name, parts)

@@ -1,0 +1,149 @@
+"""The segments of a pool, for a client or slot on another machine."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import sys
+import time
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeVar
+
+from plesio.errors import CannotSend, PlesioError, SegmentGone, TransferFailed, UserError, WireError
+from plesio.pool.transfers import messages as m
+from plesio.values.layout import ALIGNMENT, SegmentPart, offsets
+from plesio.wire.blocking import BlockingChannel, connect
+from plesio.wire.receive_buffers import allocate
+from plesio.wire.reconnect import ReconnectPauses
+from plesio.wire.resumable import PART_BYTES
+from plesio.wire.tls import Tls
+
+T = TypeVar("T")
+
+BREAKS = 20  # a transfer fails when its connection has broken this often
+SAY_S = 10.0  # after this many seconds without a connection, a transfer says for what it waits
+
+
+class PoolPort(Protocol):
+    """Where a pool listens, and its token."""
+
+    @property
+    def host(self) -> str: ...
+    @property
+    def port(self) -> int: ...
+    @property
+    def token(self) -> str: ...
+
+
+class RemoteShares:
+    """A SegmentStore that uploads and downloads over bulk channels. Threads may share it.
+
+    While the pool is down, a transfer waits for it, until `ending()` is true. Then it raises TransferFailed.
+    """
+
+    def __init__(self, pool: PoolPort, role: str, tls: Tls | None, ending: Callable[[], bool]) -> None:
+        self._pool = pool
+        self._role = role
+        self._tls = tls
+        self._ending = ending
+        self._idle: list[BlockingChannel] = []
+
+    def put(self, buffers: Sequence[memoryview]) -> str:
+        """Upload the buffers without copying them. After a lost connection, begin again."""
+
+        def upload(channel: BlockingChannel) -> str:
+            channel.send(m.encode(m.PutSegment(offsets(buffers)[-1])))
+            _reply(channel, CannotSend)
+            for buffer in buffers:
+                for offset in range(0, len(buffer), PART_BYTES):
+                    channel.send(b"", buffer[offset : offset + PART_BYTES])
+                if padding := -len(buffer) % ALIGNMENT:
+                    channel.send(b"", bytes(padding))
+            return _reply(channel, CannotSend).name
+
+        return self._transfer(upload)
+
+    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+        """Download parts directly into their final memory. Raises UserError if this machine has too little memory."""
+        found: list[bytes | memoryview] = []
+        try:
+            for as_bytes, group in itertools.groupby(parts, lambda part: part.as_bytes):
+                alike = list(group)
+                found += [self._bytes(name, part) for part in alike] if as_bytes else self._views(name, alike)
+        except (MemoryError, OverflowError, OSError) as error:
+            size = sum(part.length for part in parts) >> 20
+            raise UserError(f"a value of {size} MiB does not fit into this machine's memory; divide it") from error
+        return found
+
+    def close(self) -> None:
+        """Close the channels that no transfer uses."""
+        with contextlib.suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+    def _bytes(self, name: str, part: SegmentPart) -> bytes:
+        file = io.BytesIO(bytes(part.length))  # only BytesIO lets a program fill a `bytes` object without a copy
+        with file.getbuffer() as memory:
+            self._download(name, part.offset, memory)
+        return file.getvalue()
+
+    def _views(self, name: str, parts: list[SegmentPart]) -> list[memoryview]:
+        start = min(part.offset for part in parts)
+        memory = allocate(max(part.offset + part.length for part in parts) - start)
+        self._download(name, start, memory)
+        return [memory[part.offset - start :][: part.length] for part in parts]
+
+    def _download(self, name: str, offset: int, memory: memoryview) -> None:
+        """Fill the memory. After a lost connection, continue with the first missing part."""
+        at = 0
+
+        def download(channel: BlockingChannel) -> None:
+            nonlocal at
+            channel.send(m.encode(m.GetSegment(name, offset + at, len(memory) - at)))
+            _reply(channel, SegmentGone)
+            while at < len(memory):
+                at += channel.receive_frame(memory[at : at + PART_BYTES])[1]
+
+        self._transfer(download)
+
+    def _transfer(self, work: Callable[[BlockingChannel], T]) -> T:
+        for breaks in itertools.count(1):
+            channel = self._channel()
+            try:
+                result = work(channel)
+                break
+            except BaseException as error:
+                channel.close()
+                if type(error) is not WireError:
+                    raise
+                self.close()  # the idle channels are probably broken, too
+                if breaks == BREAKS:
+                    raise TransferFailed(f"a large value's transfer failed {BREAKS} times: {error}") from error
+        self._idle.append(channel)
+        if self._ending():
+            self.close()
+        return result
+
+    def _channel(self) -> BlockingChannel:
+        with contextlib.suppress(IndexError):
+            return self._idle.pop()
+        pool, pauses, say_s = self._pool, ReconnectPauses(), time.monotonic() + SAY_S
+        while True:
+            try:
+                return connect(pool.host, pool.port, pool.token, self._role, self._tls, kind="bulk")
+            except (OSError, WireError) as error:
+                problem = f"the pool at {pool.host}:{pool.port} does not answer ({error})"
+                if self._ending():
+                    raise TransferFailed(f"a large value was not transferred: {problem}") from error
+            if time.monotonic() > say_s:
+                say_s = float("inf")
+                print(f"plesio: a large value waits, because {problem}", file=sys.stderr, flush=True)
+            time.sleep(pauses.next_s())
+
+
+def _reply(channel: BlockingChannel, refusal: type[PlesioError]) -> m.TransferReply:
+    reply: m.TransferReply = m.decode("from", channel.receive_frame(memoryview(b""))[0])
+    if reply.error:
+        raise refusal(f"on the pool's machine, {reply.error}")
+    return reply

@@ -1,0 +1,190 @@
+"""Large arguments, results and messages arrive, stay out of the journal, survive kills, and leave nothing behind."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import resource
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import plesio
+from chaos.pool_processes import PoolProcesses
+from chaos.processes import children
+from chaos.waiting import wait_for
+from plesio.errors import CannotSend, TaskFailed, UserError
+from plesio.pool.client.client import Client, open_client
+from plesio.pool.client.dial import Address
+from plesio.pool.segments import shares_in
+
+SAME = f"{Path(__file__).parents[1] / 'scripts' / 'calls.py'}:same"
+WAIT_S = 150.0
+MB = 1 << 20
+DATA = random.Random(0).randbytes(3 * MB + 1)
+
+
+def files(folder: Path) -> list[Path]:
+    return list((folder / "segments").glob("?" * 32))
+
+
+def journal_bytes(folder: Path) -> int:
+    return sum(path.stat().st_size for path in folder.glob("journal.db*"))
+
+
+@pytest.fixture(scope="module")
+def pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoolProcesses]:
+    """A pool whose only worker has joined it over TCP."""
+    with PoolProcesses(tmp_path_factory.mktemp("pool")) as pool:
+        pool.start_node("far")
+        yield pool
+
+
+@pytest.fixture(params=["near", "far"])
+def client(pool: PoolProcesses, request: pytest.FixtureRequest) -> Iterator[Client]:
+    """A client with or without access to the pool's folder. All its segments must be deleted in the end."""
+    shares = shares_in(pool.folder) if request.param == "near" else None
+    with open_client(Address("127.0.0.1", pool.port, pool.token), shares) as client:
+        yield client
+    wait_for(lambda: not files(pool.folder), "all segments are deleted", WAIT_S)
+
+
+def test_a_value_over_64_mib_goes_to_a_joined_worker_and_back(client: Client, pool: PoolProcesses) -> None:
+    value = DATA * 22
+    arrived = client.submit(SAME, value).result(WAIT_S) == value
+    assert arrived and journal_bytes(pool.folder) < 8 * MB
+    assert client.submit(SAME, 1).result(WAIT_S) == 1
+
+
+def test_no_kind_of_large_value_enters_the_journal(client: Client, pool: PoolProcesses) -> None:
+    array = np.frombuffer(DATA, np.uint8)
+    values = [
+        array,
+        "é" * 5 * MB,
+        [array[n : n + 500_001] for n in range(20)],
+        {"a": (array, DATA, array, DATA[1:], 1)},
+    ]
+    for value in values:
+        first = client.submit(SAME, value)
+        np.testing.assert_equal(client.submit(SAME, first).result(WAIT_S), value)
+        assert type(first.result(WAIT_S)) is type(value)
+    assert journal_bytes(pool.folder) < 8 * MB
+
+
+def test_each_subscription_gets_a_large_message_and_can_read_it_after_the_ack(
+    client: Client, pool: PoolProcesses
+) -> None:
+    client.topic("unheard").publish(DATA).result(WAIT_S)
+    topic = client.topic("news")
+    first, second = topic.subscribe("first"), topic.subscribe("second")
+    topic.publish(DATA).result(WAIT_S)
+    assert files(pool.folder) and first.peek() == [DATA]
+    for get in (lambda: first.get(WAIT_S), lambda: asyncio.run(second.get_async(WAIT_S))):
+        message = get()
+        message.ack()
+        message.wait_settled(WAIT_S)
+        assert message.value == DATA
+
+
+def test_tasks_with_one_key_share_a_result_until_the_last_one_is_forgotten(client: Client) -> None:
+    first, second = (client.submit(SAME, np.ones(MB), key=str(client)) for _ in range(2))
+    client.gather([first, second], WAIT_S)
+    name = first.name
+    del first
+    wait_for(lambda: name not in [row["id"] for row in client.ask("tasks", "", WAIT_S)], "it is forgotten", WAIT_S)
+    assert client.submit("numpy:sum", second).result(WAIT_S) == MB
+
+
+def test_a_refused_task_leaves_no_segment(client: Client) -> None:
+    with pytest.raises(TaskFailed, match="priority"):
+        client.submit(SAME, np.ones(MB), priority=1 << 20).result(WAIT_S)
+
+
+@pytest.mark.slow
+def test_large_values_reach_local_workers_and_the_pool_ends_without_them(tmp_path: Path) -> None:
+    value = DATA * 22
+    with plesio.connect(folder=tmp_path, workers=1) as client:
+        future = client.submit(SAME, value)
+        client.queue("mail").put(future.result(WAIT_S)).result(WAIT_S)
+        arrived = client.queue("mail").drain() == [value]
+    assert arrived and journal_bytes(tmp_path) < 8 * MB
+    left = (tmp_path / "segments").rglob
+    wait_for(lambda: {path.name for path in left("*")} == {"free", "ledger"}, "all files are deleted", WAIT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sync", ["normal", "full"])
+def test_large_values_survive_killed_coordinators(tmp_path: Path, sync: Any) -> None:
+    value = DATA * 22
+    with PoolProcesses(tmp_path, sync) as pool:
+        with pool.client() as sender:
+            name = sender.submit(SAME, value).name
+            mail = sender.queue("mail", capacity=1)
+            mail.put(DATA).result(WAIT_S)
+            postponed = mail.put(DATA[1:])  # uploaded, but not journaled
+            pool.kill_host()
+            pool.start_host()
+            with pool.client() as reader:
+                for expected in (DATA, DATA[1:]):
+                    with reader.queue("mail").get(WAIT_S) as got:
+                        assert got == expected
+            postponed.result(WAIT_S)
+        before = set(files(tmp_path))
+        pool.start_node("late")
+        wait_for(lambda: set(files(tmp_path)) - before, "the upload of the result has begun", WAIT_S)
+        pool.kill_coordinator()
+        with pool.client() as client:
+            arrived = client.follow([name])[0].result(WAIT_S) == value
+        assert arrived
+
+
+@pytest.mark.slow
+def test_a_value_without_room_is_refused_with_the_reason(tmp_path: Path) -> None:
+    with PoolProcesses(tmp_path) as pool, pool.client() as client:
+        pool.start_node("far")
+        [coordinator] = children(pool.host.pid)
+        resource.prlimit(coordinator, resource.RLIMIT_FSIZE, (20 * MB, 20 * MB))
+        with pytest.raises(CannotSend, match="no room for a value of 30 MiB"):
+            client.submit(SAME, bytes(30 * MB))
+        with pytest.raises(TaskFailed, match="no room for a value of 30 MiB"):
+            client.submit("builtins:bytes", 30 * MB).result(WAIT_S)
+        assert not files(tmp_path) and client.submit(SAME, DATA).result(WAIT_S) == DATA
+
+
+class PoolWithSmallFrames(PoolProcesses):
+    def _start(self, module: str, *rest: Any) -> Any:
+        return super()._start(module.replace("plesio.pool.host", "small_frames"), *rest)
+
+
+@pytest.mark.slow
+def test_many_small_results_arrive_together(tmp_path: Path) -> None:
+    with PoolProcesses(tmp_path) as pool, pool.client() as client, pool.client() as other:
+        pool.start_node("far")
+        futures = [client.submit("builtins:bytes", 1_000_000) for _ in range(80)]
+        client.gather(futures, WAIT_S)
+        followed = other.follow([future.name for future in futures])
+        assert [len(result) for result in other.gather(followed, WAIT_S)] == [1_000_000] * 80
+        assert len(client.submit("builtins:max", *futures).result(WAIT_S)) == 1_000_000
+
+
+@pytest.mark.slow
+def test_what_does_not_fit_into_a_frame_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "small_frames.py").write_text(
+        "from plesio.pool import host, outbox\noutbox.LIMITS = type(outbox.LIMITS)(1 << 20)\nhost.main()"
+    )
+    monkeypatch.chdir(tmp_path)
+    with PoolWithSmallFrames(tmp_path) as pool, pool.client() as client:
+        pool.start_node("far")
+        futures = []
+        for _ in range(3):
+            futures.append(client.submit("builtins:bytes", 1_000_000))
+            futures[-1].result(WAIT_S)
+        with pytest.raises(TaskFailed, match="2 MiB in all, and the limit is 1 MiB; combine them"):
+            client.submit("builtins:max", *futures).result(WAIT_S)
+        client.queue("mail").put(bytes(1_000_000)).result(WAIT_S)
+        with pytest.raises(UserError, match="ask for less"):
+            client.queue("mail").peek()
+        assert client.submit(SAME, 1).result(WAIT_S) == 1

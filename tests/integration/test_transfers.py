@@ -1,0 +1,125 @@
+"""Uploads and downloads of segments over real sockets: TLS, broken connections, copies, and hostile peers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import tracemalloc
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.waiting import wait_for
+from plesio.cli import cert
+from plesio.errors import SegmentGone, TransferFailed, WireError
+from plesio.pool.client.dial import Address
+from plesio.pool.segments import shares_in
+from plesio.pool.transfers import messages as m
+from plesio.pool.transfers.remote import RemoteShares
+from plesio.pool.transfers.service import SegmentService
+from plesio.values import decode, encode
+from plesio.values.layout import SegmentPart
+from plesio.wire.blocking import BlockingChannel, connect
+from plesio.wire.server import serve
+from plesio.wire.tls import Tls, load
+
+WAIT_S = 150.0
+DATA = random.Random(0).randbytes((16 << 20) + 5)
+
+
+def served(folder: Path, work: Callable[[RemoteShares, Address], None], tls: Tls | None = None) -> None:
+    """Call `work` in a thread while the segments in the folder are served."""
+
+    async def main() -> None:
+        service = SegmentService(shares_in(folder), False)
+        server = await serve(
+            ("127.0.0.1", 0), token="t", on_channel=service.accept, on_message=service.on_message,
+            on_close=lambda channel, _: service.on_close(channel), tls=tls,
+        )  # fmt: skip
+        address = Address(*server.address, "t")
+        try:
+            await asyncio.wait_for(
+                asyncio.to_thread(work, RemoteShares(address, "slot", tls, lambda: True), address), WAIT_S
+            )
+        finally:
+            await server.close()
+
+    asyncio.run(main())
+
+
+def files(folder: Path) -> list[Path]:
+    return list((folder / "segments").glob("?" * 32))
+
+
+@pytest.mark.parametrize("with_tls", [False, True])
+def test_bytes_are_sent_without_a_copy_and_received_into_one(tmp_path: Path, with_tls: bool) -> None:
+    cert.make(tmp_path / "certs", ["a"], [], 1)
+    tls = load(",".join(str(tmp_path / "certs" / f"{name}.pem") for name in ("a", "a-key", "ca")), serves=True)
+
+    def work(remote: RemoteShares, _: Address) -> None:
+        tracemalloc.start()
+        try:
+            data = encode({"a": [DATA]}, remote)
+            assert tracemalloc.get_traced_memory()[1] < len(DATA)
+            assert decode(data, remote) == {"a": [DATA]}
+            assert tracemalloc.get_traced_memory()[1] < 2 * len(DATA)
+        finally:
+            tracemalloc.stop()
+
+    served(tmp_path, work, tls if with_tls else None)
+
+
+def break_after(monkeypatch: pytest.MonkeyPatch, method: str, calls: int) -> None:
+    """Let every connection break after so many calls of this method."""
+    real = getattr(BlockingChannel, method)
+
+    def counted(channel: Any, *args: Any) -> Any:
+        channel.calls = getattr(channel, "calls", 0) + 1
+        if channel.calls > calls:
+            channel.close()
+        return real(channel, *args)
+
+    monkeypatch.setattr(BlockingChannel, method, counted)
+
+
+def test_a_download_continues_where_its_connection_broke(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    break_after(monkeypatch, "receive_frame", 4)
+
+    def work(remote: RemoteShares, _: Address) -> None:
+        assert decode(encode(DATA, remote), remote) == DATA
+
+    served(tmp_path, work)
+
+
+def test_an_upload_that_always_breaks_fails_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    break_after(monkeypatch, "send", 4)
+
+    def work(remote: RemoteShares, _: Address) -> None:
+        with pytest.raises(TransferFailed, match="failed 20 times"):
+            encode(DATA, remote)
+        wait_for(lambda: not files(tmp_path), "unfinished uploads are deleted", WAIT_S)
+
+    served(tmp_path, work)
+
+
+def test_a_peer_reads_only_segments_and_writes_only_what_it_announced(tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("a secret")
+
+    def work(remote: RemoteShares, to: Address) -> None:
+        name = remote.put([memoryview(b"abc")])
+        for wanted, offset in (("../token", 0), (str(tmp_path / "token"), 0), ("ledger", 0), (name, 1 << 40)):
+            with pytest.raises(SegmentGone):
+                remote.read(wanted, [SegmentPart(offset, 4, True)])
+        with contextlib.closing(connect(to.host, to.port, to.token, "slot", kind="bulk")) as channel:
+            for size, refused in ((1 << 59, True), (10, False)):
+                channel.send(m.encode(m.PutSegment(size)))
+                assert ("no room" in m.decode("from", channel.receive_frame(memoryview(b""))[0]).error) == refused
+            channel.send(b"", bytes(11))
+            with pytest.raises(WireError):
+                channel.receive_frame(memoryview(b""))
+        assert [path.name for path in files(tmp_path)] == [name]
+
+    served(tmp_path, work)
