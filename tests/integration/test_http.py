@@ -8,6 +8,7 @@ import http.client
 import json
 import os
 import re
+import resource
 import signal
 import socket
 import ssl
@@ -634,6 +635,46 @@ def test_with_tls_the_port_refuses_plain_http(tmp_path: Path) -> None:
         with socket.create_connection((host, int(port)), timeout=WAIT_S) as plain:
             plain.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
             assert not plain.recv(100).startswith(b"HTTP")
+
+
+def test_a_reserved_tag_is_refused(up: Up) -> None:
+    assert "reserved" in up.post("/v1/tasks", {"fn": "os:getpid", "requires": {"@host": 1}}, 422)["message"]
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/guides/http.md"])
+def test_the_documentation_says_what_a_token_grants(page: str) -> None:
+    assert "pool's token is a shell on its workers" in (Path(__file__).parents[2] / page).read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_tls", [False, True])
+def test_half_open_connections_without_a_token_keep_no_client_out(tmp_path: Path, with_tls: bool) -> None:
+    make_certificates(tmp_path / "certs", ["127.0.0.1"], [], 1)
+    files = [str(tmp_path / "certs" / f"{name}.pem") for name in ("127.0.0.1", "127.0.0.1-key", "ca")]
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 4096), hard))
+    with started(tmp_path, *(["--tls", ",".join(files)] if with_tls else [])) as up, contextlib.ExitStack() as stack:
+        address = "127.0.0.1", int(up.url.rpartition(":")[2])
+
+        def request(method: str, path: str, body: str | None = None) -> http.client.HTTPConnection:
+            connection = http.client.HTTPConnection(*address, timeout=WAIT_S)
+            if with_tls:
+                context = ssl.create_default_context(cafile=files[2])
+                connection = http.client.HTTPSConnection(*address, timeout=WAIT_S, context=context)
+            stack.callback(connection.close)
+            connection.request(method, path, body, {**JSON, "Authorization": f"Bearer {up.token}"})
+            return connection
+
+        events = request("GET", "/v1/events").getresponse()
+        wait_for(lambda: b"counts" in events.readline(), "the events begin", WAIT_S)
+        resource.prlimit(up.pid_of("http"), resource.RLIMIT_NOFILE, (1024, 1024))
+        for _ in range(1100):
+            stack.enter_context(socket.create_connection(address, WAIT_S)).sendall(b"\x16" if with_tls else b"GET /hea")
+        assert request("GET", "/health").getresponse().status == 200
+        task = Answer(request("POST", "/v1/tasks", '{"fn": "os:getpid"}').getresponse()).json["id"]
+        wait_for(lambda: f'"{task}"'.encode() in events.readline(), "the oldest connection still works", WAIT_S)
+        assert "Too many open files" not in (up.folder / "logs" / "http.log").read_text()
+        events.close()
 
 
 def test_a_used_or_invalid_port_is_a_clear_error(up: Up, tmp_path: Path, typed_in: Callable[..., str]) -> None:

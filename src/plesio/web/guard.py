@@ -43,6 +43,7 @@ class Guard:
     ) -> None:
         self.app = app
         self.on_refused = on_refused
+        self.on_accepted: Callable[[Any], None] = lambda client: None  # gets the address that sent the right token
         self.send_s = send_s
         self.receive_s = receive_s
         self.requests = 0  # how many requests run now
@@ -54,22 +55,27 @@ class Guard:
         if scope["type"] != "http":
             await self.app(scope, receive, send)  # not a request: the server starts or stops the app
             return
+        try:  # a request without the token takes no part of any limit, and its body is not read
+            if scope["path"] in WITHOUT_TOKEN:
+                await self._run(scope, b"", receive, send)
+            else:
+                self._check(scope)
+                await self._serve(scope, receive, send)
+        except Refusal as refusal:
+            await refusal.answer()(scope, receive, send)
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         body = bytearray()
         self.requests += 1
         try:
-            self._check(scope)
             if await self._read(scope, receive, body):
                 scope[SIZE] = len(body)
                 await self._run(scope, bytes(body), receive, send)
-        except Refusal as refusal:
-            await refusal.answer()(scope, receive, send)
         finally:
             self.requests -= 1
             self.body_bytes -= len(body)
 
     def _check(self, scope: Scope) -> None:
-        if scope["path"] in WITHOUT_TOKEN:
-            return
         scheme, _, token = _header(scope, b"authorization").partition(b" ")
         if scheme.lower() != b"bearer" or not hmac.compare_digest(token.strip(), self._token):
             reason = "the token is wrong" if scheme else "there is no token"
@@ -78,7 +84,8 @@ class Guard:
             refusal = Refusal(401, "unauthorized", f"{reason}; {mend}")
             refusal.headers["WWW-Authenticate"] = 'Bearer realm="plesio"'
             raise refusal
-        if self.requests > MAX_REQUESTS:
+        self.on_accepted(scope.get("client"))
+        if self.requests >= MAX_REQUESTS:
             raise busy(f"more than {MAX_REQUESTS} requests run now; try again in a moment")
 
     async def _read(self, scope: Scope, receive: Receive, body: bytearray) -> bool:

@@ -15,6 +15,7 @@ from plesio.pool.client.embedded import attach
 from plesio.pool.http_process import WebSettings
 from plesio.web.app import build
 from plesio.web.idle_connections import IDLE_S, IdleTimeoutProtocol
+from plesio.web.listener import HttpListener
 
 SHUTDOWN_S = 2  # how long running requests may take to end when the process stops
 MAX_CONNECTIONS = 1024
@@ -23,14 +24,16 @@ UNSENT_MS = 30_000  # a connection is closed if the client accepts no data for t
 
 def serve(settings: WebSettings) -> None:
     """Serve the pool over HTTP until SIGTERM. Raises UserError or WireError if no pool runs in the folder."""
-    listener = socket.socket(fileno=settings.listener)
+    listener = HttpListener(settings.listener)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         # This option also applies to each connection that the listener accepts.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNSENT_MS)
     client = attach(settings.folder, patient=False)
     cert, key = (settings.tls.split(",") + [""])[:2] if settings.tls else (None, None)
+    app = build(client, settings.token, Path(settings.folder))
+    app.on_accepted = listener.trust
     config = uvicorn.Config(
-        build(client, settings.token, Path(settings.folder)), http=IdleTimeoutProtocol, ws="none", access_log=False,
+        app, loop="asyncio", http=IdleTimeoutProtocol, ws="none", access_log=False,
         log_level="error", server_header=False, proxy_headers=False, timeout_keep_alive=IDLE_S,
         limit_concurrency=MAX_CONNECTIONS, timeout_graceful_shutdown=SHUTDOWN_S, ssl_certfile=cert, ssl_keyfile=key,
     )  # fmt: skip

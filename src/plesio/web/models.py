@@ -9,6 +9,7 @@ from fastapi import Path
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WrapValidator
 
 from plesio.pool.core.options import DEFAULT_QUEUE, MAX_NAME, MAX_PRIORITY
+from plesio.pool.core.transaction import RESERVED
 
 MAX_WAIT_S = 60.0  # the largest `wait_s` of one request; to wait longer, a client sends another request
 MAX_S = 1e8  # the largest `delay_s` and `timeout_s`
@@ -29,6 +30,12 @@ def _function(text: Any, validate: Callable[[Any], str]) -> str:
         raise ValueError("write the function as package.module:function") from None
 
 
+def _not_reserved(tag: str) -> str:
+    if tag.startswith(RESERVED):
+        raise ValueError(f"tags that begin with {RESERVED} are reserved for plesio; choose another name")
+    return tag
+
+
 def _whole(number: Any) -> Any:
     """Accept 3.0 as 3, because JSON has only one type of number."""
     return int(number) if isinstance(number, float) and number.is_integer() else number
@@ -36,6 +43,7 @@ def _whole(number: Any) -> Any:
 
 WHOLE = BeforeValidator(_whole)
 Name = Annotated[str, Field(min_length=1, max_length=MAX_NAME), AfterValidator(_encodable)]
+Tag = Annotated[Name, AfterValidator(_not_reserved)]
 Key = Annotated[str, Field(max_length=MAX_NAME), AfterValidator(_encodable)]
 Function = Annotated[
     str, Field(pattern=r"^\S.{0,299}:[^\s:]{1,99}$"), AfterValidator(_encodable), WrapValidator(_function)
@@ -73,7 +81,12 @@ class Call(Body):
     delay_s: Seconds = Field(0.0, description="how many seconds the task must wait before it may start")
     timeout_s: Seconds = Field(0.0, description="how many seconds one attempt may take; 0: no limit")
     retries: Retries = Field(0, description="how often to try again if the function raises or exceeds its time limit")
-    requires: dict[Name, Seconds] = Field({}, description="tags that the worker must have", examples=[{"gpu": 1}])
+    requires: dict[Tag, Seconds] = Field(
+        {},
+        description="tags that the worker must have; none may begin with @",
+        examples=[{"gpu": 1}],
+        json_schema_extra={"propertyNames": {"pattern": f"^[^{RESERVED}]", "minLength": 1, "maxLength": MAX_NAME}},
+    )
     wait_s: WaitS = Field(0.0, description="how many seconds to wait for the result, to include it in the answer")
 
 

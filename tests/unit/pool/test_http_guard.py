@@ -173,6 +173,20 @@ async def test_without_the_token_the_body_is_not_read_and_the_refusal_is_reporte
     assert app.bodies == [b""] and TOKEN not in str(seen)
 
 
+@in_loop
+async def test_requests_without_a_token_take_no_part_of_the_limits() -> None:
+    app = App()
+    guard = Guard(app, TOKEN, refused_by([]))
+    caller = Caller(guard, b"a body that never ends", path="/health", token="")
+    running = asyncio.create_task(caller.run())
+    async with asyncio.timeout(WAIT_S):
+        while caller.parts:
+            await asyncio.sleep(0)
+    assert (guard.requests, guard.body_bytes) == (0, 0)
+    app.may.set()
+    assert await running == 200
+
+
 @pytest.mark.parametrize("said", [b"", b"GET / HTTP/1.1\r\nHos", b"GET / HTTP/1.1\r\nHost: x\r\n\r\nGET /"])
 def test_a_connection_without_a_complete_request_is_closed(said: bytes) -> None:
     class Quick(IdleTimeoutProtocol):

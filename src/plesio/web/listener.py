@@ -1,0 +1,39 @@
+"""The listening socket of the HTTP process. Connections without a token cannot take the room of other connections."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from typing import Any
+
+MAX_STRANGERS = 512  # half of the 1024 files that most systems let a process open
+
+
+class HttpListener(socket.socket):
+    """Closes the oldest connection that has shown no token when there are too many of these.
+
+    The listener does this itself, because the HTTP server learns of a connection only after its TLS handshake.
+    """
+
+    def __init__(self, fileno: int) -> None:
+        super().__init__(fileno=fileno)
+        self._strangers: dict[socket.socket, tuple[str, int]] = {}  # connection -> the peer's address; oldest first
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        if len(self._strangers) > MAX_STRANGERS:
+            self._strangers = {sock: peer for sock, peer in self._strangers.items() if sock.fileno() >= 0}
+        if len(self._strangers) > MAX_STRANGERS:
+            oldest = next(iter(self._strangers))
+            del self._strangers[oldest]
+            with contextlib.suppress(OSError):
+                oldest.shutdown(socket.SHUT_RDWR)
+            raise BlockingIOError  # the event loop first closes that socket, and serves the other connections
+        sock, address = super().accept()
+        self._strangers[sock] = address[:2]
+        return sock, address
+
+    def trust(self, client: tuple[str, int]) -> None:
+        """Keep the connection from this address, because it has sent the right token."""
+        self._strangers = {
+            sock: peer for sock, peer in self._strangers.items() if peer != client and sock.fileno() >= 0
+        }
