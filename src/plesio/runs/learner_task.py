@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from plesio.errors import PlesioError
-from plesio.pool.address import reachable_host
+from plesio.pool.address import reachable_host, running_pool
 from plesio.pool.client.client import open_client
 from plesio.pool.client.dial import Address
 from plesio.pool.worker import context
@@ -55,7 +55,8 @@ def learner(membership: dict[str, object]) -> str:
     code_folder = code.unpack_once(member.digest, work_folder / "code", _fetch)
     token_file = folder / "token"
     tokens.write(token_file, slot.token)
-    host = "127.0.0.1" if slot.host.startswith("/") else reachable_host(slot.host)  # "/...": path of a Unix socket
+    local = running_pool(Path(slot.pool)) if slot.pool else None  # then `slot.host` may be the path of a Unix socket
+    host = local.host if local is not None else reachable_host(slot.host)
     command = [
         sys.executable, "-m", "plesio", "join", f"{host}:{member.port}", "--token-file", str(token_file),
         "--name", member.name, "--runs", str(folder), *(["--tls", tls.text] if tls is not None else []),

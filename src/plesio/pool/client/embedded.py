@@ -63,7 +63,7 @@ def connect(
             raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT")
         if not token_file:
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
-        return open_client(Address(name, int(number), read(Path(token_file)), load(tls) if tls else None))
+        return open_client(Address(name.strip("[]"), int(number), read(Path(token_file)), load(tls) if tls else None))
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
     try:

@@ -6,7 +6,6 @@ The supervisor owns the listening sockets, so a restarted coordinator has the sa
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import socket
 import time
@@ -87,7 +86,7 @@ class Supervisor(ProcessGroup):
     def _coordinator(self) -> tuple[str, int]:
         """Return the address at which processes on this machine reach the coordinator."""
         host, port = self.sockets["coordinator"].getsockname()[:2]
-        return ("127.0.0.1" if host == "0.0.0.0" else host), port  # noqa: S104  it is compared, not bound
+        return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port  # noqa: S104  it is compared, not bound
 
     def process(self, child: ManagedProcess) -> ProcessSpec:
         env, spec = self.environment(child, self._coordinator()), self.plan.spec
@@ -200,10 +199,10 @@ class Supervisor(ProcessGroup):
 def bind(host: str, port: int) -> socket.socket:
     """Return a socket that listens on host:port. Raises PortInUse if that is not possible."""
     try:
-        listener = socket.create_server((host, port), backlog=256)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        listener = socket.create_server((host, port), family=family, backlog=256)
     except OSError as error:
-        raise PortInUse(
-            f"cannot listen on {host}:{port}: {os.strerror(error.errno or 0)}; choose another address with --listen"
-        ) from error
+        reason = str(error.strerror).partition(" (while")[0]  # `os.strerror` does not know the errors of names
+        raise PortInUse(f"cannot listen on {host}:{port}: {reason}; choose another address with --listen") from error
     listener.setblocking(False)
     return listener

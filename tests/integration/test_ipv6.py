@@ -1,0 +1,63 @@
+"""Runs and pools listen on IPv6 addresses."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import plesio
+from chaos.waiting import wait_for
+from plesio.errors import PortInUse
+from plesio.pool.address import running_pool
+from plesio.training.launch.supervisor import bind
+
+PLESIO = [sys.executable, "-m", "plesio"]
+SCRIPT = Path(__file__).parents[1] / "scripts" / "tiny.py"
+WAIT_S = 150.0
+
+
+@pytest.fixture(autouse=True)
+def needs_ipv6() -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+
+
+def train(folder: Path, *words: str) -> None:
+    (folder / "tiny.py").write_text(SCRIPT.read_text())
+    command = [*PLESIO, "run", "--json", "--learners", "1", "--epochs", "1", *words, "tiny.py"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert done.returncode == 0 and json.loads(done.stdout), done.stderr
+
+
+def test_a_run_binds_an_ipv6_address_or_says_why_it_cannot() -> None:
+    with bind("::1", 0) as listener, pytest.raises(PortInUse, match="already in use; choose"):
+        bind(*listener.getsockname()[:2])
+
+
+@pytest.mark.slow
+def test_a_run_trains_on_an_ipv6_address(tmp_path: Path) -> None:
+    train(tmp_path, "--listen", "[::1]:0")
+
+
+@pytest.mark.slow
+def test_a_pool_on_an_ipv6_address_runs_tasks_and_trains(tmp_path: Path) -> None:
+    command = [*PLESIO, "up", "--listen", "[::1]:0", "--workers", "1"]
+    up = subprocess.Popen(command, cwd=tmp_path, start_new_session=True)
+    try:
+        pool = wait_for(lambda: running_pool(tmp_path / "runs" / "pool"), "the pool runs", WAIT_S)
+        with plesio.connect(f"[::1]:{pool.port}", token_file=pool.token_file) as client:
+            assert client.submit("math:gcd", 4, 6).result(WAIT_S) == 2
+            wait_for(lambda: len(client.ask("workers")) == 2, "the slot for runs has joined", WAIT_S)
+        train(tmp_path, "--on", "runs/pool")
+    finally:
+        os.killpg(up.pid, signal.SIGKILL)
+        up.wait(WAIT_S)
