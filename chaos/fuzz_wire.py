@@ -65,7 +65,7 @@ def make_message(rng: random.Random, kind: str) -> bytes:
         return rng.randbytes(rng.randrange(200))
     if kind == "greeting":
         version = rng.choice([PROTOCOL_VERSION, PROTOCOL_VERSION, rng.choice(NUMBERS)])
-        data = msgspec.msgpack.encode(Greeting(version, "a token", "learner", rng.choice(["control", "bulk"])))
+        data = msgspec.msgpack.encode(Greeting(version, b"a nonce", "learner", rng.choice(["control", "bulk"])))
     else:
         data = m.encode(sample(rng, rng.choice(DIRECTIONS[kind])))
     return fuzzing.mutate(rng, data) if rng.random() < 0.9 else data

@@ -114,9 +114,9 @@ def test_ten_thousand_messages_are_echoed_in_order_and_both_sides_count_the_same
             assert [body for body, _ in it.got] == [body for body, _ in it.answers] == sent
             [served] = it.channels
             assert (client.bytes_sent, client.bytes_received) == (served.bytes_received, served.bytes_sent)
-            said = greeting.Greeting(greeting.PROTOCOL_VERSION, TOKEN, "learner", "control")
+            said = greeting.Greeting(greeting.PROTOCOL_VERSION, bytes(greeting.NONCE_BYTES), "learner", "control")
             hello = msgspec.msgpack.encode(said)
-            assert client.bytes_sent == sum(12 + len(body) for body in [hello, *sent])
+            assert client.bytes_sent == sum(12 + len(body) for body in [hello, bytes(32), *sent])  # 32: the proof
             assert (served.role, served.kind) == ("learner", "control")
             client.close()
 
@@ -285,6 +285,16 @@ def test_a_closed_channel_does_not_write_to_that_memory() -> None:
     run(main())
 
 
+def test_a_role_with_its_own_token_needs_that_token() -> None:
+    async def main() -> None:
+        async with serving(role_tokens={"learner": "its own"}) as it:
+            with pytest.raises(TokenRefused):
+                await it.client()
+            (await it.client("its own")).close()
+
+    run(main())
+
+
 def test_one_frame_may_be_larger_than_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "QUEUE_BYTES", 1 << 20)
 
@@ -336,7 +346,7 @@ def test_a_peer_with_another_protocol_version_learns_what_to_do(monkeypatch: pyt
             assert answer["ok"] is False and "install the same version of plesio" in answer["error"]
             writer.close()
             monkeypatch.setattr(greeting, "Greeting", lambda v, *rest: {"v": v + 1})
-            with pytest.raises(ProtocolRefused, match="protocol version 2, but the server supports only 1"):
+            with pytest.raises(ProtocolRefused, match="protocol version 3, but the server supports only 2"):
                 await it.client()
             assert it.channels == []
 
@@ -348,10 +358,12 @@ def test_a_newer_peer_that_supports_this_version_is_accepted() -> None:
         async with serving() as it:
             reader, writer = await it.raw_connection()
             now = greeting.PROTOCOL_VERSION
-            body = msgspec.msgpack.encode(greeting.Greeting(now + 2, TOKEN, "learner", "control", oldest=now))
+            body = msgspec.msgpack.encode(greeting.Greeting(now + 2, b"nonce", "learner", "control", oldest=now))
             writer.write(header(len(body), 0) + body)
             size = HEADER.unpack(await soon(reader.readexactly(HEADER.size)))[0]
             answer = msgspec.msgpack.decode(await soon(reader.readexactly(size)))
+            writer.write(header(32, 0) + greeting.proof(TOKEN, "client", body, answer["challenge"], False))
+            await it.until(lambda: bool(it.channels))
             assert answer["ok"] and answer["v"] == now == it.channels[0].version
             writer.close()
 

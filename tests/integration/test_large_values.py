@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import resource
 from collections.abc import Iterator
@@ -16,10 +17,13 @@ import plesio
 from chaos.pool_processes import PoolProcesses
 from chaos.processes import children
 from chaos.waiting import wait_for
-from plesio.errors import CannotSend, TaskFailed, UserError
+from plesio.errors import CannotSend, TaskFailed, TokenRefused, UserError, WireError
+from plesio.pool import protocol
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
+from plesio.pool.core import stimuli as s
 from plesio.pool.segments import shares_in
+from plesio.wire.blocking import connect
 
 SAME = f"{Path(__file__).parents[1] / 'scripts' / 'calls.py'}:same"
 WAIT_S = 150.0
@@ -96,6 +100,24 @@ def test_tasks_with_one_key_share_a_result_until_the_last_one_is_forgotten(clien
     del first
     wait_for(lambda: name not in [row["id"] for row in client.ask("tasks", "", WAIT_S)], "it is forgotten", WAIT_S)
     assert client.submit("numpy:sum", second).result(WAIT_S) == MB
+
+
+def test_a_peer_cannot_delete_a_segment_that_a_task_needs(client: Client, pool: PoolProcesses) -> None:
+    client.queue("kept").put(DATA).result(WAIT_S)
+    client._connection.send(protocol.ReleaseSegments((files(pool.folder)[0].name, "../journal.db")))
+    with client.queue("kept").get(WAIT_S) as value:
+        assert value == DATA and (pool.folder / "journal.db").exists()
+
+
+def test_a_peer_needs_the_token_and_keeps_to_its_role_and_name(pool: PoolProcesses) -> None:
+    with pytest.raises(TokenRefused):
+        connect("127.0.0.1", pool.port, "wrong", "client", answer_s=WAIT_S, kind="bulk")
+    for forbidden in (s.Finished("far.0", "", (), (), 0.0), s.AckResults("b" * 16, ())):
+        with contextlib.closing(connect("127.0.0.1", pool.port, pool.token, "client", answer_s=WAIT_S)) as channel:
+            channel.send(protocol.encode(s.ClientUp("a" * 16)))
+            channel.send(protocol.encode(forbidden))
+            with pytest.raises(WireError):
+                wait_for(lambda: channel.wait(0.0) is None, "the pool closes the connection", WAIT_S)
 
 
 def test_a_refused_task_leaves_no_segment(client: Client) -> None:

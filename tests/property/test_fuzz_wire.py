@@ -42,7 +42,7 @@ def test_deep_nesting_is_refused(nest: bytes) -> None:
             with pytest.raises(WireError):
                 m.decode(direction, tail)
     with pytest.raises(WireError):
-        read_greeting(b"\x82\xa1v\x01\xa1x" + nest * 4000)
+        read_greeting(b"\x82\xa1v\x02\xa1x" + nest * 4000)
 
 
 def test_a_message_that_claims_billions_of_entries_is_refused_at_once() -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from plesio.errors import PlesioError, WireError
 from plesio.wire.frames import BEFORE_AUTH, HEADER, Limits, lengths
-from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, greeting, read_reply, set_options
+from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, ClientHandshake, set_options
 from plesio.wire.polling import AdaptivePoller
 
 if TYPE_CHECKING:
@@ -192,8 +192,11 @@ def connect(
             sock = _wrapped(sock, tls, where)
         sock.settimeout(answer_s)
         channel = BlockingChannel(sock)
-        channel.send(greeting(token, role, kind))
-        read_reply(_first_message(channel, where, answer_s), where)
+        handshake = ClientHandshake(token, role, kind, where, tls is not None and not local)
+        frame: bytes | None = handshake.greeting
+        while frame is not None:
+            channel.send(frame)
+            frame = handshake.answer(_next_message(channel, where, answer_s))
         channel.limits = LIMITS
         sock.settimeout(SEND_S)
         if kind == "control" and (tls is None or local):
@@ -207,7 +210,7 @@ def connect(
         raise
 
 
-def _first_message(channel: BlockingChannel, where: str, timeout_s: float) -> bytes:
+def _next_message(channel: BlockingChannel, where: str, timeout_s: float) -> bytes:
     bodies: list[bytes] = []
     while not bodies:
         if not channel.ready(timeout_s):

@@ -18,7 +18,7 @@ from typing import Any
 
 from plesio.errors import PlesioError, TlsRefused, WireError
 from plesio.wire.frames import BEFORE_AUTH, FrameReader, Limits, header
-from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROTOCOL_VERSION, greeting, read_reply, set_options
+from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROTOCOL_VERSION, ClientHandshake, set_options
 from plesio.wire.tls import Tls, explain
 from plesio.wire.tls_listener import IncomingConnection
 
@@ -51,6 +51,7 @@ class Channel(IncomingConnection):
         self.role = ""
         self.kind = ""
         self.peer = ""
+        self.encrypted = False
         self.bytes_sent = 0
         self.bytes_received = 0
         self._reader = FrameReader(limits or Limits())
@@ -71,15 +72,16 @@ class Channel(IncomingConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
+        self.encrypted = transport.get_extra_info("sslcontext") is not None
         sock = transport.get_extra_info("socket")
         if sock is not None:
             set_options(sock)
-            if transport.get_extra_info("sslcontext") is None and hasattr(os, "writev"):
+            if not self.encrypted and hasattr(os, "writev"):
                 self._direct_fd = sock.fileno()
         address = transport.get_extra_info("peername")
         self.peer = str(address[0] if address else "this machine")  # no port: it changes with each connection
         # asyncio must call `pause_writing` when it holds unsent data. Over TLS this needs high=1: 0 would always pause.
-        transport.set_write_buffer_limits(high=0 if transport.get_extra_info("sslcontext") is None else 1, low=0)
+        transport.set_write_buffer_limits(high=1 if self.encrypted else 0, low=0)
         if self._aborted:
             transport.abort()
 
@@ -290,14 +292,19 @@ async def connect(
     TlsRefused when one side does not trust the other's certificate, or when only one side uses TLS.
     """
     server = f"{host}:{port}"
+    handshake = ClientHandshake(token, role, kind, server, tls is not None)
     accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def on_reply(channel: Channel, body: bytes, payload: memoryview | None) -> None:
         try:
-            channel.version = read_reply(body, server)
+            if (answer := handshake.answer(body)) is not None:
+                channel.send(answer)
+                return
         except PlesioError as error:
             fail(error)
+            channel.abort()
             return
+        channel.version = handshake.version
         channel.on_message, channel.on_close = on_message, on_close
         channel.accept_frames(Limits())
         if not accepted.done():
@@ -316,7 +323,7 @@ async def connect(
     channel = await _open(host, port, lambda: Channel(on_reply, on_lost, BEFORE_AUTH), tls)
     channel.role, channel.kind = role, kind
     try:
-        channel.send(greeting(token, role, kind))
+        channel.send(handshake.greeting)
         await asyncio.wait_for(accepted, AUTH_DEADLINE_S)
     except TimeoutError as error:
         channel.abort()

@@ -1,7 +1,15 @@
-"""The first frames of a connection: the client's greeting with its token and protocol version, and the server's reply."""
+"""The first frames of a connection. Both sides agree on a protocol version, and prove that they have the token.
+
+    client: Greeting      server: GreetingReply with a challenge
+    client: its proof     server: GreetingReply with its proof
+
+The token itself is never sent. See docs/decisions/0018-token-proofs.md.
+"""
 
 from __future__ import annotations
 
+import hmac
+import os
 import socket
 from typing import Any
 
@@ -9,9 +17,10 @@ import msgspec
 
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused, WireError
 
-PROTOCOL_VERSION = 1
-OLDEST_VERSION = 1  # the oldest protocol version that is still supported
+PROTOCOL_VERSION = 2
+OLDEST_VERSION = 2  # the oldest protocol version that is still supported
 KINDS = ("control", "bulk", "beat")  # kinds of channels: for messages, for tensors, for heartbeats
+NONCE_BYTES = 16
 AUTH_DEADLINE_S = 5.0
 CONNECT_S = 5.0
 DEAD_S = 15.0  # a connection counts as lost when the peer's machine has not answered for this time
@@ -21,7 +30,7 @@ class Greeting(msgspec.Struct, frozen=True):
     """The first frame that a client sends. The client supports the protocol versions `oldest` to `v`."""
 
     v: int
-    token: str
+    nonce: bytes
     role: str
     kind: str
     oldest: int = OLDEST_VERSION
@@ -57,7 +66,7 @@ def read_greeting(body: bytes) -> Greeting:
 
 
 class GreetingReply(msgspec.Struct, frozen=True):
-    """The first frame of the server. `v`: the protocol version of this connection."""
+    """An answer of the server during the handshake. `v`: the protocol version of this connection."""
 
     ok: bool
     error: str = ""
@@ -65,15 +74,47 @@ class GreetingReply(msgspec.Struct, frozen=True):
     wants_tls: bool = False
     wrong_version: bool = False
     v: int = PROTOCOL_VERSION
+    challenge: bytes = b""
+    proof: bytes = b""
 
 
-def greeting(token: str, role: str, kind: str) -> bytes:
-    """Encode the greeting of a client. `kind`: one of KINDS."""
-    return msgspec.msgpack.encode(Greeting(PROTOCOL_VERSION, token, role, kind))
+def proof(token: str, side: str, greeting: bytes, challenge: bytes, encrypted: bool) -> bytes:
+    """Return the proof that `side` ("client" or "server") has the token. It is valid for one connection only.
+
+    `encrypted`: whether the connection uses TLS. So a proof that was sent without TLS opens no server with TLS.
+    """
+    return hmac.digest(token.encode(), msgspec.msgpack.encode((side, greeting, challenge, encrypted)), "sha256")
 
 
-def read_reply(body: bytes, server: str) -> int:
-    """Decode the server's reply, and return the connection's protocol version. Raises AccessRefused or WireError."""
+class ClientHandshake:
+    """The client's side of a handshake: send `greeting`, then pass each frame of the server to `answer`.
+
+    `kind`: one of KINDS. `server`: the server's address, for error messages.
+    """
+
+    def __init__(self, token: str, role: str, kind: str, server: str, encrypted: bool) -> None:
+        self.greeting = msgspec.msgpack.encode(Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind))
+        self.version = PROTOCOL_VERSION
+        self._token = token
+        self._server = server
+        self._encrypted = encrypted
+        self._expected = b""  # the server's proof, once its challenge is known
+
+    def answer(self, body: bytes) -> bytes | None:
+        """Return the next frame to send, or None if the handshake is complete. Raises AccessRefused or WireError."""
+        reply = _read_reply(body, self._server)
+        if not self._expected:
+            self._expected = proof(self._token, "server", self.greeting, reply.challenge, self._encrypted)
+            return proof(self._token, "client", self.greeting, reply.challenge, self._encrypted)
+        if not hmac.compare_digest(reply.proof, self._expected):
+            raise TokenRefused(
+                f"{self._server} does not have the token, so it is not your run or pool; check the address"
+            )
+        self.version = reply.v
+        return None
+
+
+def _read_reply(body: bytes, server: str) -> GreetingReply:
     try:
         reply = msgspec.msgpack.decode(body, type=GreetingReply)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -84,7 +125,7 @@ def read_reply(body: bytes, server: str) -> int:
         raise ProtocolRefused(f"{server}: {reply.error}")
     if not reply.ok:
         raise TokenRefused(reply.error) if reply.wrong_token else WireError(reply.error)
-    return reply.v
+    return reply
 
 
 def set_options(sock: Any) -> None:

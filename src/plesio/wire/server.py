@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import hmac
+import os
 import socket
 from collections.abc import Callable
 
@@ -13,7 +14,16 @@ import msgspec
 from plesio.errors import PortInUse, ProtocolRefused, UserError, WireError
 from plesio.wire.channel import CLOSE_S, Channel, OnClose, OnMessage
 from plesio.wire.frames import BEFORE_AUTH, Limits
-from plesio.wire.handshake import AUTH_DEADLINE_S, KINDS, Greeting, GreetingReply, agree, read_greeting
+from plesio.wire.handshake import (
+    AUTH_DEADLINE_S,
+    KINDS,
+    NONCE_BYTES,
+    Greeting,
+    GreetingReply,
+    agree,
+    proof,
+    read_greeting,
+)
 from plesio.wire.tls import Tls
 from plesio.wire.tls_listener import IncomingConnection, TlsListener
 
@@ -28,6 +38,7 @@ class Server:
         on_refused: Callable[[str, str], None], max_connections: int, auth_deadline_s: float,
     ) -> None:  # fmt: skip
         self.token = token
+        self.role_tokens: dict[str, str] = {}
         self.on_channel = on_channel
         self.on_message = on_message
         self.on_close = on_close
@@ -75,23 +86,29 @@ class Server:
             self._refuse(channel, str(error))
             return
         channel.version = agree(greeting.v, greeting.oldest)
-        if not hmac.compare_digest(greeting.token.encode(), self.token.encode()):
+        token, challenge = self.role_tokens.get(greeting.role, self.token), os.urandom(NONCE_BYTES)
+        expected, own = (proof(token, side, body, challenge, channel.encrypted) for side in ("client", "server"))
+        channel.on_message = lambda channel, given, _: self._on_proof(channel, greeting, given, expected, own)
+        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, challenge=challenge)))
+
+    def _on_proof(self, channel: Channel, greeting: Greeting, given: bytes, expected: bytes, own: bytes) -> None:
+        if not hmac.compare_digest(given, expected):
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
             return
         if greeting.kind not in KINDS:
             self._refuse(channel, f"{greeting.kind!r} is not a kind of channel; the kinds are {KINDS}")
             return
-        self._welcome(channel, greeting)
+        self._welcome(channel, greeting, own)
 
-    def _welcome(self, channel: Channel, greeting: Greeting) -> None:
+    def _welcome(self, channel: Channel, greeting: Greeting, own_proof: bytes) -> None:
         self._stop_timer(channel)
         channel.accept_frames(Limits())
         channel.role, channel.kind = greeting.role, greeting.kind
         channel.on_message, channel.on_close, channel.on_invalid = self._on_first_message, self._on_closed, None
         self.channels.add(channel)
         self.silent[channel] = None
-        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version)))
+        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof)))
         self.on_channel(channel)
 
     def _on_first_message(self, channel: Channel, body: bytes, payload: memoryview | None) -> None:
@@ -172,16 +189,18 @@ async def serve(
     max_connections: int = MAX_SILENT,
     auth_deadline_s: float = AUTH_DEADLINE_S,
     tls: Tls | None = None,
+    role_tokens: dict[str, str] | None = None,
 ) -> Server:
     """Start a server on `where`: a bound socket, or (host, port). Port 0 means any free port, see `Server.address`.
 
     `on_channel` gets each authenticated channel. `on_message` and `on_close`: see `Channel`. If `tls` is given, all
     connections must use TLS. `on_refused(peer, reason)` is called when a client is refused, and when its connection
-    ends with a WireError. The reason never contains the token.
+    ends with a WireError. The reason never contains the token. `role_tokens`: for these roles, it replaces `token`.
 
     Raises PortInUse when the port is in use, and UserError for other problems with the address.
     """
     server = Server(token, on_channel, on_message, on_close, on_refused, max_connections, auth_deadline_s)
+    server.role_tokens = role_tokens or {}
     loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
         server.listener = _tls_listener(where, server, tls) or await loop.create_server(server.accept, sock=where)

@@ -1,0 +1,116 @@
+"""An attacker between a client and a server never sees the token, and cannot use what it sees."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from plesio.cli import cert
+from plesio.errors import TlsRefused, TokenRefused
+from plesio.wire import blocking, channel
+from plesio.wire.frames import HEADER, header
+from plesio.wire.server import serve
+from plesio.wire.tls import Tls, load
+
+TOKEN = "a secret of the test"
+WAIT_S = 150.0
+Answer = Callable[[bytes], Awaitable[bytes]]
+
+
+def ignore(*_: Any) -> None:
+    pass
+
+
+@pytest.fixture(params=["asyncio", "blocking"])
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+async def read(reader: asyncio.StreamReader) -> bytes:
+    return await reader.readexactly(HEADER.unpack(await reader.readexactly(HEADER.size))[0])
+
+
+@contextlib.asynccontextmanager
+async def real_server(tls: Tls | None = None, context: Any = None) -> AsyncIterator[Answer]:
+    """Yield a function that sends a frame to a real server, and returns its answer."""
+    server = await serve(("127.0.0.1", 0), token=TOKEN, on_channel=ignore, on_message=ignore, on_close=ignore, tls=tls)
+    reader, writer = await asyncio.open_connection(*server.address, ssl=context)
+
+    async def answer(body: bytes) -> bytes:
+        writer.write(header(len(body), 0) + body)
+        return await read(reader)
+
+    try:
+        yield answer
+    finally:
+        writer.close()
+        await server.close()
+
+
+async def connect_to(answer: Answer, kind: str, seen: list[bytes]) -> None:
+    """Connect a client without TLS to the attacker, which records the client's frames and answers them."""
+
+    async def attack(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
+            while True:
+                seen.append(await read(reader))
+                body = await answer(seen[-1])
+                writer.write(header(len(body), 0) + body)
+
+    with contextlib.closing(await asyncio.start_server(attack, "127.0.0.1", 0)) as attacker:
+        address = attacker.sockets[0].getsockname()
+        if kind == "blocking":
+            (await asyncio.to_thread(blocking.connect, *address, TOKEN, "client")).close()
+        else:
+            (await channel.connect(*address, TOKEN, "client", "control", ignore, ignore)).close()
+
+
+def test_a_recorded_handshake_has_no_token_and_cannot_be_replayed(kind: str) -> None:
+    async def main() -> None:
+        seen: list[bytes] = []
+        async with real_server() as answer:
+            await connect_to(answer, kind, seen)
+        assert TOKEN.encode() not in b"".join(seen)
+        async with real_server() as answer:
+            replies = [msgspec.msgpack.decode(await answer(body)) for body in seen]
+        assert replies[-1]["wrong_token"] and not any(reply["proof"] for reply in replies)
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_a_client_that_forgets_tls_gives_away_neither_the_token_nor_access(kind: str, tmp_path: Path) -> None:
+    cert.make(tmp_path / "certs", ["a"], [], 1)
+    tls = load(f"{tmp_path}/certs/a.pem,{tmp_path}/certs/a-key.pem", serves=True)
+
+    async def main() -> None:
+        for context, error in ((None, TlsRefused), (tls.client, TokenRefused)):  # the second attacker adds TLS itself
+            seen: list[bytes] = []
+            async with real_server(tls, context) as answer:
+                with pytest.raises(error):
+                    await connect_to(answer, kind, seen)
+            assert seen and TOKEN.encode() not in b"".join(seen)
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_the_role_cannot_be_changed_on_the_way(kind: str) -> None:
+    async def main() -> None:
+        async with real_server() as answer:
+            with pytest.raises(TokenRefused):
+                await connect_to(lambda body: answer(body.replace(b"client", b"viewer")), kind, [])
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_a_server_without_the_token_is_refused(kind: str) -> None:
+    async def mirror(body: bytes) -> bytes:
+        return msgspec.msgpack.encode({"ok": True, "proof": body})
+
+    with pytest.raises(TokenRefused, match="does not have the token"):
+        asyncio.run(asyncio.wait_for(connect_to(mirror, kind, []), WAIT_S))
