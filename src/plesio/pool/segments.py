@@ -18,6 +18,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import LARGE_VALUE, client_of, task_id
 from plesio.pool.core.state import DurablePool
 from plesio.values import Shares, segments
+from plesio.values.layout import NO_SEGMENT, PREFIX
 
 FOLDER = "segments"  # a folder inside the pool's folder
 LIMIT_BYTES = 1 << 60  # only the disk limits the segments of a pool
@@ -33,7 +34,7 @@ def segments_of(values: Iterable[bytes]) -> list[str]:
     """Return the names of the segments of these encoded values. Skip invalid values."""
     names: list[str] = []
     for data in values:
-        if data[:1] == LARGE_VALUE:
+        if data[:1] == LARGE_VALUE and not data.startswith(NO_SEGMENT, PREFIX.size):
             with contextlib.suppress(ValueRefused):
                 names += segments(data)
     return names

@@ -141,21 +141,22 @@ def _assemble(body: bytes, extras: _Extras, shares: SegmentStore | None) -> byte
     ids, buffers = tuple(dict.fromkeys(extras[0])), extras[1]
     if len(buffers) > MAX_BUFFERS:
         raise CannotSend(f"a value with more than {MAX_BUFFERS} arrays cannot be sent; join them into larger arrays")
-    as_bytes = tuple([number for number, buffer in enumerate(buffers) if type(buffer) is bytes])
-    views = [memoryview(buffer) for buffer in buffers]
-    segment, body_is_buffer = "", False
-    if shares is not None and len(body) + sum(map(len, views)) >= THRESHOLD_BYTES:
-        if body_is_buffer := len(body) > INLINE_BYTES:
-            views.append(memoryview(body))
-            body = b""
-        segment = shares.put(views)
+    shared = shares is not None and len(body) + sum(map(len, buffers)) >= THRESHOLD_BYTES
+    if body_is_buffer := shared and len(body) > INLINE_BYTES:
+        buffers, body = [*buffers, memoryview(body)], b""
     places: list[layout.BufferPlace] = []
     pieces: list[bytes | memoryview] = []
-    for offset, view in zip(layout.offsets(views), views, strict=False):
-        places.append((bool(segment), offset, len(view)))
-        if not segment:
-            pieces += (view, bytes(-len(view) % layout.ALIGNMENT))
-    head = _pack(layout.EncodedHead(layout.VERSION, ids, segment, tuple(places), as_bytes, body_is_buffer))
+    as_bytes, end = [], 0
+    for buffer in buffers:  # the places are those of `layout.offsets`
+        if type(buffer) is bytes:
+            as_bytes.append(len(places))
+        padding = -len(buffer) % layout.ALIGNMENT
+        places.append((shared, end, len(buffer)))
+        end += len(buffer) + padding
+        if not shared:
+            pieces += (buffer, bytes(padding))
+    segment = shares.put([memoryview(buffer) for buffer in buffers]) if shares is not None and shared else ""
+    head = _pack(layout.EncodedHead(layout.VERSION, ids, segment, tuple(places), tuple(as_bytes), body_is_buffer))
     start = layout.PREFIX.size + len(head) + len(body)
     return b"".join(
         (layout.PREFIX.pack(layout.ESCAPE, len(head), len(body)), head, body, bytes(-start % layout.ALIGNMENT), *pieces)

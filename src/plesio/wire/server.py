@@ -8,6 +8,7 @@ import hmac
 import os
 import socket
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -116,7 +117,7 @@ class Server:
         channel.on_message = self.on_message
         self.on_message(channel, body, payload)
 
-    def _refuse(self, channel: Channel, reason: str, **flags: bool) -> None:
+    def _refuse(self, channel: Channel, reason: str, **flags: Any) -> None:
         """Send the client the reason and close the channel. `flags`: fields of GreetingReply."""
         self._stop_timer(channel)
         self.on_refused(channel.peer, reason)
