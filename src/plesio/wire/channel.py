@@ -18,7 +18,7 @@ from typing import Any
 
 from plesio.errors import PlesioError, TlsRefused, WireError
 from plesio.wire.frames import BEFORE_AUTH, FrameReader, Limits, header
-from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROTOCOL_VERSION, greeting, read_reply, set_options
+from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROTOCOL_VERSION, ClientHandshake, set_options
 from plesio.wire.tls import Tls, explain
 from plesio.wire.tls_listener import IncomingConnection
 
@@ -51,6 +51,7 @@ class Channel(IncomingConnection):
         self.role = ""
         self.kind = ""
         self.peer = ""
+        self.encrypted = False
         self.bytes_sent = 0
         self.bytes_received = 0
         self._reader = FrameReader(limits or Limits())
@@ -71,15 +72,16 @@ class Channel(IncomingConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
+        self.encrypted = transport.get_extra_info("sslcontext") is not None
         sock = transport.get_extra_info("socket")
         if sock is not None:
             set_options(sock)
-            if transport.get_extra_info("sslcontext") is None and hasattr(os, "writev"):
+            if not self.encrypted and hasattr(os, "writev"):
                 self._direct_fd = sock.fileno()
         address = transport.get_extra_info("peername")
         self.peer = str(address[0] if address else "this machine")  # no port: it changes with each connection
         # asyncio must call `pause_writing` when it holds unsent data. Over TLS this needs high=1: 0 would always pause.
-        transport.set_write_buffer_limits(high=0 if transport.get_extra_info("sslcontext") is None else 1, low=0)
+        transport.set_write_buffer_limits(high=1 if self.encrypted else 0, low=0)
         if self._aborted:
             transport.abort()
 
@@ -129,8 +131,10 @@ class Channel(IncomingConnection):
     def send(self, body: bytes, payload: Buffer | None = None) -> None:
         """Send a frame without waiting. While a bulk frame is being sent, other frames are queued.
 
-        Raises WireError if the channel is closed. If more than QUEUE_BYTES wait to be sent, closes it and raises WireError.
+        Raises WireError if the channel is closed. If more than QUEUE_BYTES of earlier frames wait to be sent, closes it
+        and raises WireError.
         """
+        self._check_queue()
         view = memoryview(b"" if payload is None else payload).cast("B")
         head = header(len(body), len(view)) + body
         frame: list[Buffer] = [head, view] if view else [head]
@@ -140,7 +144,6 @@ class Channel(IncomingConnection):
         else:
             for part in frame:
                 self._write(part)
-        self._check_queue()
 
     def send_many(self, bodies: list[bytes]) -> None:
         """Send several frames without payloads in one write. See `send`."""
@@ -148,8 +151,12 @@ class Channel(IncomingConnection):
             for body in bodies:
                 self.send(body)
             return
-        self._write(b"".join([part for body in bodies for part in (header(len(body), 0), body)]))
         self._check_queue()
+        self._write(b"".join([part for body in bodies for part in (header(len(body), 0), body)]))
+
+    async def drain(self) -> None:
+        """Wait until the system has taken the data that asyncio holds, or until the channel is closed."""
+        await self._drained.wait()
 
     def undelivered_bytes(self) -> int:
         """Return how many bytes the peer's machine has not received yet, or `unsent_bytes` if the system cannot tell."""
@@ -243,7 +250,9 @@ class Channel(IncomingConnection):
     @property
     def unsent_bytes(self) -> int:
         """How many bytes wait in this process to be sent. Bytes in the system's buffers do not count."""
-        return self._queued_bytes + (self._transport.get_write_buffer_size() if self._transport is not None else 0)
+        if self._transport is None or self._aborted or self._closed.is_set():  # a closed TLS transport cannot tell
+            return 0
+        return self._queued_bytes + self._transport.get_write_buffer_size()
 
     def receive_into(self, buffer_for: Callable[[bytes, int], memoryview | None]) -> None:
         """Receive payloads into the memory that `buffer_for` returns; see FrameReader."""
@@ -283,14 +292,19 @@ async def connect(
     TlsRefused when one side does not trust the other's certificate, or when only one side uses TLS.
     """
     server = f"{host}:{port}"
+    handshake = ClientHandshake(token, role, kind, server, tls is not None)
     accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def on_reply(channel: Channel, body: bytes, payload: memoryview | None) -> None:
         try:
-            channel.version = read_reply(body, server)
+            if (answer := handshake.answer(body)) is not None:
+                channel.send(answer)
+                return
         except PlesioError as error:
             fail(error)
+            channel.abort()
             return
+        channel.version = handshake.version
         channel.on_message, channel.on_close = on_message, on_close
         channel.accept_frames(Limits())
         if not accepted.done():
@@ -309,7 +323,7 @@ async def connect(
     channel = await _open(host, port, lambda: Channel(on_reply, on_lost, BEFORE_AUTH), tls)
     channel.role, channel.kind = role, kind
     try:
-        channel.send(greeting(token, role, kind))
+        channel.send(handshake.greeting)
         await asyncio.wait_for(accepted, AUTH_DEADLINE_S)
     except TimeoutError as error:
         channel.abort()

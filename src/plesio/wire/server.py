@@ -5,15 +5,26 @@ from __future__ import annotations
 import asyncio
 import errno
 import hmac
+import os
 import socket
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
 from plesio.errors import PortInUse, ProtocolRefused, UserError, WireError
 from plesio.wire.channel import CLOSE_S, Channel, OnClose, OnMessage
 from plesio.wire.frames import BEFORE_AUTH, Limits
-from plesio.wire.handshake import AUTH_DEADLINE_S, KINDS, Greeting, GreetingReply, agree, read_greeting
+from plesio.wire.handshake import (
+    AUTH_DEADLINE_S,
+    KINDS,
+    NONCE_BYTES,
+    Greeting,
+    GreetingReply,
+    agree,
+    proof,
+    read_greeting,
+)
 from plesio.wire.tls import Tls
 from plesio.wire.tls_listener import IncomingConnection, TlsListener
 
@@ -76,23 +87,29 @@ class Server:
             self._refuse(channel, str(error))
             return
         channel.version = agree(greeting.v, greeting.oldest)
-        if not hmac.compare_digest(greeting.token.encode(), self.role_tokens.get(greeting.role, self.token).encode()):
+        token, challenge = self.role_tokens.get(greeting.role, self.token), os.urandom(NONCE_BYTES)
+        expected, own = (proof(token, side, body, challenge, channel.encrypted) for side in ("client", "server"))
+        channel.on_message = lambda channel, given, _: self._on_proof(channel, greeting, given, expected, own)
+        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, challenge=challenge)))
+
+    def _on_proof(self, channel: Channel, greeting: Greeting, given: bytes, expected: bytes, own: bytes) -> None:
+        if not hmac.compare_digest(given, expected):
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
             return
         if greeting.kind not in KINDS:
             self._refuse(channel, f"{greeting.kind!r} is not a kind of channel; the kinds are {KINDS}")
             return
-        self._welcome(channel, greeting)
+        self._welcome(channel, greeting, own)
 
-    def _welcome(self, channel: Channel, greeting: Greeting) -> None:
+    def _welcome(self, channel: Channel, greeting: Greeting, own_proof: bytes) -> None:
         self._stop_timer(channel)
         channel.accept_frames(Limits())
         channel.role, channel.kind = greeting.role, greeting.kind
         channel.on_message, channel.on_close, channel.on_invalid = self._on_first_message, self._on_closed, None
         self.channels.add(channel)
         self.silent[channel] = None
-        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version)))
+        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof)))
         self.on_channel(channel)
 
     def _on_first_message(self, channel: Channel, body: bytes, payload: memoryview | None) -> None:
@@ -100,7 +117,7 @@ class Server:
         channel.on_message = self.on_message
         self.on_message(channel, body, payload)
 
-    def _refuse(self, channel: Channel, reason: str, **flags: bool) -> None:
+    def _refuse(self, channel: Channel, reason: str, **flags: Any) -> None:
         """Send the client the reason and close the channel. `flags`: fields of GreetingReply."""
         self._stop_timer(channel)
         self.on_refused(channel.peer, reason)

@@ -86,10 +86,13 @@ class Client(concurrent.futures.Executor):
         for schedule in self._schedules:
             schedule.stop()
 
-    def close(self) -> None:
-        """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client."""
+    def close(self, *, keep_results: bool = False) -> None:
+        """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
+
+        The pool deletes the large results that this client has received, unless `keep_results` is true.
+        """
         self._stop_schedules()
-        self._connection.close()
+        self._connection.close(keep_results)
 
     def submit(  # type: ignore[override]
         self,

@@ -26,6 +26,7 @@ from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.requirements import QUERY, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import stimuli as s
+from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context
 from plesio.values import Shares
 from plesio.wire.blocking import BlockingChannel
@@ -49,7 +50,8 @@ class PoolConnection:
     def __init__(self, address: Address, shares: Shares | None = None, resubmit: bool = True) -> None:
         self.address = address
         self._session = secrets.token_hex(16)
-        self.submitter = TaskSubmitter(self, self._session, shares, resubmit)
+        self.large = ClientValues(address, address.tls, shares, self._on_fetched)
+        self.submitter = TaskSubmitter(self, self._session, self.large, resubmit)
         self.consumer = MessageConsumer(self, self._session)
         self.locks = LockRequests(self, self._session)
         self.requirements = RequirementWatch()
@@ -212,7 +214,12 @@ class PoolConnection:
             with self._received:
                 self._received.notify_all()
 
+    def _on_fetched(self, results: Any) -> None:
+        self.submitter.receive(results)
+        self._send((m.Query(0, "waiting"),))  # the answer wakes the thread that waits at the socket
+
     def _handle(self, message: Any) -> None:
+        message = self.large.receive(message)
         if self.submitter.receive(message) or self.consumer.receive(message) or self.locks.receive(message):
             return
         if isinstance(message, m.QueryReply) and message.number in self._queries:
@@ -257,10 +264,9 @@ class PoolConnection:
         return self._closed
 
     def _hello(self) -> s.ClientUp:
-        same_host = self.submitter.shares is not None
-        return s.ClientUp(self._session, same_host, self.consumer.messages.unsettled(), self.address.in_task)
+        return s.ClientUp(self._session, self.large.same_host, self.consumer.messages.unsettled(), self.address.in_task)
 
-    def close(self) -> None:
+    def close(self, keep_results: bool = False) -> None:
         """Release all locks, wait up to CLOSE_S seconds for the pool's confirmations, and disconnect."""
         if self._closed:
             return
@@ -277,6 +283,10 @@ class PoolConnection:
             print(
                 f"plesio: {submissions.unconfirmed} tasks or messages may be lost: {why}", file=sys.stderr, flush=True
             )
+        for id in () if keep_results else tuple(self.large.received):
+            self.submitter.release(id, True)
+        self.flush()
+        self.large.close(lambda: self.ask("waiting"), CLOSE_S)
         self._closed = True
         self._wake.set()
         if self._channel is not None:

@@ -15,7 +15,7 @@ import msgspec
 from plesio.errors import PlesioError, TaskCancelled, UserError
 from plesio.pool import exceptions
 from plesio.pool.core.options import LARGE_VALUE, name_of
-from plesio.values import Ref, Shares, decode
+from plesio.values import Ref, SegmentStore, decode
 
 _MISSING = object()
 
@@ -23,7 +23,7 @@ _MISSING = object()
 class FutureOwner(Protocol):
     """The methods of TaskSubmitter that a Future calls."""
 
-    shares: Shares | None
+    shares: SegmentStore
 
     @property
     def token(self) -> str: ...
@@ -66,7 +66,7 @@ class Future(concurrent.futures.Future[Any]):
 
     @property
     def large(self) -> bool:
-        """Whether the result has large arrays or tensors. Such a result is deleted once no Future refers to it."""
+        """Whether the result is large, or has large arrays. Such a result is deleted once no Future refers to it."""
         return self._data is not None and self._data[:1] == LARGE_VALUE
 
     @property

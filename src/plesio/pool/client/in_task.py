@@ -20,7 +20,7 @@ class TaskClient(Client):
 
     _open = True
 
-    def close(self) -> None:
+    def close(self, *, keep_results: bool = False) -> None:
         """Disconnect if this is the slot's last open client."""
         global _clients
         self._stop_schedules()
@@ -31,7 +31,7 @@ class TaskClient(Client):
             _clients -= 1
             last = _clients == 0
         if last:
-            super().close()
+            super().close(keep_results=keep_results)
         else:
             self._connection.flush()
 
