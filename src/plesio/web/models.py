@@ -8,8 +8,7 @@ from typing import Annotated, Any, Literal
 from fastapi import Path
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WrapValidator
 
-from plesio.pool.core.options import DEFAULT_QUEUE, MAX_NAME, MAX_PRIORITY
-from plesio.pool.core.transaction import RESERVED
+from plesio.pool.core.options import DEFAULT_QUEUE, MAX_NAME, MAX_PRIORITY, RESERVED
 
 MAX_WAIT_S = 60.0  # the largest `wait_s` of one request; to wait longer, a client sends another request
 MAX_S = 1e8  # the largest `delay_s` and `timeout_s`

@@ -3,12 +3,12 @@
 # prints: [0, 1, 4, 9]
 # prints: caught division by zero
 import joblib
-import plesio.integrations.joblib
 from sklearn.datasets import load_iris
 from sklearn.model_selection import cross_val_score
 from sklearn.tree import DecisionTreeClassifier
 
 import plesio
+import plesio.integrations.joblib
 
 x, y = load_iris(return_X_y=True)
 tree = DecisionTreeClassifier(random_state=0)
