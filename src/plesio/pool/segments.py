@@ -109,10 +109,10 @@ class Segments:
 
     def _apply(self, fact: f.AnyFact, unused: list[str]) -> None:
         if isinstance(fact, f.TasksSubmitted):
-            for n, data in enumerate(fact.args, fact.first):
+            for n, data in enumerate(fact.args, fact.first) if segments_of(fact.args) else ():
                 self._add(self.args, task_id(fact.client, n), data)
         elif isinstance(fact, f.TasksDone):
-            for id, data in zip(fact.ids, fact.results, strict=True):
+            for id, data in zip(fact.ids, fact.results, strict=True) if segments_of(fact.results) else ():
                 self._add(self.results, id, data)
             self._remove(self.args, fact.ids, unused)
         elif isinstance(fact, f.Published):
