@@ -72,3 +72,8 @@ def test_the_generated_pages_are_current() -> None:
     for page, text in generate.pages().items():
         found = (ROOT / "docs/reference" / page).read_text()
         assert found == text, f"docs/reference/{page} is old; run `python docs/reference/generate.py`"
+
+
+def test_each_claim_about_security_names_a_test_that_exists() -> None:
+    links = re.findall(r'\[test\]\(\.\./(\S+) "(\w+)"\)', (ROOT / "docs/security.md").read_text())
+    assert len(links) > 20 and not [name for file, name in links if f"def {name}(" not in (ROOT / file).read_text()]

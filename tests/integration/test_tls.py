@@ -15,7 +15,10 @@ from typing import Any
 import pytest
 
 from chaos.waiting import free_port, wait_for
+from plesio.errors import TokenRefused
 from plesio.training.reports.events import read_events
+from plesio.wire import blocking
+from plesio.wire.tls import load
 
 PLESIO = [sys.executable, "-m", "plesio"]
 SCRIPT = Path(__file__).parents[1] / "scripts" / "tiny.py"
@@ -176,3 +179,14 @@ def test_a_run_with_unusable_files_starts_nothing(folder: Path) -> None:
     os.chmod(folder / "certs" / "trainer-key.pem", 0o644)
     refused(plesio(folder, *words, "--tls", certificate("trainer"), str(SCRIPT)), "chmod 600")
     assert not (folder / "runs").exists()
+
+
+@pytest.mark.slow
+def test_a_nodes_certificate_and_the_token_grant_no_trusted_role(start: Callable[[str], Run], folder: Path) -> None:
+    run = start(certificate("trainer"))
+    token = (folder / "secret").read_text().strip()
+    tls = load(",".join(str(folder / name) for name in certificate("gpu1").split(",")))
+    blocking.connect("127.0.0.1", run.port, token, "learner", tls, 60.0).close()
+    for role in ("synchronizer", "launcher"):
+        with pytest.raises(TokenRefused):
+            blocking.connect("127.0.0.1", run.port, token, role, tls, 60.0)

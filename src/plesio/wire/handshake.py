@@ -3,7 +3,7 @@
     client: Greeting      server: GreetingReply with a challenge
     client: its proof     server: GreetingReply with its proof
 
-The token itself is never sent. See docs/decisions/0018-token-proofs.md.
+The token itself is never sent. See docs/decisions/0020-token-proofs.md.
 """
 
 from __future__ import annotations
