@@ -29,7 +29,8 @@ COUNT_SLOTS_S = 5.0  # seconds between two counts of the pool's slots
 RETRIES = 3  # how often the pool retries a task that raises an exception, e.g. because the function's setup fails
 TASK_S = 0.1  # A task gets enough records to take about this long, because the pool needs some time for each task.
 KILLS = frozenset({failures.CRASHED, failures.MEMORY})  # after these failures, a batch is split
-LOSSES = frozenset({failures.LOST, failures.FORGOTTEN})  # after these, a batch is submitted again once, then split
+# After these failures, a batch is submitted once more, and then split.
+LOSSES = frozenset({failures.LOST, failures.FORGOTTEN})
 
 
 class MapStage(msgspec.Struct, frozen=True):
@@ -105,7 +106,7 @@ class TasksInFlight:
         return True
 
     def _limit(self) -> int:
-        """Return how many batches may be unfinished. It grows with the largest span, so that others fit beside it."""
+        """Return how many batches may be unfinished. The limit leaves room for other spans beside the largest span."""
         now_s = time.monotonic()
         if now_s - self._counted_s > COUNT_SLOTS_S:
             with contextlib.suppress(TimeoutError):  # The coordinator is restarting; keep the last count.

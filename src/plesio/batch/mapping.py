@@ -25,12 +25,12 @@ PROGRESS_S = 0.2  # seconds between two reports of the progress
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The progress of a run. `lacks`: required tags that no worker has, such as 'gpu=1'; the run waits for them."""
+    """The progress of a run. `lacks`: required tags that no worker has, such as 'gpu=1'; the run waits for a worker."""
 
     records: int
     dead: int
     fraction: float | None  # how much of the input was read, from 0 to 1; None: its size is unknown
-    rate: float  # records a second
+    rate: float  # records per second
     left_s: float | None  # the estimated seconds until the end; None: unknown
     lacks: str = ""
 
@@ -43,7 +43,7 @@ class Summary(msgspec.Struct, frozen=True):
     parts: int
     seconds: float
     rate: float
-    resumed_from: int  # records that earlier runs had completed
+    resumed_from: int  # number of records that earlier runs had completed
 
 
 def map_records(
@@ -70,8 +70,9 @@ def map_records(
     be written, TaskFailed if a task fails for a reason other than a bad record, and WireError if the pool does not answer.
 
     `fn`: a function or a class at the top of a module, or its name: 'package.module:name' or 'path/to/script.py:name'.
-    If it is a class, each worker process creates one instance, and calls its method setup() once, if it has one. If it has
-    a method batch(records), this is called with lists of records. Otherwise the instance itself is called like a function.
+    If `fn` is a class, each worker process creates one instance, and calls its method setup() once, if it has one. If the
+    class has a method batch(records), this method is called with lists of records. Otherwise the instance itself is called
+    like a function.
     `input`: a file or a folder, on this machine or as a URL, or '-' for stdin.
     `format`: jsonl, text, csv, parquet, files or images. The default follows from the files' names.
     `then`: a second function, which is called for each result of `fn`, converted to JSON and back. Only the results of the
@@ -134,7 +135,7 @@ def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> 
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:
-    """Return the required tags as text if no connected worker has all of them. Otherwise return ''."""
+    """Return '' if a connected worker has all required tags. Otherwise return the requirements as text, e.g. 'gpu=1'."""
     if not requires:
         return ""
     try:

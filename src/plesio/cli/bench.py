@@ -87,7 +87,7 @@ def training(
     out: Annotated[Optional[Path], typer.Option(help="Folder for results.json and report.html with charts.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train a small model with several strategies, and compare how soon it is good. Each machine has a slow link.
+    """Train a small model with several strategies, and compare how soon each reaches a loss. Each machine has a slow link.
 
     The machines are network namespaces, which need root or user namespaces. `--mbps 0` needs neither. A training can last
     --limit-s seconds, and should have this machine for itself.

@@ -33,8 +33,8 @@ def lost(text: str) -> float:
 class Advice(NamedTuple):
     """The codecs that a run uses in addition to the user's codec.
 
-    gradient_uplink: the codec for the learners' gradients; '' means the user's codec. downlink: the codec for versions.
-    message: what to tell the user; may be empty. last_uplink: see RunSpec.
+    `gradient_uplink`: the codec for the learners' gradients; '' means the user's codec. `downlink`: the codec for versions.
+    `message`: what to tell the user; may be empty. `last_uplink`: see RunSpec.
     """
 
     gradient_uplink: str
@@ -44,7 +44,7 @@ class Advice(NamedTuple):
 
 
 def default_codec(schedule: Schedule, over_network: bool) -> str:
-    """Return the codec of a run whose user names none. over_network: whether learners on other machines can join."""
+    """Return the codec of a run whose user names none. `over_network`: whether learners on other machines can join."""
     if schedule.phases[-1].strategy.sends == "gradient":
         return "none"
     return "int4" if over_network else "int8"

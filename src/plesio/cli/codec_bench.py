@@ -21,7 +21,8 @@ ALL = (
     "none", "bf16", "fp16", "int8", "int4", "int2", "nf4", "codebook(16)", "sign", "topk(1/64)", "topk(1/64)+int2",
     "randomk(1/64)", "powersgd(4)", "int8+zstd", "byrole()", "adaptive",
 )  # fmt: skip
-TABLE_VALUES, TABLE_ROUNDS = 1 << 22, 3  # for `plesio codecs`: values in the tensor, and measurements of each codec
+# For `plesio codecs`: the number of values in the tensor, and the number of measurements of each codec.
+TABLE_VALUES, TABLE_ROUNDS = 1 << 22, 3
 COLUMNS = ("codec", "bits", "rel_error", "encode_gbps", "decode_gbps", "encode_ratio", "decode_ratio", "what")
 Row = dict[str, Any]
 

@@ -59,7 +59,7 @@ def make_spec(
 ) -> RunSpec:
     """Make a run's specification from the options of `plesio run`. Raises UserError if an option is wrong.
 
-    script: what `scripts.find` returned. over_network: whether learners on other machines can join.
+    `script`: what `scripts.find` returned. `over_network`: whether learners on other machines can join.
     """
     if "/" in name or name.startswith("."):
         raise UserError(f"--name {name!r} must be a plain folder name, without slashes and without a dot at its start")

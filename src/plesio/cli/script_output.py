@@ -16,7 +16,7 @@ class ScriptOutput:
         self.position = log.stat().st_size if log.exists() else 0
 
     def new_lines(self) -> list[str]:
-        """Return the lines that were written since the last call. Of a progress bar, return only its final state.
+        """Return the lines that were written since the last call. For a progress bar, return only its final state.
 
         The traceback of an error that ended the script is left out, because the command prints the error.
         """

@@ -32,7 +32,7 @@ LOGGED_COLUMNS = 8  # how many of the values that the script has logged are show
 class LiveTable:
     """Shows the newest status of a run, on stderr or stdout. Owned by the command.
 
-    output: the output of a learner's script. It is printed above the table.
+    `output`: the output of a learner's script. It is printed above the table.
     """
 
     def __init__(self, title: str, *, stderr: bool = True, output: ScriptOutput | None = None) -> None:

@@ -77,8 +77,8 @@ class Blocks(Stage, ABC):
     def quantise(self, rows: Tensor, head: Payload, padding: int) -> tuple[Tensor, Tensor]:
         """Quantise rows: (n, block) float32. Returns (scales: (n,) float32, codes: (n, block) uint8).
 
-        The returned scales are rounded as in the payload. head: the first bytes of the payload, with data for all blocks.
-        padding: how many zeros were added to the last row.
+        The returned scales are rounded as in the payload. `head`: the first bytes of the payload, with data for all blocks.
+        `padding`: how many zeros were added to the last row.
         """
 
     @abstractmethod
@@ -94,7 +94,7 @@ class Blocks(Stage, ABC):
 
     @abstractmethod
     def read_compiled(self, loops: Any, rows: list[Any], weight: float | None, head: Payload) -> None:
-        """Decode into `out`. If a weight is given, add weight * values to `out` instead. rows: [scales, codes, out]."""
+        """Decode into `out`. If a weight is given, add weight * values to `out` instead. `rows`: [scales, codes, out]."""
 
     def thresholds(self, head: Payload) -> Tensor | None:
         """Return nf4.thresholds_between(the 16 levels). Return None for quantisers that do not round to 16 levels."""
@@ -108,7 +108,7 @@ class Blocks(Stage, ABC):
         """If the payload begins with levels, set the lowest to -1 and the highest to 1, so that all values are between."""
 
     def dequantise(self, codes: Tensor, scales: Tensor, head: Payload) -> Tensor:
-        """Return the decoded values: (k,) float32. codes: (k,) uint8. scales: (k,), the scale of each code."""
+        """Return the decoded values: (k,) float32. `codes`: (k,) uint8. `scales`: (k,), the scale of each code."""
         return self.levels(head)[codes.int()] * scales
 
     # -- encoding
@@ -137,7 +137,7 @@ class Blocks(Stage, ABC):
     def chunks(self, flat: Tensor, payload: Tensor, at_once: bool) -> Iterator[Chunk]:
         """Split a tensor into chunks. Each Chunk also has the parts of `payload` that the caller must fill.
 
-        at_once: if no copy is needed, put all complete blocks into one chunk, and an incomplete last block into another.
+        `at_once`: if no copy is needed, put all complete blocks into one chunk, and an incomplete last block into another.
         """
         numel, offset = flat.numel(), self._codes_offset(flat.numel())
         scales = payload.numpy()[self.head_bytes : offset].view(np.float32 if self.wide else np.uint16)

@@ -27,8 +27,8 @@ PAIR_CODES = (1, 0, 2, 3)  # int2's codes for -larger, -smaller, +smaller and +l
 class Levels:
     """Rounds each value of a quantiser's blocks at random to the next lower or the next higher level.
 
-    values: (k,) float32, the levels in ascending order. codes: (k,) uint8, the code of each level.
-    own_scales: whether to use the quantiser's own scales. Then values beyond the outer levels are clamped.
+    `values`: (k,) float32, the levels in ascending order. `codes`: (k,) uint8, the code of each level.
+    `own_scales`: whether to use the quantiser's own scales. Then values beyond the outer levels are clamped.
     """
 
     codec: Blocks

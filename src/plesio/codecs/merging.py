@@ -90,6 +90,6 @@ def _adders(
 
 
 def _adder_of_picked(parts: list[StagePayload], at: int, dtype: torch.dtype, weight: float) -> Adder:
-    """Decode a packet's picked values. Return a function that adds them to a piece. at: the picking stage's index."""
+    """Decode a packet's picked values. Return a function that adds them to a piece. `at`: the picking stage's index."""
     inner, side = decode_parts(parts[at + 1 :], dtype), parts[at].data
     return lambda start, piece: parts[at].stage.add_piece(side, inner, start, piece, weight)

@@ -32,7 +32,7 @@ def for_parameter(codec: Codec, name: str, shape: Sequence[int]) -> Codec:
 
 
 def for_flat_parameters(codec: Codec, names: Sequence[str], shapes: Sequence[Sequence[int]]) -> Codec:
-    """Return the codec for a vector of all parameters. names, shapes: one for each parameter, in the vector's order."""
+    """Return the codec for a vector of all parameters. `names`, `shapes`: one for each parameter, in the vector's order."""
     if isinstance(codec, (ErrorFeedback, Zstd)):
         return replace(codec, codec=for_flat_parameters(codec.codec, names, shapes))
     if not codec.by_shape:

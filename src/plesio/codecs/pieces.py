@@ -30,8 +30,8 @@ else:
     from backports import zstd as zstd
 
 # A packet is refused if its pieces decompress to more than the size of the tensor and these extra bytes.
-EXTRA_PIECE_BYTES = 512  # decompressed pieces may exceed the tensor's size by this much per piece, for its header
-EXTRA_VALUE_BYTES = 5  # and by this much per value, which may have a scale and a code
+EXTRA_PIECE_BYTES = 512  # extra bytes allowed per piece, for its header
+EXTRA_VALUE_BYTES = 5  # extra bytes allowed per value, which may have a scale and a code
 _COUNT, _ROW = struct.Struct("<I"), struct.Struct("<QQ")
 
 

@@ -86,8 +86,8 @@ class StageFormat:
     ) -> Adder:
         """Return a function add(start, piece). It adds weight * values of each payload to piece: (k,).
 
-        The function decodes only k values of a payload, from index `start` on. numel: how many values a payload has.
-        dtype: the dtype of decoded values. into: the dtype of the sum, which is on the CPU. plesio does not call this
+        The function decodes only k values of a payload, from index `start` on. `numel`: how many values a payload has.
+        `dtype`: the dtype of decoded values. `into`: the dtype of the sum, which is on the CPU. plesio does not call this
         method if the property `unit` is 0, because then only the whole tensor can be decoded.
         """
         raise NotImplementedError(
@@ -135,7 +135,7 @@ class StageFormat:
         )
 
     def add_piece(self, side: Payload, inner: Tensor, start: int, piece: Tensor, weight: float) -> None:
-        """Add k values of the tensor, from index `start` on, to piece: (k,). start: a multiple of `unit`. See `add`."""
+        """Add k values of the tensor, from index `start` on, to piece: (k,). `start`: a multiple of `unit`. See `add`."""
         raise NotImplementedError(
             f"codec {self!r} must define the method add_piece to decode a part, or its property `unit` must be 0"
         )

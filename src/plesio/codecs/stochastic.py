@@ -37,7 +37,7 @@ class Draws:
 
 @dataclass(frozen=True, repr=False)
 class Stochastic(Stage):
-    """Encodes like the quantiser or cast `inner`, but rounds at random. has_feedback: whether ErrorFeedback uses it."""
+    """Encodes like the quantiser or cast `inner`, but rounds at random. `has_feedback`: whether ErrorFeedback uses it."""
 
     inner: Stage
     seed: int = 0

@@ -12,7 +12,8 @@ from plesio.records import Version
 SUSPICION_FLOOR_S = 2.0  # a process that has been silent for less than this is never suspected of having failed
 SILENCE_FACTOR = 5.0  # a process silent for this many times `deadline_s()` may lose its leases to other processes
 STALL_S = 1.0  # An event loop that did not run for this long has stalled.
-COUNTED_S = 0.2  # how much of the coordinator's stall counts as its peers' silence; with 0, stalls could hide failures
+# At most this many seconds of a coordinator's stall count as silence of its peers. With 0, stalls could hide failures.
+COUNTED_S = 0.2
 
 
 class Heartbeats(msgspec.Struct):
@@ -22,7 +23,8 @@ class Heartbeats(msgspec.Struct):
     interval_s: float = 0.25  # moving average of the time between two heartbeats
     spread_s: float = 0.1  # moving average of how far the time between two heartbeats is from `interval_s`
     base: Version | None = None  # the learner's newest model version, as far as known; None: it has none
-    tokens: float = 0.0  # tokens in the newest full push; a push may be smaller if the learner has run out of units
+    # Number of tokens in the newest full push; a push may be smaller if the learner has run out of units.
+    tokens: float = 0.0
     step_s: float = 0.0  # how long one training step takes, as the learner measured it
     longest_s: float = 0.0  # the longest time between two heartbeats so far
     connected: bool = True  # False after the process's connection was closed, until its next heartbeat

@@ -27,7 +27,7 @@ Future = concurrent.futures.Future[Any]
 class PoolBackend(AutoBatchingMixin, ParallelBackendBase):
     """The backend of `joblib.parallel_config("plesio", client=..., folder=...)`.
 
-    `client`: by default `plesio.connect()`. `folder`: one that the workers can use, too; by default the temporary folder.
+    `client`: by default `plesio.connect()`. `folder`: a folder that workers can also use; by default the temporary folder.
     """
 
     supports_retrieve_callback = True
@@ -49,7 +49,7 @@ class PoolBackend(AutoBatchingMixin, ParallelBackendBase):
         return self._client
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return how many jobs run at once. All slots count as at least 2, because with 1 joblib would not use the pool."""
+        """Return how many jobs run at once. A pool counts as at least 2 slots, because with 1 joblib would not use it."""
         if n_jobs == 0:
             raise ValueError("n_jobs=0 has no meaning; use -1 for all slots of the pool")
         if n_jobs is not None and n_jobs > 0:

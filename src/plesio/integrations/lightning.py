@@ -24,7 +24,7 @@ class PlesioStrategy(SingleDeviceStrategy):
     """Use it as `Trainer(strategy=PlesioStrategy())`. Without `plesio run`, the script trains on one device.
 
     The learners divide the training data. Each one validates on all validation data; the first one saves and logs.
-    run: the result of `plesio.join()`, if the script has called it.
+    `run`: the result of `plesio.join()`, if the script has called it.
     """
 
     def __new__(cls, *args: Any, **kwargs: Any) -> PlesioStrategy:
@@ -74,7 +74,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         for config in self.lr_scheduler_configs:
             if config.interval == "epoch":
                 set_scale(config.scheduler, None)
-            else:  # with `max_steps`, the schedule is as long as one learner's steps; else as all learners' steps
+            else:  # with `max_steps`, the schedule counts one learner's steps; otherwise all learners' steps
                 set_scale(config.scheduler, self.run.script.learners if trainer.max_steps > 0 else 1)
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
@@ -97,7 +97,10 @@ class PlesioStrategy(SingleDeviceStrategy):
             self.run.log(loss=closure_loss)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Tell Lightning's loop whether this is the last batch, and when to validate: it cannot know this learner's part."""
+        """Tell Lightning's loop whether this is the last batch, and when to validate.
+
+        Lightning cannot know how many batches this learner gets.
+        """
         script = self.run.script
         if script is None:
             return

@@ -19,7 +19,7 @@ from plesio.training.run import Run, join
 def attach(trainer: Trainer, run: Run | None = None) -> Run:
     """Let `trainer.train()` take part in the run that started this script. Without `plesio run`, nothing changes.
 
-    The learners divide the training data. The first learner evaluates and saves. run: the result of `plesio.join()`, if
+    The learners divide the training data. The first learner evaluates and saves. `run`: the result of `plesio.join()`, if
     the script has called it. Raises UserError if a setting of the trainer cannot work with several learners.
     """
     run = run if run is not None else join()
@@ -85,7 +85,7 @@ class AttachedTrainer(Trainer):
         batches, script = self._batches_in_epoch, self.run.script
         if batches and script is not None:
             count, accumulated = script.learners, args.gradient_accumulation_steps
-            # optimizer steps of all learners in one epoch
+            # number of optimizer steps of all learners in one epoch
             steps = sum(-(-((batches + n) // count) // accumulated) for n in range(count))
             steps_in_epoch = batches  # the upper limit: a fast learner can train almost all batches
             if args.max_steps > 0:
@@ -120,8 +120,8 @@ class AttachedTrainer(Trainer):
 class RunFlow(DefaultFlowCallback):
     """Decides when a learner's Trainer ends, and when it logs, evaluates and saves.
 
-    It replaces transformers' DefaultFlowCallback. This would end each learner's training after an equal share of the
-    steps, although a fast learner must take more steps than a slow one.
+    It replaces transformers' DefaultFlowCallback. That callback would end each learner's training after an equal share of
+    the steps, although a fast learner must take more steps than a slow one.
     """
 
     def __init__(self, run: Run, callbacks: list[Any]) -> None:

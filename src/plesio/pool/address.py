@@ -17,7 +17,7 @@ from plesio.errors import StoreError
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
 SOCKET = "socket"  # the pool's Unix socket, in the same folder; it is three times as fast as TCP
 BACKLOG = 128
-MIN_FREE_BYTES = 1 << 18  # a disk with less free space is full
+MIN_FREE_BYTES = 1 << 18  # a disk with less free space than this counts as full
 MAX_PATH_BYTES = 100  # if the path of the Unix socket would be longer, the pool uses only TCP
 
 
@@ -105,7 +105,7 @@ def folder_lock(folder: Path) -> Iterator[None]:
 
 
 def disk_problem(folder: Path) -> str:
-    """Return a message if the disk of a pool's folder is full, otherwise ''. The logs on that disk cannot tell it."""
+    """Return a message if the disk of a pool's folder is full, otherwise ''. A full disk has no room to log this."""
     with contextlib.suppress(OSError):
         disk = os.statvfs(folder)
         if disk.f_blocks and disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES:

@@ -109,7 +109,8 @@ class PoolCoordinator:
 
     async def _sweep(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_S)  # first, so that after a restart peers have time to repeat their messages
+            # Sleep first, so that after a restart peers have time to repeat their messages.
+            await asyncio.sleep(SWEEP_S)
             if self.failure is None:
                 self.segments.sweep()
 

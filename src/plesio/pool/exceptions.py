@@ -20,10 +20,11 @@ from plesio.pool.core import failures
 from plesio.pool.worker import modules
 from plesio.values import decode, encode
 
-MAX_BYTES = 8000  # an attribute with a larger value is left out
+MAX_BYTES = 8000  # an exception's attribute is left out if its encoded value is larger than this
 MAX_ATTRIBUTES = 32
 BUILT_IN = ("args", "errno", "strerror", "filename", "filename2", "name", "path")  # attributes outside of __dict__
-# These would end the caller's loop, look like errors of the client itself, or cannot exist without their parts.
+# A task's error never inherits from these classes. They would end the caller's loop, look like errors of the client itself,
+# or need inner exceptions.
 NOT_KEPT = (StopIteration, StopAsyncIteration, PlesioError, ExceptionGroup)
 
 
@@ -52,7 +53,7 @@ def pack(error: BaseException) -> bytes:
     """Return an exception as bytes, without the attributes that cannot be sent. Return b'' if that is impossible."""
     try:
         values = {name: value for name in BUILT_IN if (value := getattr(error, name, None)) is not None} | vars(error)
-        if isinstance(error, TaskFailed):  # the failure of a child: its kind and traceback are not those of this task
+        if isinstance(error, TaskFailed):  # a child task failed; its kind and traceback do not describe this task
             values = {name: value for name, value in values.items() if name not in ("kind", "message")}
         attributes = {}
         for name, value in list(values.items())[:MAX_ATTRIBUTES]:

@@ -13,9 +13,9 @@ from plesio.wire.blocking import LIMITS
 from plesio.wire.channel import Channel
 
 DELAY_S = 0.002  # how long a delayed message may wait, so that messages are sent together
-UNSENT_BYTES = 4 << 20  # while a channel holds this much, further messages wait
+UNSENT_BYTES = 4 << 20  # while a channel has this many unsent bytes, further messages wait
 MAX_WAITING = 1_000_000  # a peer is disconnected when this many messages wait for it
-MAX_ANSWER_BYTES = 256 << 20  # or when the waiting answers to its queries have this size
+MAX_ANSWER_BYTES = 256 << 20  # a peer is disconnected when the unsent answers to its queries reach this size
 
 
 class Outbox:

@@ -22,7 +22,7 @@ MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
 
 
 def answer(state: PoolState, query: Query, embedded: bool) -> QueryReply:
-    """Return the answer to a query, or a reply that says why there is none. embedded: see PoolCoordinator."""
+    """Return the answer to a query, or a reply that says why there is none. `embedded`: see PoolCoordinator."""
     if query.what == "embedded":
         return QueryReply(query.number, json.encode(embedded))
     view = _VIEWS.get(query.what)

@@ -21,7 +21,7 @@ from plesio.values import Shares, segments
 from plesio.values.layout import NO_SEGMENT, PREFIX
 
 FOLDER = "segments"  # a folder inside the pool's folder
-LIMIT_BYTES = 1 << 60  # only the disk limits the segments of a pool
+LIMIT_BYTES = 1 << 60  # the limit for all segments together; it is so high that only the disk's size matters
 UNNAMED_S = 3600.0  # how long the pool keeps a segment that no task names, because its task may still arrive
 
 
@@ -48,10 +48,11 @@ class Segments:
 
     def __init__(self, shares: Shares) -> None:
         self.shares = shares
-        self.args: dict[int, str] = {}  # by task id: the segment that contains its arguments
+        self.args: dict[int, str] = {}  # task id -> the segment that contains its arguments
         self.results: dict[int, str] = {}
-        self.users: Counter[str] = Counter()  # by segment: how often `args` and `results` name it
-        self.lent: set[str] = set()  # results that another client than the task's own may still fetch
+        self.users: Counter[str] = Counter()  # segment -> how often `args` and `results` name it
+        # Segments with results that a client other than the task's submitter may still fetch.
+        self.lent: set[str] = set()
 
     def recover(self, pool: DurablePool) -> None:
         """After a restart, find out which segments the tasks use."""
@@ -97,7 +98,7 @@ class Segments:
             self.release(unused)
 
     def release(self, names: Iterable[str]) -> None:
-        """Delete those of these segments that no task names. Leave lent segments to `sweep`."""
+        """Delete each of these segments unless a task names it. Leave lent segments to `sweep`."""
         for name in set(names):
             if name in self.users:
                 continue

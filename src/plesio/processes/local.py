@@ -50,7 +50,7 @@ class _Running:
 class LocalLauncher:
     """A Launcher for this machine. Owns the zygote, the running processes, and a queue of ended processes to report.
 
-    modules: names of modules that most scripts need. They are imported only once, before the first fork.
+    `modules`: names of modules that most scripts need. They are imported only once, before the first fork.
     """
 
     def __init__(self, log_dir: Path, modules: Sequence[str] = ()) -> None:

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 BURST = "32kb"
-QUEUE = "400ms"  # packets that would wait longer for the link are dropped
+QUEUE = "400ms"  # packets that would wait longer than this for the link are dropped
 
 
 def shell(*words: str) -> str:

@@ -29,7 +29,7 @@ MEND = """run the command as root, e.g. with `sudo`, or allow user namespaces fo
 def find_prefix(sudo: bool = False) -> list[str]:
     """Return the words that must precede a command that simulates machines; [] if it needs none.
 
-    sudo: also try `sudo` without a password. Raises UserError with advice if this user may not simulate machines.
+    `sudo`: also try `sudo` without a password. Raises UserError with advice if this user may not simulate machines.
     """
     os.environ["PATH"] += ":/usr/sbin:/sbin"  # `ip` and `tc` are often in these folders
     root = ["sudo", "-n", "env", f"PATH={os.environ['PATH']}", "PYTHONDONTWRITEBYTECODE=1"]

@@ -171,7 +171,7 @@ class Zygote:
 
 
 def _reset_after_fork() -> None:
-    """Give this process its own random seed and number of threads. Otherwise it would use those of the zygote."""
+    """Give this process its own random seed and number of threads, instead of the zygote's."""
     if "numpy.random" in sys.modules:  # Python's `random` gets a new seed after a fork, numpy does not
         sys.modules["numpy.random"].seed()
     threads = os.environ.get("OMP_NUM_THREADS", "")
@@ -184,8 +184,8 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
     launcher = socket.socket(fileno=int(sys.argv[1]))
     os.set_inheritable(launcher.fileno(), False)
-    gc.disable()  # the imports create little garbage, but collections would take a quarter of their time
-    import torch  # noqa: F401  the reason for this process
+    gc.disable()  # garbage collection would take a quarter of the import time, and would free little memory
+    import torch  # noqa: F401  imported here once, so that the forked children need not import it
 
     with contextlib.suppress(Exception):  # if a module is broken, scripts that import it get the error themselves
         for module in sys.argv[3:]:

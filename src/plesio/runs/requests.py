@@ -66,7 +66,7 @@ def resume(client: Client, run: str) -> Future:
 
 
 def check_host(client: Client) -> None:
-    """Raise UserError if the pool cannot host runs. A pool whose slots are still starting can."""
+    """Raise UserError if the pool cannot host runs. Slots that are still starting cause no error."""
     if client.ask("embedded"):
         raise UserError("this pool cannot host training runs; use a pool that `plesio up` has started")
 

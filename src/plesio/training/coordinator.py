@@ -49,7 +49,7 @@ INBOX = 100_000  # how many stimuli can wait for the core
 COMPACTION = Compaction(batches=2000)
 METRICS_S = 1.0  # seconds between two lines of metrics.jsonl
 STATUS_S = 0.5  # seconds between two Status messages to a viewer
-JUMP_S = 10.0  # smaller changes of the machine's clock are not journaled
+JUMP_S = 10.0  # a change of the machine's clock is not journaled if it is smaller than this
 LIMITS = {  # role of a peer -> largest body and largest payload of its messages, in bytes
     "learner": Limits(1 << 20, 0),
     "synchronizer": Limits(16 << 20, 0),
@@ -92,7 +92,10 @@ class RunCoordinator:
         self.unix_offset_s: float | None = None  # the date minus the monotonic time; it changes if the clock is set
 
     async def run(self, listener: socket.socket, secret: str) -> None:
-        """Recover the run's state from the journal, and serve the peers until `stopping` is set. secret: see protocol.py."""
+        """Recover the run's state from the journal, and serve the peers until `stopping` is set.
+
+        `secret`: see protocol.py.
+        """
         batches = await self.driver.open(time.time())
         self.events.open(batches, self.journal.seq)
         for _, unix_s, facts in batches:

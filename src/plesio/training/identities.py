@@ -78,7 +78,7 @@ class LearnerGenerations:
         return self.admitted.get(name, (0, ""))[0]
 
     def subscribe(self, channel: Channel, name: str, generation: int, incarnation: str) -> None:
-        """Assign a connection to a learner. incarnation: the id of the learner's process, which proves its identity.
+        """Assign a connection to a learner. `incarnation`: the id of the learner's process, which proves its identity.
 
         Raises WireError if this is not the learner's newest process and generation, or if the connection is taken.
         """

@@ -147,7 +147,7 @@ class Status(WireMessage, frozen=True):
 class SubscribeVersions(WireMessage, frozen=True):
     """Learner to synchronizer: asks for all versions after `base`, which is None if the learner has no version yet.
 
-    created: if `base` is None, the digest of the state that the learner's script has created. If version 0 is the same
+    `created`: if `base` is None, the digest of the state that the learner's script has created. If version 0 is the same
     state, the learner need not download it.
     """
 

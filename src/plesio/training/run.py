@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 class Unit:
     """A range of samples for one learner: positions [start, stop) in the shuffled order of a data epoch.
 
-    samples: the indices of these samples in the data set, as an array of int64 with shape (stop - start,).
+    `samples`: the indices of these samples in the data set, as an array of int64 with shape (stop - start,).
     """
 
     def __init__(self, epoch: int, index: int, dataset: Dataset, order: np.ndarray[Any, Any]) -> None:
@@ -82,7 +82,7 @@ class Run:
         self.script: PreparedScript | None = None  # what `prepare` has prepared
         self._prepared = False
         self._evaluations = 0  # how often the script has called `evaluate_on`
-        self._steps_alone = 0  # optimizer steps of a prepared script, if plesio did not start the script
+        self._steps_alone = 0  # number of optimizer steps of a prepared script that plesio did not start
         self._first = first
 
     @property
@@ -110,7 +110,7 @@ class Run:
 
         Give all models and their optimizers to the first call. Later calls can add loaders. Each returned loader yields
         only this learner's part of the batches. Optimizer steps count for the run, and learning-rate schedules follow it.
-        evaluate: gets the models, and returns a held-out loss. One learner sometimes calls it with the newest version.
+        `evaluate`: gets the models, and returns a held-out loss. One learner sometimes calls it with the newest version.
         Lower must be better: a run with local steps saves the version with the lowest loss.
         Raises UserError if an object does not fit, or if the run trains another model.
         """
@@ -177,7 +177,7 @@ class Run:
     def evaluate_on(self, loader: Any, measure: Callable[[Any], Any]) -> Any:
         """Measure held-out data together with the other learners: each one measures a part, and all get the whole result.
 
-        measure: called with each batch; returns a number, or a dict of numbers. The result is their mean over all samples.
+        `measure`: called with each batch; returns a number, or a dict of numbers. The result is their mean over all samples.
         A value named `loss` is also the held-out loss in the run's table and report.
         Call it equally often in every learner, best after a loop over a prepared loader: there, all models are equal.
         """
@@ -203,7 +203,7 @@ class Run:
         """Join the run with this model, and load the run's newest version into it.
 
         If the strategy exchanges gradients, `optimizer.step()` changes nothing, and `Learner.step` changes the model.
-        evaluate: a function that returns a model's held-out loss. One learner sometimes calls it with the newest version.
+        `evaluate`: a function that returns a model's held-out loss. One learner sometimes calls it with the newest version.
         Raises UserError if the run trains another model.
         """
         from plesio.training.prepared.seeds import separate_unused

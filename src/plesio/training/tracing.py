@@ -17,7 +17,8 @@ ROOM = 2048  # how many spans one thread can record between two Metrics messages
 SHORTEST_S = 20e-6
 GAP_S = 200e-6  # two spans of one kind are only joined if the pause between them is at most this long
 JOINED_S = 0.05  # two spans are joined if their total length is at most this, or if the first is shorter than TAIL_S
-TAIL_S = 0.005  # a shorter span is often just the end of an iteration of the user's loop; join it to the next one
+# A span shorter than this is joined to a span right after it, because it is often just the end of a loop iteration.
+TAIL_S = 0.005
 
 Row = tuple[int, int, int, int]  # (kind, start in microseconds after Timings.unix_s, length in microseconds, detail)
 Timed = tuple[int, float, float, int]  # (kind, start, end, detail); times are those of time.monotonic

@@ -25,7 +25,8 @@ from plesio.values import arrays, layout
 from plesio.values.layout import THRESHOLD_BYTES, Ref, SegmentStore
 
 INLINE_BYTES = 4096  # larger buffers are written behind the body, so that they are copied only once
-MAX_BUFFERS = 1_000_000  # the head lists every buffer, and must fit into one message
+# The most buffers that a value may have, because the head lists them all and must fit into one message.
+MAX_BUFFERS = 1_000_000
 
 _SCALARS = frozenset({type(None), bool, int, float, str})
 _FLAT = _SCALARS | {bytes}  # bytes are no scalars, because large ones become buffers
@@ -137,7 +138,7 @@ _WRITERS: dict[type, Callable[[Any], tuple[int, bytes]]] = {
 
 
 def _assemble(body: bytes, extras: _Extras, shares: SegmentStore | None) -> bytes:
-    """Join the head, the body and the buffers of an encoded value. Of a large value, little more than the head remains."""
+    """Join the head, the body and the buffers of an encoded value. For a large value, little more than the head remains."""
     ids, buffers = tuple(dict.fromkeys(extras[0])), extras[1]
     if len(buffers) > MAX_BUFFERS:
         raise CannotSend(f"a value with more than {MAX_BUFFERS} arrays cannot be sent; join them into larger arrays")

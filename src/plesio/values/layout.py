@@ -99,7 +99,7 @@ class EncodedArray(msgspec.Struct, frozen=True, array_like=True, gc=False, forbi
 
 
 _PLAIN_HEAD = EncodedHead(VERSION, (), "", ())
-# How a head without Refs and without a segment begins. To compare these bytes is much faster than to read the head.
+# How a head without Refs and without a segment begins. Comparing these bytes is much faster than reading the head.
 NO_SEGMENT = msgspec.msgpack.encode(_PLAIN_HEAD)[:4]
 _read_head = msgspec.msgpack.Decoder(EncodedHead).decode
 

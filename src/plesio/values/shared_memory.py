@@ -127,7 +127,7 @@ class Shares:
             raise ValueRefused(f"segment {name} in {self.folder} cannot be read: {error}") from error
 
     def touch(self, name: str) -> None:
-        """Make a segment young again, so that `sweep` keeps it. Do nothing if there is no such segment."""
+        """Reset a segment's age, so that `sweep` keeps it. Do nothing if there is no such segment."""
         with contextlib.suppress(OSError, ValueRefused):
             os.utime(self._path(name), follow_symlinks=False)
 

@@ -55,7 +55,7 @@ class Guard:
         if scope["type"] != "http":
             await self.app(scope, receive, send)  # not a request: the server starts or stops the app
             return
-        try:  # a request without the token takes no part of any limit, and its body is not read
+        try:  # a request without the token counts toward no limit, and its body is not read
             if scope["path"] in WITHOUT_TOKEN:
                 await self._run(scope, b"", receive, send)
             else:

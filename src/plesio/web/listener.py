@@ -6,11 +6,12 @@ import contextlib
 import socket
 from typing import Any
 
-MAX_STRANGERS = 512  # half of the 1024 files that most systems let a process open
+# The largest number of connections that have not sent the token: half of the usual limit of 1024 open files.
+MAX_STRANGERS = 512
 
 
 class HttpListener(socket.socket):
-    """Closes the oldest connection that has shown no token when there are too many of these.
+    """If too many connections have not sent the token, closes the oldest of them.
 
     The listener does this itself, because the HTTP server learns of a connection only after its TLS handshake.
     """

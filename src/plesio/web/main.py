@@ -44,7 +44,7 @@ def serve(settings: WebSettings) -> None:
 
 
 def main() -> None:
-    """Read the settings from stdin, as one line of JSON, and serve. Other users could read the token in arguments."""
+    """Read the settings from stdin, as one line of JSON, and serve. Arguments would show the token to other users."""
     try:
         serve(msgspec.json.decode(sys.stdin.buffer.readline(), type=WebSettings))
     except PlesioError as error:

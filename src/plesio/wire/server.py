@@ -196,7 +196,8 @@ async def serve(
 
     `on_channel` gets each authenticated channel. `on_message` and `on_close`: see `Channel`. If `tls` is given, all
     connections must use TLS. `on_refused(peer, reason)` is called when a client is refused, and when its connection
-    ends with a WireError. The reason never contains the token. `role_tokens`: for these roles, it replaces `token`.
+    ends with a WireError. The reason never contains the token.
+    `role_tokens`: role -> the token that this role needs instead of `token`.
 
     Raises PortInUse when the port is in use, and UserError for other problems with the address.
     """

@@ -24,11 +24,11 @@ from plesio.wire import token_file
 
 POLL_S = 0.1
 PORT = 7700
-SNAPSHOTS = 20  # so that a snapshot still exists when it is measured
+SNAPSHOTS = 20  # how many snapshots the run keeps, so that a snapshot still exists when it is measured
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
-    """What is equal for all methods; see `plesio bench training --help`. slower: divides the rate of each link."""
+    """The settings that all methods share; see `plesio bench training --help`. Link rates are divided by `slower`."""
 
     learners: int
     step_s: float
@@ -41,7 +41,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Point(msgspec.Struct, frozen=True):
-    """A checkpoint. `seconds` count from the start of the command, `tokens` are those of all learners."""
+    """A checkpoint. `seconds`: the time since the command started. `tokens`: how many tokens all learners have trained."""
 
     seconds: float
     tokens: int
@@ -49,11 +49,11 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class Cell(msgspec.Struct, frozen=True, kw_only=True):
-    """One training. error: why it ended too early, or ''.
+    """One training. `error`: why it ended too early, or ''.
 
-    steps: how many each learner took until the last checkpoint, on average. reached: the first checkpoint that was good
-    enough. sent_mb: the traffic on the second learner's link, in both directions; None if links have no limit. load:
-    the load average of this computer at the end.
+    `steps`: how many steps each learner took until the last checkpoint, on average. `reached`: the first checkpoint that was
+    good enough. `sent_mb`: the traffic on the second learner's link, in both directions; None if links have no limit.
+    `load`: the load average of this computer at the end.
     """
 
     method: str
@@ -131,7 +131,7 @@ class Training:
 
     @torch.no_grad()
     def measure(self) -> tuple[list[Point], str]:
-        """Measure checkpoints until one is good enough, time is up or the training fails. Return them and any error."""
+        """Measure checkpoints until one is good enough, time is up or the training fails. Return (points, error)."""
         model, held_out = self.work.model().eval(), self.work.data()[1]
         points: list[Point] = []
         error = ""
@@ -155,7 +155,7 @@ class Training:
         return min(found) - self.began_unix_s if found else None
 
     def kill(self) -> None:
-        """Kill all processes. Those that they have started end with them."""
+        """Kill all processes. Their child processes end with them."""
         for process in self.processes:
             process.kill()
             process.wait()

@@ -13,7 +13,8 @@ from plesio.training.reports.follow import Tail
 from plesio.training.reports.history import RunHistory, fold
 from plesio.training.tensors.flat import unpack_state
 
-Checkpoint = tuple[float, int, dict[str, Tensor]]  # when it was written, tokens of all learners until then, the model
+# (time of writing, number of tokens that all learners had trained, the model)
+Checkpoint = tuple[float, int, dict[str, Tensor]]
 
 
 class RunCheckpoints:
@@ -25,7 +26,7 @@ class RunCheckpoints:
         self.history = RunHistory()
 
     def new(self) -> Iterator[Checkpoint]:
-        """Yield the versions that were committed since the last call. Leaves out those whose file is already deleted."""
+        """Yield the versions that were committed since the last call. Skip versions whose file is already deleted."""
         for event in self.events.read():
             fold([event], self.history)
             if event["type"] == "VersionCommitted":

@@ -73,7 +73,8 @@ def compare(
     found: dict[str, Any] = {}
     try:
         for number, (method, rate) in enumerate(planned):
-            conditions = msgspec.structs.replace(conditions, seed=number * rounds // len(planned))  # one for each round
+            # Each round has its own seed.
+            conditions = msgspec.structs.replace(conditions, seed=number * rounds // len(planned))
             with tempfile.TemporaryDirectory(prefix="plesio-bench-") as folder:
                 cells.append(run_cell(method, rate, conditions, Path(folder)))
             say(f"{len(cells)} of {len(planned)}: {results.outcome(cells[-1])}")

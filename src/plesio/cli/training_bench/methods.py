@@ -25,8 +25,8 @@ OPTIONS = ("--codec", "--every", "--start-rounds")
 class TrainingMethod(msgspec.Struct, frozen=True, kw_only=True):
     """One way to train. `name`: what the user wrote, without the rate.
 
-    options: the options of `plesio run`. peer: what trains instead of plesio, see peers.py; '' if plesio trains.
-    mbps: the rate of this method's links; None: that of the comparison.
+    `options`: the options of `plesio run`. `peer`: what trains instead of plesio, see peers.py; '' if plesio trains.
+    `mbps`: the rate of this method's links; None: use the comparison's rates.
     """
 
     name: str

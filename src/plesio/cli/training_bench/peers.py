@@ -65,9 +65,9 @@ def with_hook(model: nn.Module, hook: str) -> nn.Module:
 
 
 class CheckpointWriter:
-    """Saves the model once in CHECKPOINT_S, and adds a line to CHECKPOINTS: when, after how many tokens, and the file.
+    """Saves the model every CHECKPOINT_S seconds, and adds a line to CHECKPOINTS: time, number of tokens, and file.
 
-    `folder`: None if this rank saves nothing. `batch_tokens`: the tokens in a batch of one rank.
+    `folder`: None if this rank saves nothing. `batch_tokens`: the number of tokens in one rank's batch.
     """
 
     def __init__(self, model: nn.Module, folder: Path | None, ranks: int, batch_tokens: int) -> None:
@@ -123,7 +123,7 @@ class LocalSteps:
         self.saver.save()
 
     def mean(self, change: Tensor) -> Tensor:
-        """Return the mean of all ranks' changes: (n,), like `base`. Each rank receives the others' in int4."""
+        """Return the mean of all ranks' changes: (n,), like `base`. Each rank receives the other ranks' changes in int4."""
         data = self.codec.encode(change, self.codec.init(change))[0].to_bytes()
         own = torch.frombuffer(bytearray(data), dtype=torch.uint8)
         packets = [torch.empty_like(own) for _ in range(self.saver.ranks)]

@@ -1,4 +1,4 @@
-"""Makes the table and the page with charts from the measured cells."""
+"""Makes the table and the page with charts from the benchmark's results. A `Cell` is the result of one training."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NOTE = (
 
 
 def table(cells: Sequence[Cell], conditions: Conditions) -> list[Row]:
-    """Return a row for each rate and method, with medians over the rounds. Sort them by rate, then by training time."""
+    """Return a row for each rate and method, with medians over the rounds. Rows are sorted by rate, then by time."""
     groups: dict[tuple[float, str], list[Cell]] = {}
     for cell in cells:
         groups.setdefault((cell.mbps, cell.method), []).append(cell)
@@ -63,7 +63,7 @@ def _shown(value: float, form: str, unknown: str = "-") -> str:
 
 
 def _median(cells: list[Cell], measure: Callable[[Cell], float | None]) -> float:
-    """Return the median of a measurement. A cell without it counts as infinite."""
+    """Return the median of a measurement. A cell without this measurement counts as infinite."""
     found = (measure(cell) for cell in cells)
     return statistics.median(float("inf") if value is None else value for value in found)
 
@@ -81,7 +81,7 @@ def _tokens(cell: Cell) -> float | None:
 
 
 def _steps_per_s(cell: Cell) -> float | None:
-    """Return the steps of each learner in a second, from the first step to the last checkpoint."""
+    """Return how many steps a learner took per second, measured between the first step and the last checkpoint."""
     if cell.first_step_s is None or not cell.points or cell.points[-1].seconds <= cell.first_step_s:
         return None
     return cell.steps / (cell.points[-1].seconds - cell.first_step_s)

@@ -1,8 +1,8 @@
 """The training script of `plesio bench training`. It uses plesio or, if RANK is set, peers.py.
 
 Arguments: FOLDER STEP_S PEER TASK SEED. Each learner writes into FOLDER when its first step began. STEP_S: how long each
-step computes. If the processor needs less time, the script waits, as if a GPU computed. PEER: see peers.py. SEED: of the
-model and of the order of the data, which are the same for all methods.
+step computes. If the processor needs less time, the script waits, as if a GPU computed. PEER: see peers.py.
+SEED: the seed for the model and for the order of the data, which are the same for all methods.
 """
 
 from __future__ import annotations

@@ -14,12 +14,12 @@ from torch.nn import functional as F
 
 WIDTH, LAYERS, HEADS, CONTEXT = 192, 2, 4, 64
 HELD_OUT_WINDOWS = 32
-HELD_OUT_FILES = 20  # one file in so many is held out
+HELD_OUT_FILES = 20  # one out of this many files is held out
 SIDE, CLASSES, IMAGES, HELD_OUT_IMAGES = 16, 20, 16384, 512
 
 
 class GPT(nn.Module):
-    """A causal transformer on bytes. The output layer shares the table of the input."""
+    """A causal transformer on bytes. The output layer shares its weights with the input embedding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ def _class_loss(model: nn.Module, rows: Tensor) -> Tensor:
 
 
 class Workload(NamedTuple):
-    """A model, its data, and how it is trained. tokens: those in a batch. good_loss: the default of --until-loss."""
+    """A model, its data, and how it is trained. `tokens`: tokens per batch. `good_loss`: the default of --until-loss."""
 
     what: str
     model: Callable[[], nn.Module]

@@ -296,10 +296,10 @@ def decode_int2(add: bool) -> Kernel:
 def decode(
     loop: Callable[[bool], Kernel], rows: list[Any], weight: float | None, *others: Any, buffer_values: int = 0
 ) -> None:
-    """Decode into `out`. If a weight is given, add weight * values to `out` instead. rows: [scales, codes, out].
+    """Decode into `out`. If a weight is given, add weight * values to `out` instead. `rows`: [scales, codes, out].
 
-    loop: decode_sign or a similar function, which returns a compiled loop. others: the arguments that the compiled loop
-    takes after the weight. buffer_values: the length of its argument `buffer`, or 0 if it has none.
+    `loop`: decode_sign or a similar function, which returns a compiled loop. `others`: the arguments that the compiled loop
+    takes after the weight. `buffer_values`: the length of its argument `buffer`, or 0 if it has none.
     """
     rows[1].flags.writeable = False  # as in received packets; numba would compile again for writable arrays
     factor = np.float32(1.0 if weight is None else weight)

@@ -18,7 +18,7 @@ FINE = np.float32(noise.FINE)
 
 @compiled(inline="always")
 def uniform(start, position, bits, twist):
-    """Compute Noise.uniform for value `position` of a row. bits: the value's bits. start, twist: see Noise."""
+    """Compute Noise.uniform for value `position` of a row. `bits`: the value's bits. `start`, `twist`: see Noise."""
     hashed = U32(U32(U32(start) + U32(U32(position) * STEP)) ^ U32(bits))
     hashed = U32(hashed ^ U32(hashed >> U32(16)))
     hashed = U32(U32(hashed * FIRST) ^ twist)

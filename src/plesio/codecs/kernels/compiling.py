@@ -177,7 +177,10 @@ def exact_scale(sent):
 
 @compiled(inline="always")
 def round_scale(scale, top, most):
-    """Like scales.round_scales, for one scale as an integer with its bits. top: 0 if the block is zero. most: a limit."""
+    """Like `scales.round_scales`, for one scale whose bits are given as an integer.
+
+    `top`: 0 if the block contains only zeros. `most`: the upper limit for the scale.
+    """
     if top == 0:
         return I32(0)
     return min(max(I32((scale + I32(0x8000)) & I32(-0x10000)), TINY), most)

@@ -14,12 +14,14 @@ LOWER = np.int32(1 << 20)  # subtracting this from the bits of a threshold lower
 
 @compiled()
 def pick_largest(x, side, values, buffer):
-    """Pick the `keep` values with the largest magnitudes from each row of x: (rows, block) float32.
+    """Pick the `keep` values with the largest magnitudes from each row of `x`: (rows, block) float32.
 
-    Writes them into values: (rows, keep) float32, and their indices, ascending, into side: (rows, keep * 3 / 2) uint8.
+    Writes the picked values into `values`: (rows, keep) float32, and their indices, ascending, into `side`: (rows, keep * 3
+    / 2) uint8.
     Two indices take three bytes, so `keep` must be even. Candidates are the values above a threshold, which is a little
     lower than the smallest magnitude that was picked from the previous row. If there are too few, all values are candidates.
-    No branch depends on the values: the processor could not predict it. buffer: temporary memory, (3 * block + 1,) int32.
+    No branch depends on the values: the processor could not predict such a branch.
+    `buffer`: temporary memory, (3 * block + 1,) int32.
     """
     block, keep = x.shape[1], values.shape[1]
     sizes, kept, indices = buffer[:block], buffer[block : 2 * block], buffer[2 * block :]
@@ -55,7 +57,7 @@ def pick_largest(x, side, values, buffer):
 
 @compiled()
 def add_picked(side, values, out, weight):
-    """Add weight * values to `out` at the indices in `side`. out: (rows, block) float32. side, values: see pick_largest."""
+    """Add `weight * values` to `out`, (rows, block) float32, at the indices in `side`. See `pick_largest`."""
     for r in range(out.shape[0]):
         for at in range(0, side.shape[1], 3):
             words = I32(side[r, at]) | I32(side[r, at + 1]) << 8 | I32(side[r, at + 2]) << 16
@@ -66,7 +68,7 @@ def add_picked(side, values, out, weight):
 
 @compiled()
 def check_picked(side):
-    """Return the number of the first row whose indices do not ascend, or -1. side: see pick_largest."""
+    """Return the number of the first row whose indices do not ascend, or -1. `side`: see pick_largest."""
     for r in range(side.shape[0]):
         before = -1
         for at in range(0, side.shape[1], 3):
@@ -80,7 +82,10 @@ def check_picked(side):
 
 @compiled(inline="always")
 def candidates(bits, least, indices):
-    """Write the index of each magnitude that is at least `least` into indices: (n + 1,). Return how many there are."""
+    """Find the values whose magnitude is at least `least`. Write their positions into `indices`, and return their number.
+
+    `bits`: (n,), the values' bits as int32. `least`: the threshold's bits. `indices`: (n + 1,).
+    """
     count = 0
     for i in range(len(bits)):
         indices[count] = i  # if this magnitude is less than `least`, the next index overwrites this one
@@ -90,7 +95,10 @@ def candidates(bits, least, indices):
 
 @compiled()
 def kth_largest(sizes, k, low, high):
-    """Return the k-th largest of sizes: (n,) int32. Bisects between low and high, which is fast with vector instructions."""
+    """Return the k-th largest value in `sizes`: (n,) int32.
+
+    The function bisects between `low` and `high`, which is fast with vector instructions.
+    """
     while low < high:
         middle, many = I32(high - I32(I32(high - low) >> I32(1))), I32(0)
         for i in range(len(sizes)):

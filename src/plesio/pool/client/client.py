@@ -117,7 +117,7 @@ class Client(concurrent.futures.Executor):
         """Submit one call of a function as a task. For each Future in the arguments, the function gets its result.
 
         `fn`: a function at the top level of a module, or its name 'package.module:function'.
-        `keywords`, `kwargs`: keyword arguments of the function. Use `kwargs` for those with the name of an option.
+        `keywords`, `kwargs`: keyword arguments of the function. Use `kwargs` for arguments that are named like an option.
         `queue`: the name of the queue in which the task waits.
         `priority`: tasks with a higher priority start earlier. A waiting task's priority grows, so no task waits forever.
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
@@ -222,7 +222,8 @@ class Client(concurrent.futures.Executor):
         `every_s`: seconds between two starts, and before the first one. `cron`: local times, such as '30 6 * * MON'.
         `options`: see `submit`. A start is skipped if the previous task has not ended. Failures are printed to stderr.
         """
-        name_of(fn.func if isinstance(fn, functools.partial) else fn)  # refuses a wrong function now, and not on Monday
+        # Refuses a wrong function now, and not only at its first start.
+        name_of(fn.func if isinstance(fn, functools.partial) else fn)
         if options.get("key"):
             raise UserError("a periodic task with a key would run only once; remove the key")
         schedule = PeriodicTask(lambda: self.submit(fn, *args, **options), *timetable(every_s, cron))

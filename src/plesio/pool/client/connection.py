@@ -34,7 +34,7 @@ from plesio.wire.blocking import BlockingChannel
 BATCH_S = 0.0003  # for this many seconds after a flush, the client collects new tasks; then it sends them together
 PARK_S = 0.005  # after another thread has read the socket, the background thread does not read it for this time
 READ_S = 0.25  # the longest time that one read of the socket waits for data
-QUICK_S = 0.05  # a task keeps its slot to itself if the pool answers within this time
+QUICK_S = 0.05  # if a task waits longer than this for the pool, a spare slot may work in the meantime
 ANSWER_S = 10.0  # how long `ask` waits for the pool's answer
 FIRST_S = 10.0  # how long `open` tries to connect; if the connection breaks later, the client tries without a limit
 CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
@@ -258,7 +258,7 @@ class PoolConnection:
             self._handle(message)
 
     def _gives_up(self) -> bool:
-        """Return whether `dial` must stop. It asks before each attempt, while the threads of a task go on waiting."""
+        """Return whether `dial` must stop. `dial` calls this before each attempt, while a task's threads keep waiting."""
         if self._channel is not None and (self._waiting or threading.current_thread() is not self._thread):
             self.note_waiting()
         return self._closed

@@ -16,7 +16,7 @@ _clients = 0  # how many open clients use `_shared`
 
 
 class TaskClient(Client):
-    """A client in a task. Those of one slot share a connection, so tasks that never close theirs use up no sockets."""
+    """A client in a task. All clients in a slot share one connection, so unclosed clients do not use up sockets."""
 
     _open = True
 

@@ -16,7 +16,7 @@ CLOCK_S = 1.0  # the thread reads the clock at least this often, because the clo
 
 
 def timetable(every_s: float | None, cron: str | None) -> tuple[Callable[[], float], Callable[[float], float]]:
-    """Return a clock, and a function that gives the first start after a time of this clock. Raises UserError."""
+    """Return a clock, and a function that maps a time on this clock to the next start time. Raises UserError."""
     if cron is None and every_s is not None and 0 < every_s < math.inf:
         first_s = time.monotonic()
         return time.monotonic, lambda now_s: now_s + every_s - (now_s - first_s) % every_s

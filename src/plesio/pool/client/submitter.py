@@ -117,7 +117,7 @@ class TaskSubmitter:
 
     @property
     def token(self) -> str:
-        """The token of the pool, which tells it from other pools."""
+        """The pool's token, which distinguishes this pool from other pools."""
         return self._link.address.token
 
     def ask(self, what: str, argument: str) -> Any:
@@ -173,7 +173,7 @@ class TaskSubmitter:
         return [*groups, s.AckResults(self._session, ids), *self._large.unsent(ids)]
 
     def due(self) -> Sequence[msgspec.Struct]:
-        """Return the messages that are due now: they submit tasks again that a full queue has refused."""
+        """Return the messages that are due now: they resubmit the tasks that a full queue has refused."""
         with self._lock:
             return self.submissions.take_due(time.monotonic())
 

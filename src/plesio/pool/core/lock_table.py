@@ -38,11 +38,11 @@ class LockHold(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReplyLog(msgspec.Struct):
-    """The replies to one client. It has received the replies to all requests up to `upto`, except those in `but`."""
+    """The replies to one client. The client has received the replies to all requests up to `upto`, except those in `but`."""
 
     upto: int = 0
     but: tuple[int, ...] = ()
-    answers: dict[int, int] = {}  # by request number: the value in a reply that the client may have missed
+    answers: dict[int, int] = {}  # request number -> the value in a reply that the client may have missed
 
     def is_acknowledged(self, number: int) -> bool:
         """Has the client received the reply to this request? If so, the pool ignores a late copy of the request."""

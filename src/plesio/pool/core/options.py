@@ -15,8 +15,8 @@ LARGE_VALUE = b"\xc1"  # first byte of each encoded value that has large buffers
 TOPIC = "@topic"  # the `fn` of messages to a topic; used only inside the client and never sent to the pool
 MESSAGE = "@message"  # the `fn` of messages in a queue; they call no function, because clients take them out
 RESERVED = "@"  # a slot with a tag that begins with this character runs only tasks that require such a tag
-SPARE = "+"  # the name of a spare slot is the name of the slot that it replaces, and this character; see spares.py
-MAX_DEPTH = 100  # `Recipe.depth` grows no further, because a task may submit its successor for ever
+SPARE = "+"  # a spare slot's name is the replaced slot's name followed by this character; see spares.py
+MAX_DEPTH = 100  # the upper limit of `Recipe.depth`; without it, a chain of tasks could grow deeper for ever
 CLIENT_SHIFT = 40  # a task's id is its client's number, shifted left by this many bits, plus the task's number
 
 

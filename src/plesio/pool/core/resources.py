@@ -12,7 +12,7 @@ from plesio.pool.core.options import RESERVED, Recipe
 from plesio.pool.core.state import DurablePool
 from plesio.pool.core.transaction import SlotSchedule, VolatilePool
 
-ROUNDING = 1e-9  # so that three tasks with 0.1 fit into 0.3
+ROUNDING = 1e-9  # tolerance for rounding errors, so that three tasks that require 0.1 fit into 0.3
 Use = dict[tuple[str, str], float]  # (node, tag) -> the amount in use
 
 

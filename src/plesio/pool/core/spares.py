@@ -13,7 +13,7 @@ from plesio.pool.core.options import MAX_DEPTH, SPARE, Recipe
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, VolatilePool
 
 STALL_S = 1.0  # the pool unblocks its spare slots when all running tasks have waited for this long
-MAX_SPARES = 32  # a node with this many waiting spare slots gets only deeper tasks for its spare slots
+MAX_SPARES = 32  # if this many spare slots of a node are waiting, its spare slots accept only more deeply nested tasks
 
 
 def accepts(tx: PoolTransaction, spare: SlotSchedule, recipe: Recipe) -> bool:

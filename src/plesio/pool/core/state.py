@@ -91,7 +91,7 @@ class SavedPool(msgspec.Struct, array_like=True):
     topics: dict[str, tuple[str, ...]]
     newest_copy: int
     tasks: list[tuple[Any, ...]]  # the fields of each TaskRecord, but instead of the recipe its index in `recipes`
-    leases: dict[str, list[int]]  # by slot or client: ids of the tasks or messages that it has leased, oldest first
+    leases: dict[str, list[int]]  # slot or client -> ids of the tasks or messages that it has leased, oldest first
     locks: SavedLockTable = msgspec.field(default_factory=SavedLockTable)
 
 

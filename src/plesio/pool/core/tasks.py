@@ -113,7 +113,8 @@ class TaskTable:
         self.records: dict[int, TaskRecord] = {}  # by id
         self.queues: dict[str, QueueRecord] = {}  # by name
         self.ready_queues: dict[ReadyKey, ReadyQueue] = {}
-        self.leases: defaultdict[str, dict[int, TaskRecord]] = defaultdict(dict)  # by slot or client; oldest first
+        # slot or client -> its leased tasks by id, oldest first
+        self.leases: defaultdict[str, dict[int, TaskRecord]] = defaultdict(dict)
         self.delayed: list[tuple[float, int]] = []  # a heap of (due_s, id) of the tasks that must not start yet
         self.dependents: dict[int, list[int]] = {}  # by task: ids of the tasks that wait for its result
         self.pins: dict[int, int] = {}  # by task: how many unfinished tasks need its result

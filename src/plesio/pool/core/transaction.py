@@ -51,7 +51,7 @@ class SlotSchedule:
         self.reserved = any(tag.startswith(RESERVED) for tag in self.tags)  # see RESERVED
         self.spare = name.endswith(SPARE)
         self.tasks: dict[int, float] = {}
-        self.reports: dict[int, bytes] = {}  # by task: the progress that it has last reported
+        self.reports: dict[int, bytes] = {}  # task id -> the task's newest progress report
         self.backlog_s = 0.0  # expected seconds of all tasks together
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
@@ -82,30 +82,31 @@ class VolatilePool:
     """The part of a pool's state that is never journaled, for example connections. The handlers of stimuli change it."""
 
     def __init__(self) -> None:
-        self.slots: dict[str, SlotSchedule] = {}  # by name, while the slot is connected
-        self.node_heartbeats: dict[str, Heartbeats] = {}  # by name, while the node is connected
-        self.slot_heartbeats: dict[str, Heartbeats] = {}  # by name
+        self.slots: dict[str, SlotSchedule] = {}  # slot name -> schedule, for connected slots
+        self.node_heartbeats: dict[str, Heartbeats] = {}  # node name -> heartbeats, for connected nodes
+        self.slot_heartbeats: dict[str, Heartbeats] = {}  # slot name -> heartbeats
         self.online: set[str] = set()  # session ids of connected clients
-        # Postponed groups of tasks, by session and then by number of the first task: (last number + 1, name of the full
-        # queue). The name is '' if the group needs other postponed tasks first, or if the client was told of room.
+        # Postponed groups of tasks: session -> number of the first task -> (last number + 1, name of the full queue).
+        # The name is '' if the group needs other postponed tasks first, or if the client was told that the queue has room.
         self.postponed: dict[str, dict[int, tuple[int, str]]] = {}
-        self.watchers: dict[int, set[str]] = {}  # by task: sessions of the clients that await its outcome
-        self.costs_s: dict[str, float] = {}  # by function: estimated seconds of one task on an average slot
-        self.measurements: dict[str, int] = {}  # by function: how often its cost was measured
+        self.watchers: dict[int, set[str]] = {}  # task -> sessions of the clients that await its outcome
+        self.costs_s: dict[str, float] = {}  # function -> estimated seconds of one task on an average slot
+        self.measurements: dict[str, int] = {}  # function -> how often its cost was measured
         self.not_importable: dict[tuple[str, str], str] = {}  # (node, function) -> why the import failed
-        self.concurrent: set[str] = set()  # functions of which a slot can run many tasks at once
-        self.yield_requests: dict[str, tuple[int, float]] = {}  # by slot: (task that was asked to leave, when)
-        self.waiting: dict[str, int] = {}  # by slot: its task that waits for the pool; 0: a concurrent task
-        self.unblocked: set[str] = set()  # names of spare slots; see spares.py
+        self.concurrent: set[str] = set()  # functions whose tasks can run concurrently in one slot
+        # slot -> (id of the task that was asked to free the slot, time of this request)
+        self.yield_requests: dict[str, tuple[int, float]] = {}
+        self.waiting: dict[str, int] = {}  # slot -> id of its task that waits for the pool; 0: a concurrent task
+        self.unblocked: set[str] = set()  # names of the spare slots that are unblocked; see spares.py
         self.active_s = 0.0  # when a task last ran without waiting
-        self.copies: dict[int, str] = {}  # by task: the slot that runs a second copy of it
-        self.buckets: dict[str, TokenBucket] = {}  # by queue, if it has a rate limit
-        # By queue, then by (session, request number): how many messages the client requests.
+        self.copies: dict[int, str] = {}  # task -> the slot that runs a second copy of it
+        self.buckets: dict[str, TokenBucket] = {}  # queue -> its rate limit, if it has one
+        # queue -> (session, request number) -> how many messages the client requests
         self.message_requests: dict[str, dict[tuple[str, int], int]] = {}
-        self.disconnected_s: dict[str, float] = {}  # by session: when a client that has leased messages disconnected
+        self.disconnected_s: dict[str, float] = {}  # session -> when a client that has leased messages disconnected
         self.waits = WaitQueues()  # requests that wait for locks, events and barriers
-        self.lease_ends_s: dict[int, float] = {}  # by client number: when the lease on the client's locks ends
-        self.replies: dict[str, ReplyLog] = {}  # by session: replies to requests that changed no durable state
+        self.lease_ends_s: dict[int, float] = {}  # client number -> when the lease on the client's locks ends
+        self.replies: dict[str, ReplyLog] = {}  # session -> replies to requests that changed no durable state
         self.delivered: deque[int] = deque()  # ids of ended tasks whose clients no longer need the outcome
         self.delivered_large: set[int] = set()  # ids of tasks with a large result that the client no longer needs
         self.placements = 0  # how often the scheduler has chosen a slot
@@ -138,8 +139,8 @@ class PoolTransaction:
         self.now_s = max(now_s, state.durable.latest_s)  # so that the times in the journal never decrease
         self.facts: list[f.AnyFact] = []
         self.effects: list[e.Effect] = []
-        self.results: dict[str, tuple[list[int], list[bytes]]] = {}  # by session: (task ids, results) to send
-        self.to_run: dict[str, list[TaskRecord]] = {}  # by slot: tasks to send
+        self.results: dict[str, tuple[list[int], list[bytes]]] = {}  # session -> (task ids, results) to send
+        self.to_run: dict[str, list[TaskRecord]] = {}  # slot -> tasks to send
 
     def emit(self, fact: f.AnyFact) -> None:
         """Apply a fact and record it for the journal."""

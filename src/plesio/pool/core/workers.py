@@ -17,11 +17,13 @@ from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule
 from plesio.pool.policies.power_of_two import draw
 
-MAX_BACKOFF_S, MAX_GROWTH = 60.0, 32  # the pause before a retry grows to this time or by this factor, whichever is more
-TIMEOUT_CLASSES = ("builtins:TimeoutError", "builtins:Exception")  # in `retry_for`, these also stand for `timeout_s`
-# A task with `yields_s` is requeued after these failures. CANCELLED: the pool stopped the attempt, but not the task.
+# The mean pause before a retry is at most MAX_BACKOFF_S, or MAX_GROWTH times `backoff_s` if that is longer.
+MAX_BACKOFF_S, MAX_GROWTH = 60.0, 32
+# If `retry_for` names one of these classes, the task is also retried after it has exceeded `timeout_s`.
+TIMEOUT_CLASSES = ("builtins:TimeoutError", "builtins:Exception")
+# These failures only requeue a task that has `yields_s`. Here, CANCELLED means that the pool stopped a single attempt.
 PREEMPTED = (failures.CANCELLED, failures.LOST, failures.CRASHED)
-WEIGHT = 0.3  # weight of the newest measurement in a function's average cost; in a slot's speed, it is 0.3 * WEIGHT
+WEIGHT = 0.3  # weight of the newest measurement in a function's average cost; a slot's speed uses 0.3 * WEIGHT
 
 
 def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
@@ -208,7 +210,7 @@ def failed(tx: PoolTransaction, stimulus: s.Failed) -> None:
 
 
 def report_progress(tx: PoolTransaction, stimulus: s.ReportProgress) -> None:
-    """Keep the progress of a task while it runs. It is not journaled."""
+    """Keep the progress of a task while it runs. The progress is not journaled."""
     slot = tx.volatile.slots.get(stimulus.slot)
     if slot is not None and stimulus.id in slot.tasks and len(stimulus.value) <= MAX_PROGRESS_BYTES:
         slot.reports[stimulus.id] = stimulus.value

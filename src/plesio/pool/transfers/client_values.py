@@ -47,13 +47,13 @@ class ClientValues:
             self.released.extend(names)
 
     def unsent(self, acknowledged: Sequence[int]) -> list[ReleaseSegments]:
-        """Return the messages to send. `acknowledged`: ids of the tasks whose results the client gives up with them."""
+        """Return the messages to send. `acknowledged`: ids of the tasks whose results the client releases now."""
         self.received.difference_update(acknowledged)
         names = tuple([self.released.popleft() for _ in range(len(self.released))])
         return [ReleaseSegments(names)] if names else []
 
     def receive(self, message: Any) -> Any:
-        """Return a message of the pool without the results that must be fetched first. Begin to fetch these."""
+        """Return a message of the pool without the results that must be fetched first. Begin to fetch those results."""
         if type(message) is not SendResults or not segments_of(message.results):
             return message
         self._used = True
@@ -102,7 +102,7 @@ class _FetchedShares(RemoteShares):
 
     def __init__(self, pool: PoolPort, tls: Tls | None, ending: Callable[[], bool]) -> None:
         super().__init__(pool, "client", tls, ending)
-        self._own = threading.local()  # its attributes, by segment: the buffers, or the error of the download
+        self._own = threading.local()  # one attribute per segment: its buffers, or the error of its download
 
     def fetch(self, data: bytes) -> bool:
         """Download the segment of an encoded value for this thread's next `read`. Return whether it has arrived."""

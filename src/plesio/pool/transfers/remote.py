@@ -22,7 +22,7 @@ from plesio.wire.tls import Tls
 T = TypeVar("T")
 
 BREAKS = 20  # a transfer fails when its connection has broken this often
-SAY_S = 10.0  # after this many seconds without a connection, a transfer says for what it waits
+SAY_S = 10.0  # after this many seconds without a connection, a transfer tells the user that it waits
 
 
 class PoolPort(Protocol):

@@ -22,7 +22,9 @@ from plesio.pool.worker.slot import WorkerSlot
 from plesio.values import decode_call, encode
 from plesio.wire.reconnect import ReconnectPauses
 
-THREADS = 128  # as WINDOW in core/schedule.py, so that no task waits for the thread of its own parent
+# The largest number of threads for tasks. It equals WINDOW in core/schedule.py, so that no task waits for the thread of its
+# own parent.
+THREADS = 128
 CHECK_S = 0.25  # seconds until the event loop checks again whether the connection is closed or the slot must end
 
 
@@ -45,7 +47,7 @@ class ConcurrentTasks:
         main = self.loop.create_task(self._main(item))
         self.slot.status.set_concurrent(True)
         while not main.done():
-            # asyncio stops its loop when an inner asyncio task raises these. The task that awaits it gets them, too.
+            # These exceptions stop asyncio's loop when an inner asyncio task raises them. The awaiting task gets them, too.
             with contextlib.suppress(SystemExit, KeyboardInterrupt):
                 self.loop.run_until_complete(main)
         self.slot.status.set_concurrent(False)

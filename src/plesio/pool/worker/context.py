@@ -73,7 +73,7 @@ def child_depth() -> int:
 
 
 def progress(value: Any) -> None:
-    """Report how far the calling task is, for `Future.progress`. Outside of a task, the value goes nowhere.
+    """Report how far the calling task is, for `Future.progress`. Outside of a task, the value is ignored.
 
     `value`: a number, a text, or other JSON data of up to 4 KiB. Calls are cheap, because only the newest value is sent.
     """

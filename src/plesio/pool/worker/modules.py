@@ -69,7 +69,7 @@ def is_installed(path: str) -> bool:
 
 
 def user_folders() -> tuple[str, ...]:
-    """Return the folders in which this program finds the user's modules. In a task, return those of its program."""
+    """Return the folders in which this program finds the user's modules. In a task, return the submitter's folders."""
     return _task_folders or _not_installed(tuple(folder or os.getcwd() for folder in sys.path))
 
 
@@ -163,7 +163,7 @@ def import_name(name: str) -> str:
 
 
 def _stamp(path: str) -> tuple[int, int]:
-    """Return when a file was last changed, and its size. This is faster than to read the file."""
+    """Return when a file was last changed, and its size. This is faster than reading the file."""
     try:
         status = os.stat(path)
     except OSError:

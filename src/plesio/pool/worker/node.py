@@ -39,7 +39,7 @@ HOST_TAG = (("@host", 1.0),)  # the tag of the slot that `NodeSettings.own` adds
 HEARTBEAT_S = 0.5
 CHECK_S = 0.1  # time between two checks of the slots' timeouts and memory
 SPARE_S = 10.0  # a spare slot ends when it was not needed for this long
-MAX_NESTING = 50  # how many spare slots may replace one slot and each other
+MAX_NESTING = 50  # how many levels deep tasks may wait for each other; each level needs a spare slot
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
@@ -91,7 +91,7 @@ class WorkerNode:
         self.leaving = False
         self.hurry = False  # whether the node ends without waiting for running tasks, for example after a second signal
         self._leaving_s = 0.0
-        self._waiting: dict[str, int] = {}  # by slot: its task that waits for the pool
+        self._waiting: dict[str, int] = {}  # slot -> its task that waits for the pool
         self._pauses = ReconnectPauses()
         self._joined_s, self._flaps = -FLAP_S, 0
         self._unreachable = False  # was the user told that the coordinator does not answer?
@@ -217,7 +217,7 @@ class WorkerNode:
     # -- processes
 
     def _adjust_spares(self, now_s: float) -> None:
-        """Add a spare slot for each waiting slot, and end unused ones. Tell the pool when other tasks wait than before."""
+        """Add a spare slot for each waiting slot, and end unused ones. Tell the pool when the waiting tasks change."""
         slots = {slot.name: slot for slot in self.slots}
         waiting = {name: slot.running for name, slot in slots.items() if slot.waiting}
         for name, slot in slots.items():

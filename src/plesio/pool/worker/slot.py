@@ -80,7 +80,7 @@ class WorkerSlot:
         self.recent: deque[msgspec.Struct] = deque(maxlen=RECENT)
         self.channel: BlockingChannel | None = None
         self.flush_soon = threading.Event()  # set when a task starts while results of earlier tasks are unsent
-        self._progress: dict[int, bytes] = {}  # by task id: the newest progress, if it is not sent yet
+        self._progress: dict[int, bytes] = {}  # task id -> the newest progress, if it is not sent yet
         self.leaving = False
         self.current = 0  # id of the running task; 0: none
         remote = RemoteShares(settings, "slot", tls, lambda: self.leaving)

@@ -11,7 +11,7 @@ _STOP = struct.Struct("<Q")  # id of the task that must stop
 _STOP_OFFSET = 32
 _WAITING = struct.Struct("<Qd")  # id of the task that last waited for the pool (0: a concurrent one), and when
 _WAITING_OFFSET, _CONCURRENT_OFFSET = 40, 56
-WAITING_S = 0.6  # a task counts as waiting for this long after it has reported so
+WAITING_S = 0.6  # a task counts as waiting for this long after its last `note_waiting`
 
 
 class SlotStatus:

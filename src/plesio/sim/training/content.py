@@ -11,13 +11,13 @@ Step = tuple[tuple[int, int], int]  # (id of a unit, number of the training step
 class Content:
     """An immutable model: an older model and the steps that were merged into it since. Equal models have equal digests.
 
-    data: the model's tensors as bytes, if the simulated learners train a real model; see `tensors.py`.
+    `data`: the model's tensors as bytes, if the simulated learners train a real model; see `tensors.py`.
     """
 
     __slots__ = ("data", "digest", "parent", "seed", "steps")
 
     def __init__(self, parent: Content | None, steps: tuple[Step, ...], data: bytes = b"", seed: int = 0) -> None:
-        """seed: of a model without a parent. Models with different seeds have different digests."""
+        """`seed`: distinguishes models that have no parent. Models with different seeds have different digests."""
         self.parent = parent
         self.steps = tuple(steps)  # without the bytes of `Packed`, which would stay in memory for the whole run
         self.data = data

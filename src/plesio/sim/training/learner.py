@@ -290,7 +290,7 @@ class SimLearner(Process):
             self._rejoin()
 
     def _load(self, version: Version, content: Content | None, order: LoadVersion) -> None:
-        """Load a version. content: None if the learner's script has created the same model."""
+        """Load a version. `content`: None if the learner's script has created the same model."""
         for seq in order.returned:
             self.unsent.extend(self.pushes.pop(seq)[1])
         self._settle(order.acked)

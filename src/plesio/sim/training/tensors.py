@@ -42,8 +42,8 @@ FROZEN = "frozen"  # the name under which the simulated disk keeps frozen parame
 class Script:
     """What a user's script does, in functions.
 
-    make: returns the models and their optimizers. train: takes one training step on the samples of a unit, and returns
-    the training loss. held_out: measures the held-out loss. evaluates: whether learners call it during the run.
+    `make`: returns the models and their optimizers. `train`: takes one training step on the samples of a unit, and returns
+    the training loss. `held_out`: measures the held-out loss. `evaluates`: whether learners call it during the run.
     """
 
     make: Callable[[], tuple[list[nn.Module], list[Optimizer]]]
@@ -177,8 +177,8 @@ class TensorSynchronizer(SimSynchronizer):
 class TensorCluster(Cluster):
     """A simulated run that trains the model of a script.
 
-    codec: of pushes and versions. delay_s: how long a push or a version is under way between a learner and the
-    synchronizer. steps: how many steps all learners take together. For the other arguments, see `Cluster`.
+    `codec`: the codec for pushes and versions. `delay_s`: how long a push or a version is under way between a learner and
+    the synchronizer. `steps`: how many steps all learners take together. For the other arguments, see `Cluster`.
     """
 
     def __init__(

@@ -41,8 +41,8 @@ class RejoinRun(LearnerAction, frozen=True):
 class Advance(LearnerAction, frozen=True):
     """Move the learner's base to a new version. The base is the version from which the learner trains.
 
-    acked: this learner's pushes that the version contains; their data can be deleted. upload: whether to send a state
-    file of the new base to the synchronizer. rejoin: whether to join the run again, to load the state file
+    `acked`: this learner's pushes that the version contains; their data can be deleted. `upload`: whether to send a state
+    file of the new base to the synchronizer. `rejoin`: whether to join the run again, to load the state file
     with which the next phase begins.
     """
 
@@ -54,9 +54,9 @@ class Advance(LearnerAction, frozen=True):
 class LoadVersion(LearnerAction, frozen=True):
     """Replace the learner's base by a version that came as a whole, in a state file. Report this to the coordinator.
 
-    keep_work: whether to apply the learner's unmerged work to the new base; otherwise drop it. returned: pushes whose
-    work must be pushed again. acked: pushes that are merged or lost; their data can be deleted. first: whether the
-    learner had no base before. rolled_back: whether the run was rolled back to this version. Then, without `keep_work`,
+    `keep_work`: whether to apply the learner's unmerged work to the new base; otherwise drop it. `returned`: pushes whose
+    work must be pushed again. `acked`: pushes that are merged or lost; their data can be deleted. `first`: whether the
+    learner had no base before. `rolled_back`: whether the run was rolled back to this version. Then, without `keep_work`,
     drop the step under way, too.
     """
 
@@ -140,7 +140,7 @@ class Arrivals(msgspec.Struct):
         return self._unstash()
 
     def on_version(self, made: VersionMade, payload: Any) -> Ignore | Advance | LoadVersion | RejoinRun:
-        """Handle a version that has arrived. payload: the version's encoded data, which is not decoded here."""
+        """Handle a version that has arrived. `payload`: the version's encoded data, which is not decoded here."""
         if self.push_log.generation == 0:
             return Ignore()  # the learner is joining again, and this version was sent to its former generation
         if made.kind == "same" and (not self.created or made.digest != self.created):

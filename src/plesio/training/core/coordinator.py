@@ -254,7 +254,8 @@ def _connection_closed(tx: RunTransaction, stimulus: s.ConnectionClosed) -> None
     member = tx.durable.members.get(stimulus.name)
     if beats is not None and member is not None and member.generation == stimulus.generation:
         beats.connected = False
-    tx.volatile.hung.pop(stimulus.name, None)  # the learner may be dead now; if not, its next heartbeat tells
+    # The learner may be dead; if it still hangs, its next heartbeat reports that.
+    tx.volatile.hung.pop(stimulus.name, None)
 
 
 def _process_ended(tx: RunTransaction, stimulus: s.ProcessEnded) -> None:

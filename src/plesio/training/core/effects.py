@@ -44,8 +44,8 @@ class RefuseJoin(Effect, frozen=True):
 class GrantUnits(ToLearner, frozen=True):
     """To a learner: these units are leased to you. If `spans` is empty, no unit is free.
 
-    over: a version that contains all units up to your `until_epoch`; do not wait for more units. If `over` is None and
-    `spans` is empty, push your unsent work, and wait. seed: the seed with which all learners shuffle the samples.
+    `over`: a version that contains all units up to your `until_epoch`; do not wait for more units. If `over` is None and
+    `spans` is empty, push your unsent work, and wait. `seed`: the seed with which all learners shuffle the samples.
     """
 
     request: int

@@ -1,8 +1,8 @@
-"""Divides the evaluation of held-out data among the learners. Pure; a restart of the coordinator loses it.
+"""Divides the evaluation of held-out data among the learners. Pure. A restarted coordinator forgets all evaluations.
 
 The learners' scripts reach an evaluation at about the same time. Each learner asks for a part, measures it, and asks for
-the next one. When no part is left, it gets one that another learner has not finished yet. So no learner waits for one
-that is slow or dead.
+the next one. When no part is left, the learner gets a part that another learner has not finished yet.
+So no learner waits for a slow or dead learner.
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ MAX_PARTS = 4096
 
 
 class Evaluation(msgspec.Struct):
-    """One evaluation. results: by number of the part, its (weight, sums). dealt: how many parts learners got so far."""
+    """One evaluation, divided into parts.
+
+    `results`: part number -> (weight, sums); see AskPart.
+    `dealt`: a counter with which `next_part` cycles through the parts.
+    """
 
     parts: int
     results: dict[int, tuple[float, tuple[float, ...]]] = {}

@@ -13,13 +13,14 @@ from plesio.training.core.losses import Losses
 from plesio.training.core.state import DurableRun
 from plesio.training.core.transaction import RunTransaction
 
-HIGH_TRAINING, HIGH_HELD_OUT = 4, 2  # the run gets worse if this many losses in a row are high
-MOST_RETURNS = 2  # a script that gets worse a third time would do so for ever
+# A run counts as getting worse after this many high training losses, or this many high held-out losses, in a row.
+HIGH_TRAINING, HIGH_HELD_OUT = 4, 2
+MOST_RETURNS = 2  # how often a run may go back to its best version; further attempts would probably fail, too
 MEASURE_WAIT_S = 10.0  # a run waits at least this long for the held-out loss of its last version
 
 
 def react(tx: RunTransaction) -> bool:
-    """Take the momentum away, or go back to the best version, if the losses require it.
+    """Remove the outer momentum, or go back to the best version, if the losses require it.
 
     Returns True if the run must go back, but its newest version must be committed first. Dropping that version could free
     units of a data epoch that the scripts have already ended.
@@ -58,7 +59,7 @@ def _held_out_is_worse(losses: Losses) -> bool:
 
 
 def _go_back(tx: RunTransaction) -> None:
-    """Continue with the best version's model. All learners join again, so that they drop their work on the worse one."""
+    """Continue with the best version's model. All learners join again, and drop their work on the worse model."""
     durable, best = tx.durable, tx.durable.losses.best
     assert durable.merged is not None and best is not None and best.loss is not None
     members = durable.live_members

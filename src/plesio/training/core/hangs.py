@@ -11,15 +11,15 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.transaction import RunTransaction
 
 SHORTEST_S = 30.0  # a script that pauses for less time than this never counts as hung
-FACTOR = 4.0  # a script hangs if it pauses this many times as long as ever before
+FACTOR = 4.0  # a script hangs if it pauses this many times as long as its longest earlier pause
 # The states of a learner for which the run does not wait. They decide how long its script may go on after the run.
 HANGS = "hangs"
-STALLS = "stalls"  # it has lost its units, but it is the learner that saves for the run
-PAUSES = "pauses"  # it may only be saving, or doing other work after its training loop
+STALLS = "stalls"  # the learner has lost its units, but it is the one that saves for the run
+PAUSES = "pauses"  # the learner may only be saving, or doing other work after its training loop
 
 
 def deadline_s(longest_s: float) -> float:
-    """Return how long a script may pause. longest_s: the longest pause that has ended so far."""
+    """Return how long a script may pause. `longest_s`: the longest pause that has ended so far."""
     return max(SHORTEST_S, FACTOR * longest_s)
 
 

@@ -7,16 +7,16 @@ import math
 
 import msgspec
 
-BITS = {"int8": 8.13, "int4": 4.13}  # for each parameter; the most exact codec is first
+BITS = {"int8": 8.13, "int4": 4.13}  # codec -> bits per parameter; the most exact codec is first
 USUAL_EVERY = 32  # if a codec needs more local steps than this between two pushes, choose a less exact one
 LEAST_EVERY = 8
 START_ROUNDS = 60
 
 
 class LinkSettings(msgspec.Struct, frozen=True):
-    """Settings for a link. exchange_s: how long it takes to send a push, and then a version, with this codec.
+    """Settings for a link. `exchange_s`: how long it takes to send a push, and then a version, with this codec.
 
-    start_s: how long START_ROUNDS synchronous rounds would take at least, because each waits for network transfers.
+    `start_s`: how long START_ROUNDS synchronous rounds would take at least, because each waits for network transfers.
     """
 
     codec: str

@@ -11,9 +11,11 @@ import msgspec
 
 WINDOW_STEPS = 32  # training losses are averaged over at least this many steps, because single batches are noisy
 SMOOTHING = 0.25
-RISE = 0.25  # a high loss exceeds the lowest loss by this share of it,
-LOST_PROGRESS = 0.1  # and by this share of the run's progress. So noise around a loss of almost 0 is not high.
-CANDIDATES = 3  # how many versions may wait for their snapshot or their measurement
+RISE = 0.25  # a loss is high only if it exceeds the lowest loss by more than this share of the lowest loss
+# A high loss must also exceed the lowest loss by this share of the run's progress (first loss minus lowest loss). Otherwise
+# noise around a loss of almost 0 would count as high.
+LOST_PROGRESS = 0.1
+CANDIDATES = 3  # how many versions are remembered as candidates for the best version
 
 
 class Trend(msgspec.Struct):
@@ -25,7 +27,7 @@ class Trend(msgspec.Struct):
     high: int = 0
 
     def add(self, loss: float, smoothing: float = 1.0) -> None:
-        """Add a loss. smoothing: its weight in the moving average `newest`. NaN counts as infinite."""
+        """Add a loss. `smoothing`: the weight of this loss in the moving average `newest`. NaN counts as infinite."""
         loss = loss if math.isfinite(loss) else math.inf
         if self.first is None and loss < math.inf:
             self.first = self.lowest = self.newest = loss
@@ -39,7 +41,7 @@ class Trend(msgspec.Struct):
 
 
 class Candidate(msgspec.Struct):
-    """A version that can become the best one when its snapshot is on disk and its held-out loss is measured."""
+    """A version that may become the best one. It first needs a snapshot on disk and a measured held-out loss."""
 
     number: int
     evaluator: str = ""
@@ -53,8 +55,8 @@ class Losses(msgspec.Struct):
 
     training: Trend = msgspec.field(default_factory=Trend)
     held_out: Trend = msgspec.field(default_factory=Trend)
-    window: tuple[float, int] = (0.0, 0)  # (sum, steps) of the training losses that `training` does not contain yet
-    candidates: dict[int, Candidate] = {}  # by the version's number
+    window: tuple[float, int] = (0.0, 0)  # (sum of losses, number of steps) that `training` does not contain yet
+    candidates: dict[int, Candidate] = {}  # version number -> candidate
     best: Candidate | None = None
 
     @property
@@ -69,14 +71,14 @@ class Losses(msgspec.Struct):
         return tuple(x.snapshot for x in (self.best, *waiting) if x is not None and x.snapshot)
 
     def add_training(self, loss_sum: float, steps: int) -> None:
-        """Add the sum of the training losses of a round's steps."""
+        """Record the training losses of a round. `loss_sum`: the sum of the losses. `steps`: the number of steps."""
         total, count = self.window = self.window[0] + loss_sum, self.window[1] + steps
         if count >= WINDOW_STEPS:
             self.training.add(total / count, SMOOTHING)
             self.window = 0.0, 0
 
     def candidate(self, number: int) -> Candidate:
-        """Return the record of a version. If it is new, forget the oldest one."""
+        """Return the candidate with this version number; create it if necessary. Only the newest candidates are kept."""
         found = self.candidates.setdefault(number, Candidate(number))
         self.candidates = dict(sorted(self.candidates.items())[-CANDIDATES:])
         return found

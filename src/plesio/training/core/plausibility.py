@@ -1,4 +1,4 @@
-"""Keeps one faulty learner from ruining a run: with counts that cannot be true, or with huge values. Pure."""
+"""Keeps a faulty learner from ruining a run with impossible counts or huge values. Pure."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from plesio.training.core import recovery
 from plesio.training.core import stimuli as s
 from plesio.training.core.transaction import RunTransaction
 
-SAMPLE_TOKENS, PUSH_TOKENS, PUSH_STEPS = 1 << 21, 1 << 34, 1 << 24  # no sample or push contains more than this
-STEP_FACTOR, PUSH_FACTOR = (
-    64,
-    4096,
-)  # a step and a delta may exceed the largest ones of all other learners by these factors,
-KNOWN_PUSHES = 3  # if they have sent this many; a first push can be unusually small
+# Upper limits for the number of tokens in a sample, of tokens in a push, and of steps in a push.
+SAMPLE_TOKENS, PUSH_TOKENS, PUSH_STEPS = 1 << 21, 1 << 34, 1 << 24
+# A step may have STEP_FACTOR times as many tokens as the other learners' largest step. A delta may have PUSH_FACTOR
+# times as many steps as their largest push; for a gradient, STEP_FACTOR applies instead.
+STEP_FACTOR, PUSH_FACTOR = 64, 4096
+KNOWN_PUSHES = 3  # a learner serves for comparison only after this many pushes; a first push can be unusually small
 REJECTIONS, RECENT = 3, 100  # a learner must leave the run after this many rejected pushes within RECENT versions
 
 
 def bounded(tx: RunTransaction, push: Contribution) -> Contribution:
-    """Return the push. If its tokens or steps cannot be true, replace them by those of other learners, and warn."""
+    """Return the push. If its counts of tokens or steps cannot be true, use other learners' counts instead, and warn."""
     durable, largest, name = tx.durable, tx.volatile.largest_pushes, push.contributor
     unit_size = durable.dataset.unit_size if durable.dataset is not None else 1
     units = sum(map(len, (*push.ended, *push.begun)))
@@ -32,7 +32,7 @@ def bounded(tx: RunTransaction, push: Contribution) -> Contribution:
         factor = PUSH_FACTOR if durable.timeline.at(push.base.number + 1).sends == "delta" else STEP_FACTOR
         in_step, most_steps = min(in_step, STEP_FACTOR * usual_tokens), factor * usual_steps
         in_push = most_steps * usual_tokens
-    tokens = int(max(push.tokens, push.weight)) // max(1, push.steps)  # of one step
+    tokens = int(max(push.tokens, push.weight)) // max(1, push.steps)  # number of tokens in one step
     if tokens <= in_step and push.tokens <= in_push and push.steps <= most_steps:
         if tokens:
             before = largest.get(name, (0, 0))

@@ -11,15 +11,17 @@ from plesio.training.core.units import UnitId, to_spans
 from plesio.training.strategies.base import MAX_IN_FLIGHT, Strategy
 
 PATIENCE = 4
-SETTLING_STEPS = 6  # after a version has moved a learner's model, its next steps mostly correct this move
-COST_SHARE = 0.05  # exchanges may take this share of the time of the learner's loop,
-MOST_STEPS = 128  # unless that needs more steps between two pushes than this
+# The number of steps that a self-paced learner takes after its last push was merged, before it may push again. These steps
+# mostly correct the change that the new version made to the learner's model.
+SETTLING_STEPS = 6
+COST_SHARE = 0.05  # a self-paced learner pushes so rarely that exchanges take at most this share of its time
+MOST_STEPS = 128  # COST_SHARE never requires more than this number of steps between two pushes
 
 
 class UnsentWork(msgspec.Struct):
     """A learner's steps since its last push. `ended`: units that these steps finished. `begun`: units not finished yet.
 
-    loss_sum: the sum of the training losses that the script has reported. losses: their number.
+    `loss_sum`: the sum of the training losses that the script has reported. `losses`: their number.
     """
 
     tokens: int = 0
@@ -53,8 +55,8 @@ class PushLog(msgspec.Struct):
     base: Version | None = None  # the version from which the learner trains; None until one is loaded
     seq: int = 0  # number of the learner's newest push
     unsent: UnsentWork = msgspec.field(default_factory=UnsentWork)
-    in_flight: dict[int, UnsentWork] = {}  # by number: pushes that are sent but not merged yet
-    partly_pushed: dict[UnitId, list[int]] = {}  # by unit: numbers of the pushes sent in the middle of it
+    in_flight: dict[int, UnsentWork] = {}  # push number -> its work, for pushes that are sent but not merged yet
+    partly_pushed: dict[UnitId, list[int]] = {}  # unit -> numbers of the pushes sent while it was unfinished
     merged_at: int = 0  # `unsent.steps` when the version with the learner's newest push arrived
 
     def add_step(
@@ -83,9 +85,9 @@ class PushLog(msgspec.Struct):
     def is_due(self, strategy: Strategy, cost_steps: float = 0.0) -> bool:
         """Return whether a push is due: after `strategy.every` steps. If `every` is over 1, also await the unit's end.
 
-        With a self-paced strategy, the former push must have been merged SETTLING_STEPS ago, too. If the merge takes
-        PATIENCE times as many steps as the former push contains, send the next one anyway, so that a kill loses less work.
-        cost_steps: how long an exchange interrupts the learner's loop, in steps.
+        With a self-paced strategy, the former push must have been merged SETTLING_STEPS steps ago, too. If the merge takes
+        PATIENCE times as many steps as the former push contains, send the next push anyway, so that a kill loses less work.
+        `cost_steps`: how long an exchange interrupts the learner's loop, in steps.
         """
         if self.unsent.steps < strategy.every or (self.unsent.begun and strategy.every > 1):
             return False

@@ -30,7 +30,7 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
 
 
 def roll_back(tx: RunTransaction, planned: bool = False) -> None:
-    """Continue from the committed version in a new lineage, without the newer versions. planned: see RolledBack."""
+    """Continue from the committed version in a new lineage, without the newer versions. `planned`: see RolledBack."""
     durable = tx.durable
     assert durable.committed is not None
     returned, reheld, partial = ledger.units_after_roll_back(durable)

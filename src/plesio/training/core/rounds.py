@@ -184,8 +184,8 @@ def _choose_donor(tx: RunTransaction, after: Timeline, number: int, names: list[
     """Choose the learner that uploads a state file after this round; '' for none.
 
     Only synchronous rounds need an upload, because there only the learners hold the newest version. An upload is
-    due if a snapshot is due, if a new learner waits for a model, or if the phase or the run ends. number: the number of
-    the version that the round makes. after: the timeline after this version. names: the learners to choose from.
+    due if a snapshot is due, if a new learner waits for a model, or if the phase or the run ends. `number`: the number of
+    the version that the round makes. `after`: the timeline after this version. `names`: the learners to choose from.
     """
     volatile = tx.volatile
     if after.at(number).kind != "replicated" or not names:
@@ -203,7 +203,7 @@ def _choose_evaluator(tx: RunTransaction, names: list[str], pushes: frozenset[Pu
     """Choose the learner that measures the held-out loss of the next version; '' if no measurement is due.
 
     Measurements are more frequent while losses are high, and where the script may end: after a data epoch, or after the
-    last pushes of a loop without units. names: the learners to choose from. pushes: the pushes of the round that closes.
+    last pushes of a loop without units. `names`: the learners to choose from. `pushes`: the pushes of the round that closes.
     """
     durable, volatile, epoch = tx.durable, tx.volatile, tx.durable.data_epoch - 1
     if not names:

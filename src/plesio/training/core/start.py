@@ -12,7 +12,7 @@ from plesio.training.core.state import DurableRun
 from plesio.training.core.transaction import RunTransaction
 
 SHARE_OF_STEPS = 1 / 8  # the synchronous rounds take at most this share of the run's steps
-PATIENCE_S = 3.0  # the rounds go on at least until learners have waited for so many seconds in all
+PATIENCE_S = 3.0  # the rounds go on at least until learners have waited for this many seconds in total
 SLOW = 0.25  # the rounds are slow if the fastest learner waits for more than this share of the time that it computes
 NOISY_STEPS = 4.0  # see `first_share`
 CAREFUL_STEPS, INDEPENDENT_STEPS = 100, 32  # see `chance_cosine`
@@ -20,7 +20,7 @@ USUAL_STEPS = 1000.0  # assumed number of steps of each learner, if the run's en
 
 
 def ends_now(tx: RunTransaction, tokens: int) -> bool:
-    """Return whether the phase ends with the round that closes now. tokens: those in the pushes of this round."""
+    """Return whether the phase ends with the round that closes now. `tokens`: the number of tokens in this round."""
     durable, volatile = tx.durable, tx.volatile
     assert durable.merged is not None
     if not durable.timeline.schedule.phases[len(durable.ends)].may_end_early:
@@ -40,7 +40,7 @@ def first_share(every: float) -> float:
 
     The first steps of optimizers such as Adam have full length, but follow the noise of single batches. A smaller share
     works like a warm-up of the learning rate. It costs at most the progress of NOISY_STEPS steps.
-    every: how many steps each learner has contributed to the round, on average.
+    `every`: how many steps each learner has contributed to the round, on average.
     """
     return 1.0 - NOISY_STEPS / max(every, 2 * NOISY_STEPS)
 
@@ -52,14 +52,14 @@ def chance_cosine(every: float, steps: float) -> float:
     are similar by chance. This adds about .4 to their cosine for 8 steps, and .2 for 16. Outer momentum from this
     similarity works like a higher learning rate: it harms at the start, but helps later. So the returned value falls to 0
     between CAREFUL_STEPS steps and twice as many.
-    every: see `first_share`. steps: how many steps of each learner are merged.
+    `every`: see `first_share`. `steps`: how many steps of each learner are merged.
     """
     fading = min(1.0, max(0.0, 2.0 - steps / CAREFUL_STEPS))
     return fading * 0.2 * math.log2(INDEPENDENT_STEPS / min(max(every, 2.0), INDEPENDENT_STEPS))
 
 
 def planned_steps(durable: DurableRun, tokens: int) -> float:
-    """Estimate how many steps each learner takes in the whole run. tokens: those in one step of all learners together."""
+    """Estimate how many steps each learner takes in the whole run. `tokens`: tokens per step, summed over all learners."""
     learners = max(1, len(durable.live_members))
     plans = []
     if durable.spec is not None and durable.spec.until_tokens is not None:

@@ -81,7 +81,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     setbacks: list[f.MomentumRemoved | f.WentBack] = []  # what the coordinator did because the run got worse
     best_snapshot: str = ""  # the result of a finished run if its last version is worse; otherwise ''
     digests: dict[str, str] = {}  # name -> digest of the newest committed snapshots and the best one, oldest first
-    incidents: list[f.Incident] = []  # the newest ones, to warn the user
+    incidents: list[f.Incident] = []  # the newest incidents, to warn the user
 
     @property
     def live_members(self) -> list[Member]:
@@ -106,7 +106,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def steps_merged(self) -> int:
-        """The optimizer steps of all learners in committed and provisional versions."""
+        """The number of all learners' optimizer steps in committed and provisional versions."""
         return self.provisional[-1].steps if self.provisional else self.steps
 
     @property

@@ -28,7 +28,7 @@ class Join(Stimulus, frozen=True):
 
 
 class FromLearner(Stimulus, frozen=True):
-    """A message from a learner. generation: a number that increases each time that the learner joins the run."""
+    """A message from a learner. `generation`: a number that increases each time that the learner joins the run."""
 
     name: str
     generation: int

@@ -34,17 +34,18 @@ class VolatileRun(msgspec.Struct):
     snapshot_s: float = 0.0  # when the last snapshot or upload of a state file was ordered
     snapshot_cost_s: float = 0.1  # average seconds that the synchronizer needs to write a snapshot
     evaluated_s: float = float("-inf")  # when a measurement of the held-out loss was last ordered or finished
-    end_evaluated_s: float = float("-inf")  # the same, but only for versions with which the run may end
+    # When a measurement was last ordered for a version with which the run may end.
+    end_evaluated_s: float = float("-inf")
     evaluation_cost_s: float = 0.5  # how many seconds the last measurement of the held-out loss took
     started_s: float | None = None  # when the first learner joined
     gathering: bool = False  # whether the run was resumed and still waits for its learners
     recheck_s: float | None = None  # when to check the round and the snapshots again, even if no message arrives
     evaluations: dict[str, Evaluation] = {}  # name of a call of `Run.evaluate_on` -> its parts and results
-    first_pushes: dict[str, FirstPushes] = {}  # by learner; `same_data.find` compares them
-    pauses: dict[str, s.Beat] = {}  # by live learner: its newest heartbeat, which describes the pauses of its script
-    hung: dict[str, str] = {}  # learners for which the run does not wait, each with its state; see core/hangs.py
-    largest_pushes: dict[str, tuple[int, int]] = {}  # by live learner: (most tokens in a step, most steps in a push)
-    rejections: dict[str, list[int]] = {}  # by learner: the committed version's number at each recent PushRejected
+    first_pushes: dict[str, FirstPushes] = {}  # learner -> its first pushes, for `same_data.find`
+    pauses: dict[str, s.Beat] = {}  # live learner -> its newest heartbeat, which describes the pauses of its script
+    hung: dict[str, str] = {}  # learner -> its state, if the run does not wait for it; see core/hangs.py
+    largest_pushes: dict[str, tuple[int, int]] = {}  # live learner -> (most tokens in a step, most steps in a push)
+    rejections: dict[str, list[int]] = {}  # learner -> the committed version's number at each recent PushRejected
     ordered_model: e.WriteModel | None = None  # the newest order to write the run's result
     model_written: bool = False  # whether the synchronizer has carried out `ordered_model`
     refusals: Refusals = msgspec.field(default_factory=Refusals)

@@ -23,7 +23,7 @@ from plesio.training.strategies.schedule import Timeline
 from plesio.wire.typed import WireMessage
 
 HISTORY = 8  # how many versions are kept for learners that reconnect
-MISSED_FACTOR = 2  # if missed changes have this many times the bytes of the parameters, send a state file instead
+MISSED_FACTOR = 2  # send a state file if the missed changes are more than this many times as large as the parameters
 MAX_HELD_PER_LEARNER = 4  # how many pushes of one learner may wait for their round
 
 
@@ -33,9 +33,9 @@ class VersionMade(WireMessage, frozen=True):
     'gradient': the encoded mean gradient. 'delta': the encoded change since the version before. 'params': all encoded
     parameters. 'state': a compressed state file, that is, all parameters, buffers and optimizer states. 'same':
     nothing, because the learner's script has created a state with the same `digest`. 'gap': nothing; the learner must
-    join again, because it missed deleted versions. merged: each learner's newest merged push: (generation, seq).
-    buffers: the new buffers; b'' if unchanged. final, donor, evaluator, ends: see RoundClosed. step: an encoded
-    MeanStep, which says how optimizers step on a gradient. steps: how many steps of all learners it contains.
+    join again, because it missed deleted versions. `merged`: each learner's newest merged push: (generation, seq).
+    `buffers`: the new buffers; b'' if unchanged. `final`, `donor`, `evaluator`, `ends`: see RoundClosed. `step`: an encoded
+    MeanStep, which says how optimizers step on a gradient. `steps`: how many steps of all learners it contains.
     """
 
     version: Version
@@ -70,7 +70,7 @@ class HeldPush(NamedTuple):
 class Versions:
     """The pushes and versions that the synchronizer holds. Only the synchronizer, real or simulated, calls the methods.
 
-    generation: a function that returns the newest generation of a learner, by name; 0 for an unknown learner.
+    `generation`: a function that returns the newest generation of a learner, by name; 0 for an unknown learner.
     """
 
     def __init__(self, incarnation: str, generation: Callable[[str], int]) -> None:
@@ -107,7 +107,7 @@ class Versions:
     def start_lineage(self, order: e.LoadState, subscribers: Iterable[str]) -> bool:
         """Start a new lineage (see Version); forget the old one. The driver must then load the snapshot and call `loaded`.
 
-        Returns False if this lineage has started already. subscribers: the learners that are connected.
+        Returns False if this lineage has started already. `subscribers`: the learners that are connected.
         """
         if order.lineage <= self.lineage:
             return False
@@ -123,7 +123,7 @@ class Versions:
     def loaded(self, version: Version, digest: str = "") -> set[str]:
         """Make this version the newest. Call it after its parameters are loaded.
 
-        digest: identifies the version's state; '' if no learner's script can have created the same state.
+        `digest`: identifies the version's state; '' if no learner's script can have created the same state.
         Returns the learners whose pushes arrived while no model was loaded. Disconnect them, so that they push again.
         """
         self.newest = self.state_of = version
@@ -255,7 +255,7 @@ class Versions:
     ) -> list[Offer] | None:
         """Return the versions that a learner missed after `base`; None: it must wait for a state file. See `since`.
 
-        created: if the learner has no version yet, the digest of the state that its script created.
+        `created`: if the learner has no version yet, the digest of the state that its script created.
         """
         self.created[learner] = created
         missed: list[Offer] | None = None
@@ -269,7 +269,8 @@ class Versions:
     def since(self, base: Version, parameter_bytes: int) -> list[Offer] | None:
         """Return the versions after `base`; None if some are deleted.
 
-        Except in synchronous rounds, also return None if they are more than twice as large as the model's parameters.
+        Except in synchronous rounds, also return None if the versions are more than twice as large as the model's
+        parameters.
         """
         assert self.newest is not None
         missed = [offer for offer in self.history if offer[0].version.number > base.number]
@@ -284,7 +285,7 @@ class Versions:
         """Return whether to send this version to a learner. If too many bytes are queued, it gets a state file later.
 
         Changes that are made while a new learner downloads a state file are queued, so that it need not download it again.
-        parameter_bytes: the size of the model's parameters.
+        `parameter_bytes`: the size of the model's parameters.
         """
         if learner not in self.waiting and made.kind == "delta" and queued_bytes > MISSED_FACTOR * parameter_bytes:
             self.waiting.add(learner)

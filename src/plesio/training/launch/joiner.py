@@ -17,7 +17,7 @@ from plesio.training.launch.process_group import ManagedProcess, ProcessGroup
 from plesio.wire.tls import Tls
 
 END_S = 5.0  # seconds to wait for the end of the run after the scripts on this machine have ended
-SILENT_S = 10.0  # after this many seconds without an answer from the run, say so
+SILENT_S = 10.0  # after this many seconds without an answer from the run, tell the user
 LOST_S = 300.0  # if the run does not answer for this many seconds, end the learners; resuming a run takes less time
 CHECK_S = 0.1  # seconds between two checks whether the learners must end
 REACH_S = 30.0  # seconds to wait for the first status from the run
@@ -40,7 +40,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
 class Joiner(ProcessGroup):
     """Runs learners on this machine until their scripts have ended, or until the run is over, stopped or lost.
 
-    After Ctrl-C or SIGTERM, they leave the run early.
+    After Ctrl-C or SIGTERM, the learners leave the run early.
     """
 
     role = "joiner"

@@ -43,7 +43,8 @@ SCRIPT_MODULES = (
 )  # fmt: skip
 WAITS_S = 1.0  # seconds between two checks for learners that keep the run waiting
 AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for the end of the scripts
-HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}  # the same, for scripts that hang
+# state of a hung script -> how many seconds to wait for the script's end after the run is finished
+HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}
 FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
 
 
@@ -141,7 +142,7 @@ class ProcessGroup:
 
         If this machine has several GPUs, the learner sees only one of them. The script finds it as "cuda".
         All learners start with the same random numbers, so that scripts that split their data at random split it alike.
-        slowdown: how many times longer each training step takes, for experiments.
+        `slowdown`: how many times longer each training step takes, for experiments.
         """
         own_gpu = gpus.share_of(self.learners.index(child), gpus.visible_gpus())
         env = {**env, **own_gpu, "OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}

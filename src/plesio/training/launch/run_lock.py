@@ -1,4 +1,4 @@
-"""The lock on a run's folder. The command that runs the training holds it, and the system releases it when that ends."""
+"""The lock on a run's folder. The training's command holds the lock; the system releases it when the command ends."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STOP_S = 40.0  # seconds that a command gets to commit its work before another c
 
 
 class RunOwner(msgspec.Struct, frozen=True):
-    """The command that holds the lock. address: where the run listens; '' if other machines cannot join it."""
+    """The command that holds the lock. `address`: where the run listens; '' if other machines cannot join it."""
 
     pid: int
     machine: str
@@ -31,7 +31,10 @@ class RunOwner(msgspec.Struct, frozen=True):
 
 @contextlib.contextmanager
 def holding(run_dir: Path, address: str, say: Callable[[str], None], take_over: bool) -> Iterator[None]:
-    """Hold the lock in the `with` block. If another command holds it, raise UserError, or with `take_over` stop that one."""
+    """Hold the lock in the `with` block.
+
+    If another command holds the lock, raise UserError. With `take_over`, stop that command instead.
+    """
     with (run_dir / FILE).open("a+b", buffering=0) as file:
         if not _acquire(file, BUSY_S):
             _displace(run_dir, file, say, take_over)

@@ -221,7 +221,8 @@ def bind(host: str, port: int) -> socket.socket:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, port), family=family, backlog=256)
     except OSError as error:
-        reason = str(error.strerror).partition(" (while")[0]  # `os.strerror` does not know the errors of names
+        # `os.strerror` does not know the errors of host name lookups.
+        reason = str(error.strerror).partition(" (while")[0]
         raise PortInUse(f"cannot listen on {host}:{port}: {reason}; choose another address with --listen") from error
     listener.setblocking(False)
     return listener

@@ -28,8 +28,8 @@ STATES = {  # state in which a learner takes no steps -> (what to print, after h
 class Reason(msgspec.Struct, frozen=True):
     """Why a learner makes no progress.
 
-    learner, kind: identify the reason. progress: if it changes, the wait begins anew. text: is printed when the wait has
-    lasted `after_s`, with {names}, {are}, {have} and {for_s} filled in.
+    `learner`, `kind`: identify the reason. `progress`: if it changes, the wait begins anew. `text`: is printed when the wait
+    has lasted `after_s`, with {names}, {are}, {have} and {for_s} filled in.
     """
 
     learner: str
@@ -50,7 +50,10 @@ class WaitReporter:
     def lines(
         self, now_s: float, starting: Collection[str], running: Collection[str], status: m.Status | None
     ) -> list[str]:
-        """Return the lines to print now. starting: this machine's learners that have no process; running: those with one."""
+        """Return the lines to print now.
+
+        `starting`: this machine's learners that have no process. `running`: its learners that have a process.
+        """
         reasons = list(_find(starting, running, status))
         self._since = {key: self._since.get(key, now_s) for key in ((r.learner, r.kind, r.progress) for r in reasons)}
         due: dict[str, list[tuple[str, float]]] = defaultdict(list)

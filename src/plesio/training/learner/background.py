@@ -14,7 +14,7 @@ from plesio.errors import PlesioError
 class EventLoopThread:
     """A thread that runs coroutines and functions, even while Python exits. Ends at `stop` or when any coroutine ends.
 
-    on_error: called on the thread with the PlesioError that has ended a coroutine.
+    `on_error`: called on the thread with the PlesioError that has ended a coroutine.
     """
 
     def __init__(

@@ -26,7 +26,7 @@ STATE_BYTES = 64 << 30  # the largest state file that a learner accepts
 class BulkTransfer:
     """Sends each message until it is acknowledged, and assembles incoming messages from their parts.
 
-    subscribe: returns the first message for a new connection. Its argument: what has arrived of an unfinished version.
+    `subscribe`: returns the first message for a new connection. Its argument: what has arrived of an unfinished version.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class BulkTransfer:
         """Measure the link's speed: a message's bytes, divided by the time until the synchronizer's machine has them.
 
         The end of `send_bulk` is too early for this: some bytes can still be in this machine's buffers.
-        began_s, before_bytes: the time and the channel's `bytes_sent` when the sending began.
+        `began_s`, `before_bytes`: the time and the channel's `bytes_sent` when the sending began.
         """
         end_bytes = channel.bytes_sent
         while channel.bytes_sent - channel.undelivered_bytes() < end_bytes:

@@ -28,7 +28,7 @@ DIVERGED = (
     "the training has diverged: the model's change contains NaN or Inf; check the loss, and lower the learning rate; the "
     "run's snapshots have earlier versions, and `plesio log` shows their losses"
 )
-FAST_BYTES_PER_S = 20e6  # over a faster link, a state file arrives earlier if it is not compressed
+FAST_BYTES_PER_S = 20e6  # over a link faster than this, a state file arrives earlier if it is not compressed
 
 
 class NewestParameters:
@@ -51,7 +51,7 @@ class CodecThread:
         self.connection = connection
         self.events = events
         self.spans = SpanRecorder()  # timed spans of this thread
-        self.packets: dict[int, bytes] = {}  # the pushes in flight, encoded; key: the push's `seq`
+        self.packets: dict[int, bytes] = {}  # `seq` of a push in flight -> its encoded bytes
         self.encoder: Encoder | None = None
         self._codec: tuple[str, bool] | None = None  # (text, deltas) of the last call of `set_codec`
         self._encoded_s = 0.0  # when the encoding of the last push began; 0: there was no push yet
@@ -68,16 +68,16 @@ class CodecThread:
             self._thread.call(setattr, self, "encoder", Encoder(text, deltas, layout))
 
     def push(self, push: Contribution, value: Tensor, own_buffers: bytes, rule: bytes, codec: str = "") -> None:
-        """Encode and send a push. value: (n,), a gradient or delta; it is overwritten.
+        """Encode and send a push. `value`: (n,), a gradient or delta; it is overwritten.
 
-        codec: replaces the usual codec, for this push only. For the rest, see protocol.Push.
+        `codec`: replaces the usual codec, for this push only. For the rest, see protocol.Push.
         """
         self._submit(self._push, push, value, own_buffers, rule, codec)
 
     def upload(self, version: Version, pack: Callable[[], bytes], width: int) -> None:
-        """Send a state file of `version` to the synchronizer. pack: returns its bytes; runs on the codec thread.
+        """Send a state file of `version` to the synchronizer. `pack`: returns its bytes; runs on the codec thread.
 
-        width: see `compress`.
+        `width`: see `compress`.
         """
 
         def send() -> None:

@@ -45,8 +45,8 @@ class LearnerIdentity(msgspec.Struct):
 class LearnerConnection:
     """The control and bulk connections, and their thread. Any thread may call the public methods.
 
-    on_event: called on the thread with each message and its payload, or with an error and None.
-    metrics: returns the metrics to report now.
+    `on_event`: called on the thread with each message and its payload, or with an error and None.
+    `metrics`: returns the metrics to report now.
     """
 
     def __init__(

@@ -37,8 +37,8 @@ class Encoder:
     def encode(self, value: Tensor, link: LinkEstimate | None = None, text: str = "") -> tuple[Packet, Tensor | None]:
         """Return (packet, residual). The caller must put the residual back into the model, unless it is None.
 
-        value: (n,), a delta or gradient; it is overwritten. link: the measured speed, for codecs that adapt to it.
-        text: another codec, for this value only. Raises CodecError if the codec cannot encode the value.
+        `value`: (n,), a delta or gradient; it is overwritten. `link`: the measured speed, for codecs that adapt to it.
+        `text`: another codec, for this value only. Raises CodecError if the codec cannot encode the value.
         """
         if text:
             return Encoder(text, self.deltas, self.layout).encode(value)

@@ -31,7 +31,7 @@ FINAL_S = 30.0  # seconds that a learner waits for the run's final version
 
 
 def units_ahead(strategy: Strategy, steps: int) -> int:
-    """Return how many units a learner requests at once: enough for two pushes. steps: optimizer steps in one unit."""
+    """Return how many units a learner requests at once: enough for two pushes. `steps`: optimizer steps in one unit."""
     every = strategy.every * (PATIENCE if strategy.self_paced else 1)
     return max(MIN_UNITS, -(-2 * every // steps))
 
@@ -86,7 +86,7 @@ class LearnerEngine:
         """Take the next unit of `dataset`. If no unit is free, wait for one; with wait=False, return None.
 
         Also returns None when the run is over, or when the learner's base contains all units of the data epochs up to
-        `until_epoch`. steps: how many optimizer steps the user's loop takes in one unit.
+        `until_epoch`. `steps`: how many optimizer steps the user's loop takes in one unit.
         """
         participant, units = self.participant, self.participant.units
         spent_s = self.meter.enter()
@@ -132,7 +132,7 @@ class LearnerEngine:
         return units.waiting.popleft()
 
     def has_next(self, dataset: Dataset, until_epoch: int) -> bool:
-        """Return whether this learner has a further unit. Wait until it knows, even while the coordinator restarts."""
+        """Return whether this learner has a further unit. Wait for the answer, even while the coordinator restarts."""
         units = self.participant.units
         while (unit := self.unit_in_advance(dataset, until_epoch)) is None:
             if self.arrivals.run_over or self.arrivals.holds_final or units.none_free or units.over is not None:
@@ -205,7 +205,7 @@ class LearnerEngine:
     def step(self, tokens: int, loss: float | None, ends_unit: bool, weight: float = 0.0) -> None:
         """Count one optimizer step of the user's loop, and push and wait as the strategy requires.
 
-        tokens: how much data the step used. ends_unit: whether the loop's unit ends with this step.
+        `tokens`: how much data the step used. `ends_unit`: whether the loop's unit ends with this step.
         If several optimizers step on the same samples, only the last step is counted. Its gradient has the weight
         `tokens` in the mean of all learners. For each earlier step, pass this weight as `weight`, and 0 as `tokens`.
         """

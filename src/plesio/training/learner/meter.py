@@ -56,7 +56,7 @@ class ScriptPauses:
     """Measures for how long the script does not call plesio. Owned by the script's thread; other threads may read it."""
 
     def __init__(self) -> None:
-        self.longest_s = 0.0  # of the pauses that have ended
+        self.longest_s = 0.0  # the length of the longest pause that has ended
         self._began_s: float | None = None  # None: the script waits in plesio
         self._thread = threading.get_ident()
 

@@ -1,4 +1,4 @@
-"""Handles optimizers of any class: those inside others, those that draw random numbers, and copies that change nothing."""
+"""Helpers for optimizers of any class: find inner optimizers, share random numbers, and make copies that change nothing."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tracing import Kind, SpanRecorder, report
 from plesio.wire.tls import Tls
 
-FIRST_PUSHES = 4  # before each of this many first pushes, a learner checks its frozen parameters
+FIRST_PUSHES = 4  # a learner checks its frozen parameters before each push, until it has sent this many pushes
 RESIDUAL = "the encoding error of earlier pushes"
 
 
@@ -100,7 +100,7 @@ class Participant:
         self.connection.request_units(self.units.request(name, generation, count, dataset, until_epoch))
 
     def push_gradient(self, weight: float = 0.0) -> None:
-        """Push the gradient of the last step. weight: see Contribution."""
+        """Push the gradient of the last step. `weight`: see Contribution."""
         phases = self.arrivals.spec.schedule.phases if self.arrivals.spec is not None else ()
         if self.push_log.seq < FIRST_PUSHES and any(phase.strategy.kind != "replicated" for phase in phases):
             self.replica.check_frozen()  # report now what would fail in a later phase, maybe hours later
@@ -108,14 +108,14 @@ class Participant:
         self._push(gradient, last=False, step=step, weight=weight)
 
     def push_delta(self, last: bool, ending: bool = False) -> None:
-        """Push all unsent changes of the model. last: whether the learner has no more work for now.
+        """Push all unsent changes of the model. `last`: whether the learner has no more work for now.
 
-        ending: whether the training probably ends with this push. Then a coarse codec must not leave a part unsent.
+        `ending`: whether the training probably ends with this push. Then a coarse codec must not leave a part unsent.
         """
         assert self.arrivals.spec is not None
         began_s, codec = time.monotonic(), self.arrivals.spec.last_uplink if ending else ""
         if codec:
-            self.codec_thread.wait()  # for the residual of the former push
+            self.codec_thread.wait()  # wait for the residual of the former push
         self.replica.check_frozen()
         self.replica.add_residual(self.codec_thread.take_residual())
         delta = self.replica.take_delta()
@@ -135,7 +135,7 @@ class Participant:
     def _push(self, value: Tensor, last: bool, step: bytes = b"", weight: float = 0.0, codec: str = "") -> None:
         """Let the codec thread encode `value`, (n,), and send it as a push. This overwrites `value`.
 
-        step: with a gradient, the settings of the optimizer's step; see protocol.Push. codec: replaces the usual one.
+        `step`: with a gradient, the settings of the optimizer's step; see protocol.Push. `codec`: replaces the usual one.
         """
         assert self.arrivals.spec is not None and self.replica.kind is not None
         text = codec or self.arrivals.spec.uplink_of(self.replica.kind)
@@ -289,7 +289,7 @@ class Participant:
 
     def _load(self, version: Version, value: Any, action: LoadVersion) -> None:
         if action.rolled_back:
-            self.codec_thread.wait()  # it may still be encoding pushes, whose packets are needed here
+            self.codec_thread.wait()  # the thread may still be encoding pushes whose packets are needed here
             self.replica.add_residual(self.codec_thread.take_residual())
             packets = self.codec_thread.packets  # a push has no packet if its encoding failed; `events` has the error
             self.replica.return_deltas(packets[seq] for seq in action.returned if seq in packets)
@@ -313,7 +313,7 @@ class Participant:
         """Return the packets of the learner's deltas that are sent, but not merged yet."""
         if self.replica.kind != "local" or not self.push_log.in_flight:
             return []
-        self.codec_thread.wait()  # it may still be encoding pushes, whose packets are needed here
+        self.codec_thread.wait()  # the thread may still be encoding pushes whose packets are needed here
         return [data for seq, data in self.codec_thread.packets.items() if seq in self.push_log.in_flight]
 
     def _set_base(self, version: Version) -> None:

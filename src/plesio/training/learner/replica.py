@@ -1,7 +1,8 @@
 """A learner's tensors: the user's models and optimizers, the newest version (the base), and the unsent changes.
 
 The kind of round (Strategy.kind) decides how model and base relate. In 'replicated' rounds the model is the base. In
-'served' rounds the model is a copy of the base. In 'local' rounds it is the base plus the work that is not merged yet.
+'served' rounds the model is a copy of the base.
+In 'local' rounds the model is the base plus the work that is not merged yet.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from plesio.training.tensors.models import config_files, tensors_of
 class Replica:
     """The user's model, and the run's newest version. Owned by the main thread; vectors have shape (n,).
 
-    base: the newest version that has arrived. anchor: the model's parameters without its unsent changes.
+    `base`: the newest version that has arrived. `anchor`: the model's parameters without its unsent changes.
     The next delta to push is anchor - parameters: like a gradient, it points away from the better model.
-    residual: the part of that delta that comes from encoding errors of earlier pushes; None if there were none.
+    `residual`: the part of that delta that comes from encoding errors of earlier pushes; None if there were none.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class Replica:
         return delta
 
     def add_residual(self, residual: Tensor | None) -> None:
-        """Add the encoding error of earlier pushes to the unsent changes. residual: (n,)."""
+        """Add the encoding error of earlier pushes to the unsent changes. `residual`: (n,)."""
         if residual is not None:
             self.anchor.add_(residual)
             self.residual = residual if self.residual is None else self.residual.add_(residual)
@@ -110,9 +111,10 @@ class Replica:
             )
 
     def copy_state(self) -> Callable[[], bytes]:
-        """Copy the learner's base version. Returns a function that turns the copy into a state file, in any thread.
+        """Copy the learner's base version, and return a function that turns the copy into a state file.
 
-        The copy has frozen parameters only if they were never loaded from the run, or if the script has changed them.
+        Any thread may call that function.
+        The copy leaves out the frozen parameters if the synchronizer already has the same values.
         """
         if self.kind == "local":
             flat = self.base.clone()
@@ -128,9 +130,9 @@ class Replica:
     def load(
         self, flat: Tensor, tensors: dict[str, Tensor], keep_work: bool = False, in_flight: Iterable[bytes] = ()
     ) -> None:
-        """Load a state file as the new base. keep_work: apply the model's unsent changes to it; otherwise drop them.
+        """Load a state file as the new base. `keep_work`: whether the model keeps its unsent changes.
 
-        flat: the file's parameters, (n,). tensors: all tensors of the file, by name. in_flight: see `advance`.
+        `flat`: the file's parameters, (n,). `tensors`: all tensors of the file, by name. `in_flight`: see `advance`.
         """
         buffers.write({name: tensors[buffers.PREFIX + name] for name in self.buffers}, self.buffers)
         self._remember_buffers()
@@ -157,10 +159,10 @@ class Replica:
     ) -> None:
         """Apply the next version to the base and the model.
 
-        value: (n,). kind 'gradient': the optimizers step on this mean gradient, as `step`, an encoded MeanStep, says.
-        kind 'delta': it is added to the base. kind 'params': it replaces the base.
-        new_buffers: the buffers that have changed, as `buffers.pack` returns them.
-        in_flight: packets of this learner's deltas that the version does not contain yet; the model keeps their changes.
+        `value`: (n,). kind 'gradient': the optimizers step on this mean gradient, as `step`, an encoded MeanStep, says.
+        kind 'delta': `value` is added to the base. kind 'params': `value` replaces the base.
+        `new_buffers`: the buffers that have changed, as `buffers.pack` returns them.
+        `in_flight`: packets of this learner's deltas that the version does not contain yet; the model keeps their changes.
         """
         if new_buffers:
             values = buffers.unpack(new_buffers, self.buffers)

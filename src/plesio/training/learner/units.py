@@ -1,4 +1,4 @@
-"""The units that are leased to a learner: those on which the user's loop works, and the next ones."""
+"""The units that are leased to a learner: the current units of the user's loop, and the next units."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class LeasedUnits:
         self._requests = 0
 
     def request(self, name: str, generation: int, count: int, dataset: Dataset, until_epoch: int | None) -> s.AskUnits:
-        """Return a request for more units, and remember that it is open. until_epoch: see AskUnits."""
+        """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""
         self._requests += 1
         self.open_request, self.over, self.none_free = self._requests, None, False
         return s.AskUnits(name, generation, self._requests, count, dataset, until_epoch)

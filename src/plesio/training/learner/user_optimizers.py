@@ -41,10 +41,10 @@ class StepArguments(dict[str, Any]):
 class UserOptimizers:
     """The user's optimizers. Owned by the learner's main thread.
 
-    steppers: the script's optimizers, and optimizers inside them, as in Lookahead or SAM. If the script steps an inner
-    one, this counts as a step of the outer one. frozen: id of a frozen parameter -> its name.
-    paused: while true, `optimizer.step()` only records the gradients. Later, `apply` steps on the mean gradient.
-    skipping: while true, `optimizer.step()` does nothing. before_step, after_step: called before and after each step.
+    `steppers`: the script's optimizers, and optimizers inside them, as in Lookahead or SAM. If the script steps an inner
+    one, this counts as a step of the outer one. `frozen`: id of a frozen parameter -> its name.
+    `paused`: while true, `optimizer.step()` only records the gradients. Later, `apply` steps on the mean gradient.
+    `skipping`: while true, `optimizer.step()` does nothing. `before_step`, `after_step`: called before and after each step.
     """
 
     def __init__(
@@ -104,8 +104,8 @@ class UserOptimizers:
     def watch_others(self) -> RemovableHandle:
         """Check each optimizer that run.prepare(...) did not get, when it steps. Returns the hook that does this.
 
-        If learners synchronize all its parameters, they synchronize its steps, too. If it has no parameter of the run's
-        models, print a warning. In all other cases, raise UserError.
+        If learners synchronize all parameters of such an optimizer, they synchronize its steps, too. If the optimizer has no
+        parameter of the run's models, print a warning. In all other cases, raise UserError.
         """
         return register_optimizer_step_pre_hook(self._other_steps)
 
@@ -245,7 +245,10 @@ class UserOptimizers:
         return gradient, msgspec.msgpack.encode(self._step)
 
     def apply(self, mean: list[Tensor], step: bytes) -> None:
-        """Take a step on the mean gradient. mean: for each parameter, a tensor of its shape. step: an encoded MeanStep."""
+        """Take a step on the mean gradient.
+
+        `mean`: for each parameter, a tensor of its shape. `step`: an encoded MeanStep.
+        """
         settings = read_step(step)
         self.stepped = any(wanted is not None for wanted in settings.groups)
         if self._early or any(group is not None for group in settings.groups[len(self.steppers) :]):

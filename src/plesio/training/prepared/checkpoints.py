@@ -38,7 +38,7 @@ def save_whole_files() -> None:
 class KeepState:
     """A hook for `load_state_dict`. A learner that joins late keeps the run's state, and ignores the checkpoint.
 
-    ignored: whether the script has tried to load a checkpoint. Such a script does not begin its loop with epoch 0.
+    `ignored`: whether the script has tried to load a checkpoint. Such a script does not begin its loop with epoch 0.
     """
 
     def __init__(self, late: Callable[[], bool]) -> None:

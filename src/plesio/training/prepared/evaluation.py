@@ -50,7 +50,7 @@ class Sums:
 def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Measure, name: str, learners: int) -> Any:
     """Return the mean of `measure(batch)` over all samples of the loader.
 
-    name: identifies this evaluation in the run. learners: how many learners the run has.
+    `name`: identifies this evaluation in the run. `learners`: how many learners the run has.
     """
     with torch.no_grad():
         found = (

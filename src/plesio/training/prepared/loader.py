@@ -1,4 +1,4 @@
-"""DataLoaders of which each learner trains a part."""
+"""DataLoaders that divide their batches among the learners."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from plesio.training.prepared.order import BatchOrder, load
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import mix
 
-MAX_UNTRAINED = 64  # a learner that joins late gets at most this many batches first; see `_untrained_batches`
-UNUSED = 8  # if the script has not trained on any of so many batches, assume that it only reads the data
+MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
+UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume that it only reads the data
 
 
 class PreparedLoader:
@@ -29,20 +29,19 @@ class PreparedLoader:
     All other attributes are those of the DataLoader.
 
     `len(loader)` is one learner's part of the batches, if all learners are equally fast. After a pass, it is the number
-    of batches that the script got, so that it can divide a sum by this. `len(loader.dataset)` counts samples likewise.
+    of batches that the script got, so that the script can compute averages. `len(loader.dataset)` counts samples likewise.
     """
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         self._loader = loader
         self._script = script
-        self._divided: bool | None = (
-            None  # whether learners shared the last pass's batches; None: there was no pass yet
-        )
+        # Whether learners shared the last pass's batches; None: there was no pass yet.
+        self._divided: bool | None = None
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
         self._optimizers_made = 0  # value of `PreparedScript.optimizers_made` when the newest training loop began
         self._epoch = 0
-        self.trains = False  # whether it is sure that the script trains with this loader
+        self.trains = False  # whether the script is known to train with this loader
 
     def __getattr__(self, name: str) -> Any:
         if name == "_loader":  # not set yet, e.g. in copy.copy; the last line would recurse forever
@@ -61,10 +60,11 @@ class PreparedLoader:
         return PartOf(data, self._length(len(data), self._got[1]))
 
     def _length(self, whole: int, got: int) -> int:
-        """Return the length that the script sees. whole: the length of all data. got: how much its newest loop has got.
+        """Return the length that the script sees. `whole`: the length of all data. `got`: how much the last loop got.
 
-        Before and during a loop, return one learner's part of `whole`. After it, return `got`, so that the script can
-        compute averages. If it then makes an optimizer, return the part again, because the script plans its next loop.
+        Before and during a loop, return one learner's part of `whole`. After the loop, return `got`, so that the script can
+        compute averages.
+        If the script then makes an optimizer, return the part again, because the script plans its next loop.
         """
         if self._divided is False:
             return whole
@@ -100,8 +100,9 @@ class PreparedLoader:
 class DealtLoader(PreparedLoader):
     """A DataLoader whose batches the coordinator assigns: in each epoch, each batch to one learner.
 
-    A pass over it is one epoch. It ends when the learner's model contains all batches of the epoch, no matter which
-    learner trained them. If none is free at first, the script gets one that does not count: see `_untrained_batches`.
+    A pass over the loader is one epoch. The pass ends when the learner's model contains all batches of the epoch, no matter
+    which learner trained them.
+    If no batch is free at first, the script gets a batch that does not count: see `_untrained_batches`.
     """
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
@@ -171,7 +172,7 @@ class DealtLoader(PreparedLoader):
             unit = None
 
     def _drawing(self, dataset: Dataset, first: UnitId) -> Callable[[], Any]:
-        """Return a function for `Drawn.draw`, which describes it. The first unit is `first`, the next are free ones."""
+        """Return a function for `Drawn.draw`. The function draws the unit `first`, and then further free units."""
         units = [first]
 
         def draw() -> Any:
@@ -197,7 +198,7 @@ class DealtLoader(PreparedLoader):
     def _untrained_batches(self, batches: int, seen: set[int]) -> Iterator[Any]:
         """Yield a batch, and ignore optimizer steps on it. For a late learner, yield more until the script tries a step.
 
-        batches: the largest number of such batches. A learner that joins late still begins with the first epoch. In
+        `batches`: the largest number of such batches. A learner that joins late still begins with the first epoch. In
         each epoch that is over, it gets only such batches. So the script's variables and schedules are right, and code
         after its loop finds a last batch.
         """
@@ -236,7 +237,7 @@ class DealtLoader(PreparedLoader):
 
 
 class Drawn:
-    """The sampler of DealtLoader's inner DataLoader. `units`: drawn, but not yet yielded by the DataLoader."""
+    """The sampler of DealtLoader's inner DataLoader. `units`: the drawn units whose batches were not yielded yet."""
 
     def __init__(self) -> None:
         self.units: deque[tuple[UnitId, int]] = deque()  # (unit, `rejoins` when it was drawn)
@@ -254,12 +255,15 @@ class Drawn:
 
 
 class SplitLoader(PreparedLoader):
-    """Each learner trains every n-th batch or record. For data that can only be read in order, and for a second loader."""
+    """A loader that gives each learner every n-th batch or record.
+
+    It is used for data that can only be read in order, and for a script's second loader.
+    """
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript, number: int) -> None:
         super().__init__(loader, script)
         self._number = number  # which of the script's loaders this is: 1, 2 and so on
-        self._missed = script.steps // script.learners if script.late else 0  # batches to skip
+        self._missed = script.steps // script.learners if script.late else 0  # number of batches to skip
         self._told = False
         self._order = BatchOrder(loader)
 
@@ -276,7 +280,7 @@ class SplitLoader(PreparedLoader):
         self._epoch += 1
 
     def _after_missed(self, part: DataLoader[Any]) -> Iterator[Any]:
-        """Yield the batches of a part. A script that joins late leaves out those that it would have trained by now."""
+        """Yield the batches of `part`. A learner that joins late skips one batch for each step that it has missed."""
         if not any(model.training for model in self._script.models):
             yield from part
             return
@@ -326,7 +330,7 @@ class SplitLoader(PreparedLoader):
 
 
 class EveryNth(IterableDataset[Any]):
-    """The records index, index + count, index + 2 * count and so on of a dataset. Its attributes are the dataset's."""
+    """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset."""
 
     def __init__(self, records: Any, index: int, count: int) -> None:
         self.__dict__.update(records=records, index=index, count=count)

@@ -26,7 +26,7 @@ class Sorted(NamedTuple):
 
 
 def sort(objects: Sequence[Any], *, first: bool) -> Sorted:
-    """Sort the arguments of `run.prepare`. Raises UserError if they do not fit. first: whether it is the first call."""
+    """Sort the arguments of `run.prepare`. Raises UserError if they do not fit. `first`: whether it is the first call."""
     objects = [unwrap(found) for found in objects]
     for found in objects:
         if not isinstance(found, (torch.nn.Module, Optimizer, DataLoader, LRScheduler)):

@@ -30,8 +30,9 @@ class RunProgress(Protocol):
 def position(steps: int, own_steps: int, calls: int, early: int) -> int:
     """Return how often a schedule must have been stepped when the run has taken `steps` optimizer steps.
 
-    own_steps: optimizer steps of this learner. calls: how often its script has called `scheduler.step()` in this time.
-    early: 1 if the script calls `scheduler.step()` before `optimizer.step()` in its loop; else 0.
+    `own_steps`: the number of this learner's optimizer steps.
+    `calls`: how often its script has called `scheduler.step()` in this time.
+    `early`: 1 if the script calls `scheduler.step()` before `optimizer.step()` in its loop; else 0.
     """
     if own_steps == 0:
         return calls
@@ -39,7 +40,7 @@ def position(steps: int, own_steps: int, calls: int, early: int) -> int:
 
 
 class Following:
-    """Follows the run for one scheduler. scale: how many steps of the run count as one for this scheduler."""
+    """Follows the run for one scheduler. `scale`: how many steps of the run count as one for this scheduler."""
 
     def __init__(self, script: RunProgress, scale: int) -> None:
         self.script = script
@@ -59,7 +60,7 @@ class Following:
         return self.due()
 
     def check_end(self, scheduler: Any) -> None:
-        """Print a warning if the schedule ends early: it was made for one learner's steps, but counts those of all."""
+        """Warn if the schedule ends early: it was made for one learner's steps, but counts all learners' steps."""
         end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)
         if not self.warned and self.scale < self.script.learners and end and self.calls < end < 0.95 * self.done - 1:
             self.warned = True
@@ -86,7 +87,7 @@ _stepping: list[LRScheduler] = []  # the scheduler whose `step` runs now; it may
 def follow(script: RunProgress, scale: int) -> None:
     """Make the schedulers of the script's optimizers follow the run: those that exist now, and all later ones.
 
-    scale: how many steps of the run count as one for the schedulers that exist now.
+    `scale`: how many steps of the run count as one for the schedulers that exist now.
     """
     for found in gc.get_objects():
         if issubclass(type(found), LRScheduler):

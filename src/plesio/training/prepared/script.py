@@ -22,16 +22,20 @@ from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.checkpoints import KeepState
 from plesio.training.prepared.schedules import call_for_new, catch_up, follow, parameters_of
 
-MOST_OPTIMIZERS = 16  # how many further optimizers a script can make for the run's models
-LONGEST_ITERATION = 16  # after more optimizer steps on one batch, assume that the script trains on it repeatedly
-FIRST_LOSSES = 2 * COMPARED_STEPS  # at the start, this many losses are copied from the GPU; later, only one a second
+# The largest number of optimizers that a script may create for the run's models after it has joined.
+MOST_OPTIMIZERS = 16
+# If a script takes more optimizer steps than this on one batch, assume that it trains on the batch repeatedly.
+LONGEST_ITERATION = 16
+# The number of first steps whose losses are all copied from the GPU. Later, at most one loss per second is copied.
+FIRST_LOSSES = 2 * COMPARED_STEPS
 
 
 def estimate(merged: int, own: int, at_most: int, learners: int) -> int:
-    """Return how many steps all learners have probably taken: `merged` are merged, and this learner has taken `own` more.
+    """Estimate how many steps all learners have taken together.
 
-    Assume that each other learner has also taken `own` more. But `merged` can contain some of these steps already. So
-    assume at most `at_most` steps: the steps of all learners if each had taken as many as this one.
+    `merged`: the number of merged steps. `own`: the number of this learner's steps that are not merged yet. Assume that each
+    other learner has also taken `own` further steps. But `merged` can contain some of these steps already. So `at_most`
+    limits the estimate: it is the total if every learner had taken as many steps as this one.
     """
     return max(merged + own, min(merged + own * learners, at_most))
 
@@ -39,7 +43,7 @@ def estimate(merged: int, own: int, at_most: int, learners: int) -> int:
 def next_number(shown: int, reached: int) -> int:
     """Return the number of a script's next step. It follows the learners' mean number of steps, which is `reached`.
 
-    shown: the number of the script's last step. A fast learner repeats some numbers, and a slow one skips some. But no
+    `shown`: the number of the script's last step. A fast learner repeats some numbers, and a slow one skips some. But no
     learner repeats or skips a multiple of 5.
     """
     if reached > shown:
@@ -75,8 +79,9 @@ class LossFinder:
 class PreparedScript:
     """Connects the user's loop to the learner's engine. Owned by the main thread.
 
-    own_steps: optimizer steps of this learner since its process started. between_passes: the script is not in a loop over
-    its training data now. late: the run had begun before this learner joined, and the script must not train yet.
+    `own_steps`: the number of this learner's optimizer steps since its process started. `between_passes`: the script is not
+    in a loop over its training data now.
+    `late`: the run had begun before this learner joined, and the script must not train yet.
     """
 
     def __init__(
@@ -91,23 +96,24 @@ class PreparedScript:
         self.deals = False  # whether the coordinator assigns the batches of one loader
         self.optimizers_made = 0  # how many optimizers for the run's models the script has made since it joined
         self._trained = {id(p) for p in engine.replica.parameters}
-        self._made: list[Optimizer] = []  # new optimizers, until the next loop over training data
+        self._made: list[Optimizer] = []  # new optimizers; the next loop over training data adds them to the run
         self.own_steps = 0
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = False
         self.handles_end = False  # whether the script itself checks that the run is over
         self._ignoring = False
         self._known_steps = 0
-        self._first_step = engine.arrivals.steps  # the steps of all learners when this one joined
+        # The number of steps that all learners had taken when this learner joined.
+        self._first_step = engine.arrivals.steps
         self._step: tuple[int, int] | None = None  # (the last result of `step`, `own_steps` at that time)
-        self._samples = 0  # samples, or tokens of texts, since the last optimizer step
+        self._samples = 0  # number of samples (for texts: tokens) since the last optimizer step
         self._passes = 0  # how many loops over training data are under way: several, if the script zips loaders
         self._activity_before = 0  # `activity` when the script got its last batch
         self._stepped: list[Optimizer] = []  # the optimizers that have stepped in this iteration of the script's loop
         self._steps_per_iteration = len(optimizers)  # only the last of these optimizer steps is counted
         self._iteration_known = len(optimizers) == 1  # false while `_steps_per_iteration` is only a guess
         self._batches_end_iterations = False
-        self._weight = 1  # samples of the last counted step
+        self._weight = 1  # number of samples (for texts: tokens) in the last step that `own_steps` counts
         self._loss: Any = None
         self._loss_s = 0.0  # when a loss was last copied from a GPU
         base = engine.push_log.base
@@ -141,7 +147,7 @@ class PreparedScript:
 
     @property
     def steps(self) -> int:
-        """The optimizer steps of all learners so far. It never decreases."""
+        """The number of optimizer steps that all learners have taken so far. This number never decreases."""
         log, arrivals = self.engine.push_log, self.engine.arrivals
         own = log.unsent.steps + sum(work.steps for work in log.in_flight.values())
         at_most = self._first_step + self.own_steps * self.learners
@@ -172,7 +178,7 @@ class PreparedScript:
     @contextmanager
     def passing(self) -> Iterator[None]:
         """Record that the script loops over its training data within this block."""
-        while self._made:  # add the new optimizers now: the next version can contain steps of other learners' copies
+        while self._made:  # add new optimizers now, because other learners may already have stepped theirs
             self._hooked.adopt(self._made.pop(0))
         if not self._passes:
             self._samples = 0
@@ -188,7 +194,7 @@ class PreparedScript:
                 self.engine.meter.phase = "between epochs"
 
     def count(self, samples: int) -> None:
-        """Add samples, or tokens of texts, that the script uses for its next step."""
+        """Count the samples (for texts: the tokens) that the script uses for its next step."""
         self._samples += samples
 
     def begin_batch(self) -> None:
@@ -202,10 +208,11 @@ class PreparedScript:
             self._steps_per_iteration, self._stepped, self._iteration_known = len(self._stepped), [], True
 
     def put_back(self, units: list[UnitId], *, untrained: bool = False) -> None:
-        """Keep units for the script's next loop over its data. units: those whose batches it did not get in this loop.
+        """Keep units for the script's next loop over its data.
 
-        Also keep the unit of the last batch that it got, if it has not trained on this batch. untrained: it has trained
-        on no batch of this loop, so keep the units of all batches that it got.
+        `units`: the units whose batches the script did not get in this loop. The unit of the script's last batch is kept,
+        too, if the script has not trained on that batch. `untrained`: whether the script has trained on no batch of this
+        loop. Then the units of all its batches are kept.
         """
         leased = self.engine.participant.units
         if untrained:

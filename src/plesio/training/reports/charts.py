@@ -24,7 +24,7 @@ MAX_COLUMNS = 240
 class Series:
     """A named line of a chart. It is interrupted at each x in `breaks`.
 
-    raw: the measured points, if `points` are smoothed. They are drawn faintly.
+    `raw`: the measured points, if `points` are smoothed. They are drawn faintly.
     """
 
     name: str
@@ -44,8 +44,8 @@ def line_chart(
 ) -> str:
     """Return a line chart as HTML. `marks`: events as (x, description), drawn as dashed vertical lines.
 
-    start: the value at the start of the run, drawn as a horizontal line.
-    x_max: the end of the x axis, which then begins at 0.
+    `start`: the value at the start of the run, drawn as a horizontal line.
+    `x_max`: the end of the x axis, which then begins at 0.
     """
     shown = [s for s in series if s.points]
     if not shown:

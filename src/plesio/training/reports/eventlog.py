@@ -26,7 +26,7 @@ from plesio.training.reports.history import RunHistory, fold
 
 FILE = "events.jsonl"
 THIN_BYTES = 8 << 20
-NEWEST, OLDER = 0.25, 0.25  # shares of the size limit that the newest and the older lines may take after thinning.
+NEWEST, OLDER = 0.25, 0.25  # shares of the size limit that the newest and the older lines may take after thinning
 # To thin the file, remove lines of these types first, because lines of the type RoundClosed contain their totals.
 ROUTINE = (b"UnitsLeased", b"ContributionAccepted", b"VersionMerged")
 _TYPE = re.compile(rb'"type":\s?"(\w+)"')

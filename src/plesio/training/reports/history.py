@@ -77,7 +77,7 @@ class RunHistory(msgspec.Struct, forbid_unknown_fields=True):
     identical: list[str] = []  # learners that compute identical updates, because they train on the same data
     other_samples: list[str] = []  # learners whose data set differs from that of the first learner
     setbacks: list[Event] = []
-    incidents: list[Event] = []  # the newest ones
+    incidents: list[Event] = []  # the newest incidents
     jumped_s: float = 0.0  # by how many seconds the machine's clock was changed during the run
     units: UnitCount = msgspec.field(default_factory=UnitCount)
     left_out: int = 0  # how many lines thinning has removed from events.jsonl

@@ -55,7 +55,7 @@ def data_warnings(identical: Sequence[str], others: Sequence[str]) -> tuple[str,
 
 
 def setback(event: Event) -> str:
-    """Describe what a run did because it got worse. event: MomentumRemoved, WentBack or BestChosen."""
+    """Describe what a run did because it got worse. `event`: MomentumRemoved, WentBack or BestChosen."""
     loss = "NaN or Inf" if event["loss"] in (None, math.inf) else f"{event['loss']:.5g}"
     if event["type"] == "MomentumRemoved":
         return (
@@ -75,7 +75,7 @@ def setback(event: Event) -> str:
 
 
 def incident(event: Event) -> str:
-    """Describe a damage that the run has prevented or repaired. event: PushRejected, ClaimReduced or SnapshotLost."""
+    """Describe a damage that the run has prevented or repaired. `event`: PushRejected, ClaimReduced or SnapshotLost."""
     if event["type"] == "PushRejected":
         return (
             f"a push of {event['name']} was refused: {event['reason']}; if this happens again, lower the learning rate"

@@ -19,7 +19,7 @@ from plesio.training.reports.trace import FILE as TRACE
 from plesio.training.reports.trace import Traced, write_trace
 
 MAX_ROWS = 200  # maximum number of rows in a table
-LOSSES = {"training loss": "train_loss", "held-out loss": "val_loss"}  # their keys in summary.json
+LOSSES = {"training loss": "train_loss", "held-out loss": "val_loss"}  # name of a loss -> its key in summary.json
 WORSE = 0.05  # a loss that rises by this share is reported
 
 

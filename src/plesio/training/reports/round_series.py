@@ -65,7 +65,7 @@ class Column(msgspec.Struct):
         return column
 
     def add_loss(self, name: str, total: float, number: int) -> None:
-        """Add training losses of a learner. `total`: their sum. `number`: how many they are."""
+        """Add training losses of a learner. `total`: their sum. `number`: the number of losses."""
         before, known = self.losses.get(name, (0.0, 0))
         self.losses[name] = before + total, known + number
 

@@ -73,7 +73,7 @@ class Traced:
 
 
 def write_trace(run_dir: Path, events: Sequence[Event]) -> Traced | None:
-    """Write trace.json into a run's folder. Return how many spans it has and lacks; None if it cannot be written."""
+    """Write trace.json into a run's folder. Return the numbers of written and missing spans; None if writing fails."""
     path = run_dir / FILE
     trace, traced = build(read_spans(run_dir), events)
     try:

@@ -16,8 +16,10 @@ MAJORITY = 0.55  # share of the expected tokens that a quorum needs; with 0.5, o
 class RoundView(msgspec.Struct, frozen=True):
     """What a barrier knows about the round that it may close."""
 
-    expected: dict[str, float]  # by learner that can still push in this round: how many tokens to expect from it
-    held: dict[str, float]  # by learner that has pushed in this round: number of tokens in its pushes
+    # learner -> number of tokens expected from it; only learners that can still push in this round
+    expected: dict[str, float]
+    # learner -> number of tokens that it has pushed in this round; only learners that have pushed
+    held: dict[str, float]
     quorum_s: float | None  # when the quorum was reached, on the caller's clock; None: not yet
     step_s: float  # estimated seconds that the fastest learner needs for one step
     merge_s: float  # estimated seconds from the closing of a round until its version is merged
@@ -43,7 +45,7 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
     """Close a round when enough learners have pushed, and a grace period is over.
 
     At least k learners must have pushed, and all pushes together must contain over half of the expected tokens.
-    k: 0 means half of the expected learners, rounded up. The grace period is `gamma * (overlap * step_s - merge_s)`
+    `k`: 0 means half of the expected learners, rounded up. The grace period is `gamma * (overlap * step_s - merge_s)`
     seconds, at least 0. It delays no learner that continues for `overlap` steps after a push.
     """
 

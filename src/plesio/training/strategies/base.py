@@ -46,14 +46,15 @@ class Outer(msgspec.Struct, frozen=True):
 class Strategy(msgspec.Struct, frozen=True, kw_only=True):
     """How learners train in one phase of a run. Raises ValueError for a setting that is out of range.
 
-    every: number of steps between two pushes of a learner (H in papers).
-    self_paced: whether `every` is only the smallest number. Each learner then chooses a number that fits its link and
+    `every`: number of steps between two pushes of a learner (H in papers).
+    `self_paced`: whether `every` is only the smallest number. Each learner then chooses a number that fits its link and
         its machine; see `PushLog.is_due`.
-    sends: what a push contains: 'gradient', or 'delta': the learner's parameters at its last push minus its current ones.
-    optimizer: who applies gradients. 'learner': each learner applies the mean gradient with its own optimizer.
+    `sends`: what a push contains: 'gradient', or 'delta': the learner's parameters at its last push minus its current ones.
+    `optimizer`: who applies gradients. 'learner': each learner applies the mean gradient with its own optimizer.
         'server': the synchronizer applies each gradient, with the settings of the learner's optimizer.
-    overlap: with 0, a learner waits for the merged version after each push. With more, it takes the next steps at once.
-    warmup_rounds: largest number of synchronous rounds before this phase, unless the user sets a number. See core/start.py.
+    `overlap`: with 0, a learner waits for the merged version after each push. With more, it takes the next steps at once.
+    `warmup_rounds`: largest number of synchronous rounds before this phase, unless the user sets a number.
+    See core/start.py.
     """
 
     name: str

@@ -13,8 +13,8 @@ BLOCKS = 8  # the adaptive step divides the parameters into this many blocks, ea
 def step(outer: Outer, theta: Tensor, momentum: Tensor, delta: Tensor, contributors: int, share: float = 1.0) -> None:
     """Take one step with Nesterov momentum (arXiv 2311.08105). Changes theta and momentum in place.
 
-    theta: the parameters. delta: the learners' merged deltas (old minus new parameters), multiplied by `share`.
-    theta, momentum and delta: (n,). share: the part of a whole round that was merged, at most 1. With beta =
+    `theta`: the parameters. `delta`: the learners' merged deltas (old minus new parameters), multiplied by `share`.
+    theta, momentum and delta: (n,). `share`: the part of a whole round that was merged, at most 1. With beta =
     outer.momentum: momentum = beta**share * momentum + delta, then theta -= lr * (delta + beta * share * momentum).
     """
     rate = outer.rate(contributors)
@@ -36,8 +36,8 @@ def adaptive_step(
     """Take one step. The more similar the directions of successive deltas, the more momentum, up to `outer.momentum`.
 
     With too much momentum, training can diverge: for small models, in short runs, or when pushes come late.
-    agreement: (BLOCKS, 2), the optimizer's state beside the momentum: for each block, the rounds since its last reset,
-    and the mean cosine between momentum and delta. chance: only a cosine above this counts as similar. The other
+    `agreement`: (BLOCKS, 2), the optimizer's state beside the momentum: for each block, the rounds since its last reset,
+    and the mean cosine between momentum and delta. `chance`: only a cosine above this counts as similar. The other
     parameters are those of `step`.
     """
     assert outer.lr is not None

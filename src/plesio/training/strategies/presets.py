@@ -44,9 +44,9 @@ def Decoupled(  # noqa: N802
 ) -> Strategy:
     """Learners train at their own speed. A round closes when a quorum has pushed; later pushes join the next round.
 
-    every: steps between two pushes; None: at least 8, and as many as the link needs. k: number of learners in a quorum; 0:
-    half of the live ones, rounded up. overlap: with 0, a learner waits for the merged version after each push; with any
-    other value, or None, it continues. lr, momentum: settings of the outer optimizer; if neither is given, the momentum
+    `every`: steps between two pushes; None: at least 8, and as many as the link needs. `k`: number of learners in a quorum;
+    0: half of the live ones, rounded up. `overlap`: with 0, a learner waits for the merged version after each push; with any
+    other value, or None, it continues. `lr`, `momentum`: settings of the outer optimizer; if neither is given, the momentum
     adapts to the run. The run starts with synchronous rounds if the link is fast, because the results are better.
     Source: arXiv 2604.21428.
     """

@@ -14,7 +14,7 @@ from plesio.training.strategies.base import Strategy
 class Phase(msgspec.Struct, frozen=True):
     """A part of a run with one strategy. It ends at the first limit reached. Both limits count from the run's start.
 
-    may_end_early: whether the coordinator may end the phase before its limits; see core/start.py.
+    `may_end_early`: whether the coordinator may end the phase before its limits; see core/start.py.
     """
 
     strategy: Strategy
@@ -37,7 +37,10 @@ class Schedule(msgspec.Struct, frozen=True):
     def of(
         cls, main: Strategy, start: Strategy | None = None, start_rounds: int = 0, may_end_early: bool = False
     ) -> Schedule:
-        """Return a schedule of one strategy, optionally after `start_rounds` rounds of another. may_end_early: see Phase."""
+        """Return a schedule of one strategy, optionally after `start_rounds` rounds of another.
+
+        `may_end_early`: see Phase.
+        """
         before = (Phase(start, start_rounds, None, may_end_early),) if start is not None and start_rounds else ()
         return cls((*before, Phase(main)))
 
@@ -69,7 +72,7 @@ class Timeline(msgspec.Struct, frozen=True):
     def after_round(self, number: int, tokens: int, early: bool = False) -> Timeline:
         """Return the timeline after version `number`. `tokens`: number of tokens merged since the run began.
 
-        early: end the phase now, if it is not the last one.
+        `early`: end the phase now, if it is not the last one.
         """
         ends = self.ends
         if early and len(ends) < len(self.schedule.phases) - 1:

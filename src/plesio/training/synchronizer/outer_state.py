@@ -24,21 +24,21 @@ from plesio.training.tensors.flat import Layout, pack_state, unpack_state
 from plesio.training.tensors.models import FILE, by_file
 from plesio.training.tensors.optimizers import ServedOptimizer, read_rule, read_step, without_state
 
-LARGEST = 1e15  # no value in a push may be larger; sums of the squares of larger values overflow in float32
-GROWTH = 1000.0  # no value in a delta may be this many times as large as all values of the model and of earlier deltas
+LARGEST = 1e15  # the largest magnitude allowed in a push; sums of squares of larger values overflow in float32
+GROWTH = 1000.0  # a delta's values may be at most this many times the largest value in the model or in earlier deltas
 
 
 class OuterState:
-    """The newest version of the model. theta: its parameters. shadow: its parameters as the learners have decoded them.
+    """The newest version of the model. `theta`: its parameters. `shadow`: its parameters as the learners have decoded them.
 
     theta, shadow and the outer optimizer's momentum are vectors of shape (n,), in the model's dtype. If versions are
     sent with a lossless codec, shadow is the same tensor as theta. Owned by the synchronizer's tensor thread.
     """
 
     def __init__(self, downlink: str, frozen: bytes = b"") -> None:
-        """frozen: the bytes of `frozen_file`, if the run has them."""
+        """`frozen`: an earlier result of `frozen_file`; b'' if there is none."""
         self.codec = codecs.parse(downlink)
-        # for theta - shadow: the changes that learners lack, with earlier encoding errors. So it needs no ErrorFeedback
+        # This codec encodes theta - shadow. That difference includes earlier encoding errors, so it needs no ErrorFeedback.
         self._changes = codecs.without_feedback(self.codec).under_feedback()
         self.layout: Layout | None = None
         self.theta = torch.empty(0)
@@ -47,14 +47,16 @@ class OuterState:
         self.agreement = torch.zeros(outer.BLOCKS, 2, dtype=torch.float64)  # see `outer.adaptive_step`
         self.optimizer: dict[str, Tensor] = {}
         self.buffers: dict[str, Tensor] = load_tensors(frozen) if frozen else {}
-        self.changed: set[str] = set()  # names of buffers that learners have sent; later versions contain all of them
+        # The names of all buffers that learners have ever sent. A version with changed buffers contains all these buffers.
+        self.changed: set[str] = set()
         self.files: dict[str, Tensor] = {}  # the models' configuration files; see `models.config_files`
-        self.served: ServedOptimizer | None = None  # steps on mean gradients in 'served' rounds; see Strategy.kind
+        self.served: ServedOptimizer | None = None  # the optimizer for 'served' rounds; see Strategy.kind
         self._gradient_state: Any = None
         self._feedback: Any = None
         self._change_state: Any = None
         self._mean = torch.empty(0)  # memory that `_average` reuses for its result
-        self._largest_parameter = self._largest_delta = 0.0  # of the loaded model, and of all accepted deltas
+        # The largest magnitude in the loaded model, and the largest magnitude in any accepted delta.
+        self._largest_parameter = self._largest_delta = 0.0
 
     @property
     def parameter_bytes(self) -> int:
@@ -62,7 +64,10 @@ class OuterState:
         return 0 if self.layout is None else self.layout.numel * self.layout.dtype.itemsize
 
     def load(self, data: bytes | memoryview) -> None:
-        """Load a state file. A learner's upload must have passed `check_state`. Keep frozen parameters that it lacks."""
+        """Load a state file. If the file lacks frozen parameters, keep the present ones.
+
+        A learner's upload must have passed `check_state`.
+        """
         self.layout, self.theta, tensors = unpack_state(data)
         self.shadow = tensors.get("shadow", self.theta)
         if self._changes.needs_feedback:
@@ -131,7 +136,7 @@ class OuterState:
     def check(self, data: bytes | memoryview, mine: bytes, rule: bytes, kind: Kind) -> Packet:
         """Parse a learner's push. Raises CodecError unless the push fits this model.
 
-        mine: the buffers that came with the push. rule: see protocol.Push. kind: of the push's round; see Strategy.kind.
+        `mine`: the buffers that came with the push. `rule`: see protocol.Push. `kind`: the kind of round; see Strategy.kind.
         """
         buffers.unpack(mine, self.buffers)
         packet = Packet.from_bytes(data)
@@ -177,7 +182,7 @@ class OuterState:
     def step(
         self, rule: Outer, packets: Sequence[Packet], factors: Sequence[float], contributors: int, chance: float = 0.0
     ) -> None:
-        """Let the outer optimizer apply the weighted sum of the packets. chance: see RoundClosed."""
+        """Let the outer optimizer apply the weighted sum of the packets. `chance`: see RoundClosed."""
         share = min(1.0, sum(factors))
         share = 1.0 if share > 1.0 - 1e-9 else share
         if rule.adaptive:

@@ -278,7 +278,7 @@ class Synchronizer:
         await self._send_state()
 
     async def _write_snapshot(self, version: Version, data: bytes, code: str) -> None:
-        """Write a state file to the disk, and report it. code: its digest."""
+        """Write a state file to the disk, and report it. `code`: its digest."""
         began_s, name = time.monotonic(), snapshot_name(version)
         await self._in_thread(snapshots.write, self.run_dir, name, data)
         spent_s = time.monotonic() - began_s
@@ -286,7 +286,10 @@ class Synchronizer:
         self.work.add(Kind.SNAPSHOT, began_s, spent_s, version.number)
 
     def _write_model(self, order: e.WriteModel) -> s.Stimulus:
-        """Write the run's result, and return the report. If the result is not the last version, write this one, too."""
+        """Write the run's result, and return the report.
+
+        If the result is an earlier version, also write the last version.
+        """
         files = self.outer.model_files()
         if order.best:
             data = snapshots.read(self.run_dir, order.best, order.digest)

@@ -60,7 +60,7 @@ def digest(data: bytes | memoryview) -> str:
 
 
 def read(folder: Path, name: str, code: str) -> bytes | None:
-    """Return a snapshot; None if it is missing, or if its digest is not `code`. code: '' if no digest is journaled."""
+    """Return a snapshot; None if it is missing, or if its digest is not `code`. `code`: '' if no digest is journaled."""
     if number_of(name) is None:  # for example a path outside of the folder
         return None
     try:
@@ -76,7 +76,7 @@ def read_or_earlier(folder: Path, name: str, digests: dict[str, str]) -> tuple[s
     """Return (name, bytes) of this snapshot or, if it is damaged or missing, of the newest intact one before it.
 
     A run that went back to its best version also has later snapshots; they come last.
-    digests: by name, oldest first. Raises StoreError if no snapshot is intact.
+    `digests`: snapshot name -> digest, oldest first. Raises StoreError if no snapshot is intact.
     """
     earlier = list(itertools.takewhile(name.__ne__, digests))
     for one in dict.fromkeys((name, *reversed(earlier), *reversed(digests))):

@@ -134,7 +134,7 @@ class Subscribers:
                 subscriber.queue.clear()
 
     async def send_state(self, dump: Callable[[], Awaitable[bytes]], parameter_bytes: int) -> None:
-        """Send the newest version as a state file to the learners that wait for it. dump: returns the file's bytes.
+        """Send the newest version as a state file to the learners that wait for it. `dump`: returns the file's bytes.
 
         A learner whose script has created the same state gets only the header.
         """

@@ -17,7 +17,7 @@ from plesio.errors import CodecError, UserError
 
 PREFIX = "buffer."
 FROZEN = "="
-LIMIT_BYTES = 15 << 20  # the bodies of messages have at most 16 MiB
+LIMIT_BYTES = 15 << 20  # the largest total size of the buffers in a message; a message's body has at most 16 MiB
 
 
 def describe(buffers: Mapping[str, Tensor]) -> str:

@@ -14,13 +14,14 @@ import numpy as np
 from plesio.codecs.pieces import zstd
 from plesio.errors import CodecError
 
-LARGEST_BYTES = 1 << 30  # larger states are not compressed: only fast links carry them, and these are faster than zstd
+# State files larger than this are not compressed. They need a fast link anyway, and such a link is faster than zstd.
+LARGEST_BYTES = 1 << 30
 MARK = b"plesio+z"  # no state file begins with these bytes, because its first 8 bytes are a small number
 _HEAD = struct.Struct("<8sBQQ")  # MARK, width, size of the state file, size of the compressed bytes
 
 
 def compress(data: bytes, width: int) -> bytes:
-    """Return a state file compressed, or unchanged if it is very large. width: the bytes of one number, such as 4."""
+    """Return a state file compressed, or unchanged if it is very large. `width`: the bytes of one number, such as 4."""
     if len(data) > LARGEST_BYTES:
         return data
     whole = len(data) - len(data) % width

@@ -40,7 +40,7 @@ class Layout:
     def of(
         cls, parameters: Mapping[str, Tensor], buffers: str = "", aliases: Mapping[str, str] = MappingProxyType({})
     ) -> Layout:
-        """Return the layout of these parameters. buffers: see `buffers.describe`. aliases: see ModelTensors.
+        """Return the layout of these parameters. `buffers`: see `buffers.describe`. `aliases`: see ModelTensors.
 
         Raises UserError if there are no parameters, or if their dtypes differ.
         """

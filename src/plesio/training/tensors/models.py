@@ -21,8 +21,8 @@ _OF_MODEL = re.compile(r"@(\d+):(.*)", re.DOTALL)
 class ModelTensors(NamedTuple):
     """The tensors of all models, by name. The names of the second model begin with '@1:', those of the third with '@2:'.
 
-    trained: parameters that learners synchronize. kept: buffers and frozen parameters; see tensors/buffers.py.
-    aliases: further names of the same tensors, such as the names of tied weights, each with the tensor's first name.
+    `trained`: parameters that learners synchronize. `kept`: buffers and frozen parameters; see tensors/buffers.py.
+    `aliases`: further names of the same tensors, such as the names of tied weights, each with the tensor's first name.
     """
 
     trained: dict[str, Tensor]
@@ -31,7 +31,7 @@ class ModelTensors(NamedTuple):
 
 
 def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -> ModelTensors:
-    """Return the models' tensors. optimized: the parameters of all optimizers.
+    """Return the models' tensors. `optimized`: the parameters of all optimizers.
 
     Frozen parameters of an optimizer count as trained, because the script can unfreeze them later.
     """

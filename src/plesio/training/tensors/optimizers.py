@@ -47,8 +47,8 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
 class MeanStep(msgspec.Struct, frozen=True, array_like=True):
     """How all learners take one step on a mean gradient, so that their models stay equal.
 
-    groups: for each optimizer, the settings of its parameter groups; None: this optimizer does not step. unused: for each
-    parameter that had no gradient, its index in the model. loss: the result of the closure, if the step has one.
+    `groups`: for each optimizer, the settings of its parameter groups; None: this optimizer does not step. `unused`: for
+    each parameter that had no gradient, its index in the model. `loss`: the result of the closure, if the step has one.
     """
 
     groups: tuple[tuple[dict[str, Setting], ...] | None, ...]
@@ -59,7 +59,7 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
 def merge_steps(steps: Sequence[bytes], weights: Sequence[float]) -> bytes:
     """Combine the encoded MeanSteps of a round's pushes. Take an optimizer's settings from the first push that has any.
 
-    weights: the weight of each push in the mean gradient.
+    `weights`: the weight of each push in the mean gradient.
     """
     if len(set(steps)) == 1:
         return steps[0]
@@ -210,7 +210,7 @@ def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequen
 
 
 def without_state(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors without those from `export_state`. The settings remain, and with NEEDS_STATE everything."""
+    """Return the tensors without the optimizers' states, but with their settings. If NEEDS_STATE is there, return all."""
     return {name: value for name, value in tensors.items() if NEEDS_STATE in tensors or not _is_state(name)}
 
 
@@ -226,7 +226,7 @@ def load_state(
 ) -> None:
     """Replace the optimizers' states by tensors from `export_state`. Tensors with other names are ignored.
 
-    first: the index of the first optimizer whose state is replaced.
+    `first`: the index of the first optimizer whose state is replaced.
     """
     on_device = {
         id(p) for o in optimizers for g in o.param_groups if g.get("fused") or g.get("capturable") for p in g["params"]
