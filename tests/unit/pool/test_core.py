@@ -64,6 +64,16 @@ def test_a_connected_client_is_not_forgotten_for_newer_clients(monkeypatch: pyte
     assert encode(freeze(pool.fold())) == encode(freeze(pool.state.durable))
 
 
+def test_a_client_with_unfinished_tasks_is_forgotten_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clients_of, "CLIENTS_KEPT", 2)
+    pool = Bench()
+    pool.submit(1)
+    pool.handle(s.ClientUp(BEN))
+    pool.restart()
+    pool.handle(s.TakeLead(2), s.ClientUp("c" * 16))
+    assert set(pool.state.durable.clients) == {ANN, "c" * 16}
+
+
 def test_a_result_is_kept_until_the_client_that_submitted_the_task_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "KEPT", 0)
     monkeypatch.setattr(retention, "BATCH", 1)

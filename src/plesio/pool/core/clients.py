@@ -10,7 +10,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import failures, leases, messages
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import name_of
+from plesio.pool.core.options import MESSAGE, client_of, name_of
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolTransaction
 
@@ -36,11 +36,15 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
 
 
 def _client_to_forget(tx: PoolTransaction) -> int:
-    """If the pool remembers too many clients, return the number of the oldest disconnected one. Otherwise return 0."""
+    """If the pool remembers too many clients, return the number of the oldest disconnected one. Otherwise return 0.
+
+    A client with unfinished tasks is chosen last, because it may reconnect to get their results.
+    """
     if len(tx.durable.clients) < CLIENTS_KEPT:
         return 0
-    online = tx.volatile.online
-    return min((c.number for c in tx.durable.clients.values() if c.session not in online), default=0)
+    offline = {c.number for c in tx.durable.clients.values() if c.session not in tx.volatile.online}
+    busy = {client_of(id) for id, task in tx.tasks.records.items() if task.recipe.fn != MESSAGE and not task.ended}
+    return min(offline - busy or offline, default=0)
 
 
 def client_lost(tx: PoolTransaction, stimulus: s.ClientLost) -> None:
