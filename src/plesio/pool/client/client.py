@@ -48,6 +48,8 @@ class Client(concurrent.futures.Executor):
         self._recipes: dict[Any, Recipe] = {}  # by function: its name and its default options
         self._unread: dict[MappedTasks, None] = {}  # maps with unsubmitted items, whose results were never read
         self._schedules: list[PeriodicTask] = []
+        self._held: set[int] = set()  # the request numbers of the locks that this client holds
+        self._unsettled: set[int] = set()  # ids of the messages that this client must still ack or nack
 
     def __enter__(self) -> Client:
         return self
@@ -287,7 +289,7 @@ class Client(concurrent.futures.Executor):
 
     def queue(self, name: str, *, capacity: int | None = None) -> MessageQueue:
         """Return a queue of messages. The pool creates it at its first use. `capacity`: how many messages may wait in it."""
-        queue = MessageQueue(self._connection, name)
+        queue = MessageQueue(self._connection, self._unsettled, name)
         if capacity is not None:
             queue.set(capacity)
         return queue
@@ -304,19 +306,19 @@ class Client(concurrent.futures.Executor):
 
     def topic(self, name: str) -> Topic:
         """Return a topic, which delivers each message to all of its subscriptions."""
-        return Topic(self._connection, name)
+        return Topic(self._connection, self._unsettled, name)
 
     def lock(self, name: str) -> Lock:
         """Return a lock for one thread at a time, across all programs. Use: `with client.lock("x") as held: ...`."""
-        return Lock(self._connection.locks, LOCK, name, shared=False, limit=1)
+        return Lock(self._connection.locks, self._held, LOCK, name, shared=False, limit=1)
 
     def rwlock(self, name: str) -> ReadWriteLock:
         """Return a lock for many readers or one writer. Use: `with client.rwlock("x").read(): ...`."""
-        return ReadWriteLock(self._connection.locks, name)
+        return ReadWriteLock(self._connection.locks, self._held, name)
 
     def semaphore(self, name: str, n: int) -> Lock:
         """Return a lock that up to `n` threads can hold at the same time, across all programs."""
-        return Lock(self._connection.locks, SEMAPHORE, name, shared=True, limit=n)
+        return Lock(self._connection.locks, self._held, SEMAPHORE, name, shared=True, limit=n)
 
     def counter(self, name: str) -> Counter:
         """Return a durable integer that all programs can read and change. It starts at 0."""

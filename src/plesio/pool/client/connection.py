@@ -75,6 +75,11 @@ class PoolConnection:
         self._thread.start()
         atexit.register(self.close)  # sends the tasks that a script submitted just before its end
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether `check` raises no error."""
+        return self._error is None and not self._closed
+
     def check(self) -> None:
         """Raise an error if this client is closed, or cannot be used any more."""
         if self._error is not None:
@@ -266,13 +271,8 @@ class PoolConnection:
     def _hello(self) -> s.ClientUp:
         return s.ClientUp(self._session, self.large.same_host, self.consumer.messages.unsettled(), self.address.in_task)
 
-    def close(self, keep_results: bool = False) -> None:
-        """Release all locks, wait up to CLOSE_S seconds for the pool's confirmations, and disconnect."""
-        if self._closed:
-            return
-        atexit.unregister(self.close)
-        self.flush()
-        self.locks.release_all()
+    def wait_confirmed(self) -> None:
+        """Wait up to CLOSE_S seconds until the pool has confirmed all submitted tasks, acks and released locks."""
         submissions, messages = self.submitter.submissions, self.consumer.messages
         with contextlib.suppress(PlesioError):
             self.wait_until(
@@ -283,6 +283,15 @@ class PoolConnection:
             print(
                 f"plesio: {submissions.unconfirmed} tasks or messages may be lost: {why}", file=sys.stderr, flush=True
             )
+
+    def close(self, keep_results: bool = False) -> None:
+        """Release all locks, wait up to CLOSE_S seconds for the pool's confirmations, and disconnect."""
+        if self._closed:
+            return
+        atexit.unregister(self.close)
+        self.flush()
+        self.locks.release_all()
+        self.wait_confirmed()
         for id in () if keep_results else tuple(self.large.received):
             self.submitter.release(id, True)
         self.flush()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 
 from plesio.pool.client.client import Client
@@ -16,12 +17,12 @@ _clients = 0  # how many open clients use `_shared`
 
 
 class TaskClient(Client):
-    """A client in a task. All clients in a slot share one connection, so unclosed clients do not use up sockets."""
+    """A client in a task. All clients in a slot share one connection, which stays open until the slot ends."""
 
     _open = True
 
     def close(self, *, keep_results: bool = False) -> None:
-        """Disconnect if this is the slot's last open client."""
+        """Release this client's locks, and requeue its unsettled messages. Its futures still get their results."""
         global _clients
         self._stop_schedules()
         with _lock:
@@ -30,20 +31,32 @@ class TaskClient(Client):
             self._open = False
             _clients -= 1
             last = _clients == 0
-        if last:
-            super().close(keep_results=keep_results)
-        else:
-            self._connection.flush()
+        self._connection.flush()
+        self._connection.locks.release_all(self._held)
+        if self._unsettled:
+            self._connection.consumer.settle(sorted(self._unsettled), False)
+        if last or self._held or self._unsettled:
+            self._connection.wait_confirmed()
 
 
 def connect_task() -> Client:
     """Return a client of the pool that runs the calling task."""
     global _shared, _clients
     with _lock:
-        if _shared is None or not _clients:
+        if _shared is None or not _shared.is_usable:
             slot = context.slot()
             address = Address(slot.host, slot.port, slot.token, context.tls(), in_task=True)
-            _shared = PoolConnection(address, shares_in(slot.pool) if slot.pool else None)
-            _shared.open()
+            connection = PoolConnection(address, shares_in(slot.pool) if slot.pool else None)
+            connection.open()
+            _shared = connection
         _clients += 1
         return TaskClient(_shared)
+
+
+def _forget_connection() -> None:
+    """Make a forked process open its own connection."""
+    global _lock, _shared, _clients
+    _lock, _shared, _clients = threading.Lock(), None, 0
+
+
+os.register_at_fork(after_in_child=_forget_connection)

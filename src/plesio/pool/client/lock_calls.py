@@ -154,10 +154,10 @@ class LockRequests:
         with self._lock:
             return [*self._requests.resend()]
 
-    def release_all(self) -> None:
-        """Release all locks that this client holds."""
+    def release_all(self, among: set[int] | None = None) -> None:
+        """Release all locks that this client holds. `among`: see ClientLocks.release_all."""
         with self._lock:
-            releases = self._requests.release_all()
+            releases = self._requests.release_all(among)
         self._send(releases)
 
     def unsettled(self) -> bool:

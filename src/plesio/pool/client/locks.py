@@ -64,8 +64,11 @@ class Lock:
     requests. A request that could never succeed raises WouldDeadlock, for example if its owner already holds the lock.
     """
 
-    def __init__(self, requests: LockRequests, kind: str, name: str, shared: bool, limit: int) -> None:
+    def __init__(
+        self, requests: LockRequests, numbers: set[int], kind: str, name: str, shared: bool, limit: int
+    ) -> None:
         self.requests = requests
+        self._numbers = numbers  # the request numbers of all locks that the Client holds
         self.kind = kind
         self.name = name
         self._shared = shared
@@ -88,6 +91,7 @@ class Lock:
         assert isinstance(outcome, GrantLock)
         held = HeldLock(self, owner, outcome.number, outcome.token)
         self._held.setdefault(owner, []).append(held)
+        self._numbers.add(held.number)
         return held
 
     def release(self) -> None:
@@ -110,6 +114,7 @@ class Lock:
         if held not in mine:
             raise UserError(f"{held!r} is already released")
         mine.remove(held)
+        self._numbers.discard(held.number)
         if not mine:
             del self._held[held.owner]
 
@@ -137,8 +142,8 @@ class Lock:
 class ReadWriteLock:
     """A lock for many readers or one writer. A reader that comes after a waiting writer gets the lock after this writer."""
 
-    def __init__(self, requests: LockRequests, name: str) -> None:
-        self._sides = [Lock(requests, RWLOCK, name, shared=shared, limit=0) for shared in (True, False)]
+    def __init__(self, requests: LockRequests, numbers: set[int], name: str) -> None:
+        self._sides = [Lock(requests, numbers, RWLOCK, name, shared=shared, limit=0) for shared in (True, False)]
 
     def read(self) -> Lock:
         """Return the lock for reading. Any number of readers can hold it at the same time."""

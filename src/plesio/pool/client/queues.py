@@ -24,12 +24,13 @@ class ReceivedMessage:
     `with message as value:` acks the message at the end of the block, or nacks it if the block raises an exception.
     """
 
-    __slots__ = ("_consumer", "_data", "_large", "_number", "attempts", "id", "settled")
+    __slots__ = ("_consumer", "_data", "_large", "_number", "_unsettled", "attempts", "id", "settled")
 
-    def __init__(self, consumer: MessageConsumer, id: int, data: bytes, attempts: int) -> None:
+    def __init__(self, consumer: MessageConsumer, unsettled: set[int], id: int, data: bytes, attempts: int) -> None:
         self.id = id
         self.attempts = attempts  # how many times the message was nacked before this delivery
         self._consumer = consumer
+        self._unsettled = unsettled
         self._data = data
         self._large: Any = None  # the value if it is large, or the error that occurred while it was read
         self.settled = False  # whether this program has acked or nacked it
@@ -61,6 +62,7 @@ class ReceivedMessage:
         if self.settled:
             raise UserError(f"message {name_of(self.id)} is already acked or nacked")
         self.settled = True
+        self._unsettled.discard(self.id)
         self._number = self._consumer.settle((self.id,), ok, delay_s)
         if wait:
             self.wait_settled()
@@ -80,9 +82,10 @@ class ReceivedMessage:
 class MessageQueue:
     """A queue of messages, made by `Client.queue`. Any number of programs may put messages into it and get them."""
 
-    def __init__(self, connection: PoolConnection, name: str) -> None:
+    def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
         self.name = name
         self._connection = connection
+        self._unsettled = unsettled  # ids of the messages that the Client must still ack or nack
 
     def put(
         self,
@@ -130,14 +133,16 @@ class MessageQueue:
         try:
             return await asyncio.to_thread(self._received, delivered)
         except asyncio.CancelledError:
+            self._unsettled.difference_update(delivered.ids)
             self._connection.consumer.settle(delivered.ids, False)
             raise
 
     def _received(self, delivered: DeliverMessages | None) -> list[ReceivedMessage]:
         if delivered is None:
             return []
+        self._unsettled.update(delivered.ids)
         rows = zip(delivered.ids, delivered.values, delivered.attempts, strict=True)
-        messages = [ReceivedMessage(self._connection.consumer, id, data, attempts) for id, data, attempts in rows]
+        messages = [ReceivedMessage(self._connection.consumer, self._unsettled, *row) for row in rows]
         for message in messages if segments_of(delivered.values) else ():
             message._load(self._connection.large.shares)
         return messages
@@ -147,6 +152,7 @@ class MessageQueue:
         messages = list(messages)
         for message in messages:
             message.settled = True
+            message._unsettled.discard(message.id)
         number = self._connection.consumer.settle([message.id for message in messages], True)
         if wait:
             self._connection.consumer.wait_settled(number)
@@ -204,9 +210,10 @@ class MessageQueue:
 class Topic:
     """A topic, made by `Client.topic`. Each of its subscriptions gets a copy of each message."""
 
-    def __init__(self, connection: PoolConnection, name: str) -> None:
+    def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
         self.name = name
         self._connection = connection
+        self._unsettled = unsettled  # ids of the messages that the Client must still ack or nack
 
     def publish(self, value: Any, priority: int = 0, block: bool = True) -> Future:
         """Send a message to all subscriptions. The Future is done once the pool has stored it. See MessageQueue.put."""
@@ -216,7 +223,7 @@ class Topic:
 
     def subscribe(self, name: str, capacity: int | None = None) -> MessageQueue:
         """Create a subscription to the topic's later messages. Return its queue, which remains when this program ends."""
-        queue = MessageQueue(self._connection, queue_of(self.name, name))
+        queue = MessageQueue(self._connection, self._unsettled, queue_of(self.name, name))
         self._connection.send(s.SubscribeTopic(self.name, name))
         queue.set(capacity)
         self._connection.ask("waiting", queue.name)  # the subscription exists once the pool has answered

@@ -116,10 +116,14 @@ class ClientLocks:
         self._unacknowledged = 0
         return AckReplies(self.session, self._newest, tuple(self._unanswered))
 
-    def release_all(self) -> list[Release]:
-        """Create a release request for each lock that the client holds, except locks that it is already releasing."""
+    def release_all(self, among: set[int] | None = None) -> list[Release]:
+        """Create a release request for each lock that the client holds, except locks that it is already releasing.
+
+        `among`: release only the locks of the requests with these numbers.
+        """
+        held = self._held if among is None else self._held & among
         releasing = {release.request for release in self._unanswered.values() if isinstance(release, Release)}
-        return [self._release_unawaited(number) for number in sorted(self._held - releasing)]
+        return [self._release_unawaited(number) for number in sorted(held - releasing)]
 
     def is_releasing(self) -> bool:
         """Does the client still wait for the reply to a release request?"""
