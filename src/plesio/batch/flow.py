@@ -40,6 +40,7 @@ class MapStage(msgspec.Struct, frozen=True):
     batched: bool = False
     form: str = "jsonl"
     requires: dict[str, float] = {}
+    digest: str = ""  # of the function's file at the start of the map
 
 
 class MapCall(msgspec.Struct, frozen=True):
@@ -122,7 +123,7 @@ class TasksInFlight:
         payload = records.pack(stage.form, batch.raws)
         batch.future = self.client.submit(
             work.APPLY[batch.stage], stage.fn, stage.batched, stage.form, call.batch, payload, batch.index(),
-            queue=call.queue, priority=priority, retries=RETRIES, requires=stage.requires,
+            stage.digest, queue=call.queue, priority=priority, retries=RETRIES, requires=stage.requires,
         )  # fmt: skip
         self.batches.append(batch)
 

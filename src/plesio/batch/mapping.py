@@ -102,8 +102,7 @@ def map_records(
     if not output.completed.ended:
         with contextlib.nullcontext(pool) if isinstance(pool, Client) else pool() as client:
             run = _Run(client, source, output, progress, began_s)
-            for stage in stages:
-                check(client, stage, run.report)
+            stages = [check(client, stage, run.report) for stage in stages]
             run.execute(MapCall(tuple(stages), f"map-{id}", batch, part_records // 8), sort_by_length)
     seconds = time.monotonic() - began_s
     done = output.completed
@@ -111,9 +110,10 @@ def map_records(
     return Summary(done.records, done.dead, done.parts, round(seconds, 3), round(rate, 1), resumed_from)
 
 
-def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> None:
+def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> MapStage:
     """Check that one worker can import the function and set it up. Raises UserError if it cannot.
 
+    Return the stage with the digest of the function's file.
     `waiting`: called repeatedly until the result arrives. Its argument is what `missing_tags` returns.
     """
     future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, requires=stage.requires)
@@ -122,7 +122,7 @@ def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> 
             waiting(missing_tags(client, stage.requires))
             with contextlib.suppress(TimeoutError):
                 future.exception(PROGRESS_S)
-        problem = future.result()
+        problem, digest = future.result()
     except TaskFailed as error:
         if error.kind == failures.NOT_FOUND:
             raise UserError(error.message) from error
@@ -132,6 +132,7 @@ def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> 
         raise
     if problem:
         raise UserError(problem)
+    return msgspec.structs.replace(stage, digest=digest)
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:

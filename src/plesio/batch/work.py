@@ -34,6 +34,7 @@ class Prepared(msgspec.Struct, frozen=True):
 
     call: Callable[[Any], Any]
     batched: bool
+    digest: str = ""  # of the function's file
 
 
 _functions = Functions()
@@ -54,35 +55,52 @@ def prepare(fn: str, batched: bool) -> Prepared:
     call = found if inspect.isroutine(found) or isinstance(found, type) else found.__call__
     if inspect.iscoroutinefunction(call):
         raise UserError(f"{fn!r} is a coroutine function; give an ordinary function, which may call asyncio.run")
-    return Prepared(found, batched)
+    return Prepared(found, batched, _functions.digest(fn))
 
 
 modules.on_unload.append(prepare.cache_clear)
 
 
-def check(fn: str, batched: bool, form: str) -> str:
-    """Return why this worker cannot call the function on records of this form; '' if it can. Raises NotImportable."""
+def check(fn: str, batched: bool, form: str) -> tuple[str, str]:
+    """Return (problem, digest of the function's file). Raises NotImportable.
+
+    The problem says why this worker cannot call the function on records of this form. It is '' if the worker can.
+    """
+    modules.unload_if_edited()
     try:
         records.check_installed(form)
-        prepare(fn, batched)
+        return "", prepare(fn, batched).digest
     except UserError as error:
         if type(error) is not UserError:
             raise
-        return str(error)
+        return str(error), ""
     except USER_ERRORS as error:
-        return f"{fn!r} cannot be set up on a worker: {describe(error)}"
-    return ""
+        return f"{fn!r} cannot be set up on a worker: {describe(error)}", ""
 
 
-def apply(fn: str, batched: bool, form: str, batch: int, payload: Any, index: int | list[int]) -> list[Any]:
+def _prepare_version(fn: str, batched: bool, digest: str) -> Prepared:
+    """Prepare the function whose file has this digest. Raises UserError if this worker has another version."""
+    if digest and prepare(fn, batched).digest not in ("", digest):
+        modules.unload_if_edited()  # this worker may still have an older version
+        if prepare(fn, batched).digest != digest:
+            raise UserError(
+                "the function's file was edited during the map, or differs between workers; restore the file and run "
+                "the command again, or add --restart to apply the new code to all records"
+            )
+    return prepare(fn, batched)
+
+
+def apply(
+    fn: str, batched: bool, form: str, batch: int, payload: Any, index: int | list[int], digest: str = ""
+) -> list[Any]:
     """Call the function on all records of a task. Return [results, dead records, seconds that the calls took].
 
     The results are JSON lines, as an array of bytes. A dead record is [position in the payload, line of dead.jsonl].
     `batch`: how many records a batched function gets at once. `index`: the first record's index in the input, or a list
-    with the index of each record.
+    with the index of each record. `digest`: what `check` returned at the start of the map.
     """
     records.check_installed(form)
-    prepared = prepare(fn, batched)
+    prepared = _prepare_version(fn, batched, digest)
     began_s = time.monotonic()
     work = _Work(fn, form, records.unpack(form, payload), index)
     if prepared.batched:

@@ -166,9 +166,9 @@ def test_opening_images_without_pillow_names_what_to_install(tmp_path: Path, mon
 
 def test_a_worker_without_pillow_fails_the_batch_and_makes_no_record_dead(monkeypatch: pytest.MonkeyPatch) -> None:
     raws = [{"path": "a.png", "data": encoded(picture())}]
-    assert work.check("builtins:len", False, "images") == ""
+    assert work.check("builtins:len", False, "images")[0] == ""
     assert work.apply("builtins:len", False, "images", 1, raws, 0)[1] == []
     monkeypatch.setitem(__import__("sys").modules, "PIL", None)
-    assert "images needs the package PIL" in work.check("builtins:len", False, "images")
+    assert "images needs the package PIL" in work.check("builtins:len", False, "images")[0]
     with pytest.raises(UserError, match="images needs the package PIL"):
         work.apply("builtins:len", False, "images", 1, raws, 0)
