@@ -18,6 +18,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_submissions import ClientSubmissions, is_message
 from plesio.pool.core.options import Recipe
 from plesio.pool.transfers.client_values import ClientValues
+from plesio.pool.worker import context
 
 MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's answer; if there are more, `submit` waits
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
@@ -105,12 +106,16 @@ class TaskSubmitter:
 
     def wait(self, future: Future, timeout: float | None) -> None:
         """Wait until the task of a future has ended. Raises TimeoutError after `timeout` seconds."""
+        if self._link.address.in_task and timeout != 0 and future.submitted_by is not None:
+            context.refuse_blocking()
         self._link.flush()
         if not self._link.wait_until(future.done, timeout):
             raise TimeoutError(f"task {future.name} has not ended within {timeout:g} s; it goes on")
 
     def wait_any(self, futures: Iterable[Future], timeout: float | None) -> None:
         """Wait until the task of at least one of these futures has ended. Raises TimeoutError after `timeout` seconds."""
+        if self._link.address.in_task and timeout != 0:
+            context.refuse_blocking()
         self._link.flush()
         if not self._link.wait_until(lambda: any(future.done() for future in futures), timeout):
             raise TimeoutError(f"no task has ended within {timeout:g} s")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -70,6 +71,15 @@ def in_slot() -> bool:
 def child_depth() -> int:
     """Return the `Recipe.depth` of the tasks that the calling task submits."""
     return min(MAX_DEPTH, concurrent_task.get(plain_task)[1] + 1)
+
+
+def refuse_blocking() -> None:
+    """Raise UserError in a coroutine task. While it blocks, its slot cannot run the tasks for which it waits."""
+    if concurrent_task.get(None) is not None and threading.current_thread() is threading.main_thread():
+        raise UserError(
+            "an async task must not block while it waits for other tasks; write `await future` instead of result(), "
+            "and `await asyncio.gather(*futures)` instead of map or gather"
+        )
 
 
 def progress(value: Any) -> None:
