@@ -444,3 +444,15 @@ def test_a_change_of_a_queue_keeps_the_other_settings() -> None:
     pool.handle(s.SetQueue("q", QueueChange(rate_per_s=5.0)))
     settings = pool.state.durable.tasks.queues["q"].settings
     assert (settings.capacity, settings.rate_per_s, settings.paused) == (3, 5.0, True)
+
+
+@pytest.mark.parametrize("declared", [True, False])
+def test_a_short_plain_task_does_not_join_a_coroutine_in_its_slot(declared: bool) -> None:
+    pool = Bench("x")
+    pool.submit(1)
+    pool.finish("x", 1)
+    pool.submit(2, fn="m:coroutine")
+    if declared:
+        pool.handle(s.DeclareConcurrent("x", "1", "m:coroutine"))
+    assert not runs(pool.submit(3))
+    assert runs(pool.finish("x", 2)) == {"x": [3]}

@@ -2,7 +2,7 @@
 
 While a slot runs a short task, it already receives its next tasks, so that it need not wait for the coordinator. Such a
 slot has tasks for at most WINDOW_S seconds, or two tasks of at most SHORT_S seconds each. A long task never waits
-behind another task.
+behind another task. A plain task never joins coroutines in a slot: it would pause them, and it may wait for one of them.
 """
 
 from __future__ import annotations
@@ -105,6 +105,8 @@ def _lease_next(tx: PoolTransaction, ready: ReadyQueue, slots: dict[SlotSchedule
     recipe = head.recipe
     each_s, well_known = cost_s(tx, recipe), tx.volatile.measurements.get(recipe.fn, 0) >= WELL_KNOWN
     able = [slot for slot in slots if _has_room(slot, each_s, well_known)]
+    if recipe.fn not in tx.volatile.concurrent:
+        able = [slot for slot in able if slot.reserved or not _may_run_coroutines(slot)]
     if not able:
         return 0
     tx.volatile.placements += 1
@@ -155,6 +157,11 @@ def _has_room(slot: SlotSchedule, cost_s: float | None, well_known: bool) -> boo
         return False
     one_more = well_known and len(slot.tasks) == 1 and max(slot.backlog_s, cost_s) <= SHORT_S
     return slot.backlog_s + cost_s <= WINDOW_S or one_more
+
+
+def _may_run_coroutines(slot: SlotSchedule) -> bool:
+    """Does the slot have a task that is concurrent, or whose function is still unknown? Both have the cost 0."""
+    return 0.0 in slot.tasks.values()
 
 
 def _is_open(tx: PoolTransaction, slot: SlotSchedule) -> bool:
