@@ -154,22 +154,27 @@ class Client(concurrent.futures.Executor):
                 f"the option key must be a text, not {key!r}; give the function a key with kwargs={{'key': ...}}"
             )
         recipe = self._recipe(fn, options)
-        data, needs = self._encode(args, keywords)
-        future = self._submitter.submit(recipe, data, needs, key, float(delay_s), block, on_durable)
+        inputs: list[Future] = []
+        data, needs = self._encode(args, keywords, inputs)
+        future = self._submitter.submit(recipe, data, needs, key, float(delay_s), block, on_durable, inputs)
         future.submitted_by = self
         return future
 
-    def _encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, tuple[int, ...]]:
+    def _encode(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], inputs: list[Future]
+    ) -> tuple[bytes, tuple[int, ...]]:
+        """Return what `encode_call` returns. Append the futures in the arguments to `inputs`."""
         if Future in map(type, args):
-            args = tuple(self._refer(arg) if type(arg) is Future else arg for arg in args)
+            args = tuple(self._refer(inputs, arg) if type(arg) is Future else arg for arg in args)
         try:
             return encode_call(args, kwargs, self._submitter.shares)
         except CannotSend:  # search the arguments only now, because most have no futures inside
             with contextlib.suppress(RecursionError):  # `encode_call` explains this
-                args, kwargs = with_references((args, kwargs), self._refer)
+                args, kwargs = with_references((args, kwargs), functools.partial(self._refer, inputs))
         return encode_call(args, kwargs, self._submitter.shares)
 
-    def _refer(self, future: Future) -> Ref:
+    def _refer(self, inputs: list[Future], future: Future) -> Ref:
+        inputs.append(future)
         return future.reference(self._submitter.token)
 
     def _recipe(self, fn: Any, options: tuple[Any, ...]) -> Recipe:

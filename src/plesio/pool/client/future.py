@@ -50,6 +50,7 @@ class Future(concurrent.futures.Future[Any]):
         self.id = id
         self.callbacks: tuple[Callable[[Future], object], ...] = ()
         self.submitted_by: object = None  # the Client; None for a message, or for a task that is only followed
+        self.inputs: Sequence[Future] = ()  # keeps the results in the task's arguments alive until the task ends
         self._owner = owner
         self._data: bytes | None = None
         self._value: Any = _MISSING
@@ -164,6 +165,7 @@ class Future(concurrent.futures.Future[Any]):
         self._finish()
 
     def _finish(self) -> None:
+        self.inputs = ()
         with self._condition:
             self._state = "FINISHED"
             for waiter in self._waiters:

@@ -61,6 +61,7 @@ class TaskSubmitter:
         delay_s: float = 0.0,
         block: bool = True,
         on_durable: Callable[[], object] | None = None,
+        inputs: Sequence[Future] = (),
     ) -> Future:
         """Give a task an id and send it soon. `needs`: ids of tasks whose results are its arguments. See Client.submit."""
         if self.submissions.unconfirmed > MAX_UNCONFIRMED or self.submissions.has_postponed:
@@ -69,6 +70,8 @@ class TaskSubmitter:
             self._link.check()
             id = self.submissions.add(recipe, args, delay_s, key, needs)
             future = self._futures[id] = Future(self, id)
+            if inputs:
+                future.inputs = inputs
             if on_durable is not None:
                 self._on_durable[id] = on_durable
         if on_durable is not None:
