@@ -123,7 +123,9 @@ class Client(concurrent.futures.Executor):
         `queue`: the name of the queue in which the task waits.
         `priority`: tasks with a higher priority start earlier. A waiting task's priority grows, so no task waits forever.
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
-        gets the older task's result.
+        gets the older task's result. The pool forgets a key with its task, at the latest a day after the task's end.
+        It forgets a result of 1 MiB or more as soon as the submitting client drops the Future or closes. To share such a
+        result with later clients, keep the Future and call `close(keep_results=True)`.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.

@@ -38,7 +38,10 @@ QUICK_S = 0.05  # if a task waits longer than this for the pool, a spare slot ma
 ANSWER_S = 10.0  # how long `ask` waits for the pool's answer
 FIRST_S = 10.0  # how long `open` tries to connect; if the connection breaks later, the client tries without a limit
 CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
-CLOSED = "this client is closed; create a new one with plesio.connect()"
+CLOSED = (
+    "this client is closed; read the results of futures and maps before its `with` block ends, and before close() or "
+    "shutdown(); for new work, create a new client with plesio.connect()"
+)
 
 
 class PoolConnection:
