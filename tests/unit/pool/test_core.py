@@ -413,7 +413,7 @@ def test_messages_that_never_arrived_are_delivered_again() -> None:
 
     first, second = take(1, 2)
     pool.handle(s.ClientLost(ANN))
-    pool.handle(s.ClientUp(ANN, False, (first,)))  # the connection broke on the way
+    pool.handle(s.ClientUp(ANN, (first,)))  # the connection broke on the way
     assert take(2, 3) == (second, second + 1)
     pool.handle(s.SettleMessages(ANN, 1, (first, second, second + 1), True))
     assert not pool.state.durable.tasks.leases.get("@1") and not pool.fold().tasks.leases.get("@1")

@@ -272,7 +272,7 @@ class PoolConnection:
         return self._closed
 
     def _hello(self) -> s.ClientUp:
-        return s.ClientUp(self._session, self.large.same_host, self.consumer.messages.unsettled(), self.address.in_task)
+        return s.ClientUp(self._session, self.consumer.messages.unsettled(), self.address.in_task)
 
     def wait_confirmed(self) -> None:
         """Wait up to CLOSE_S seconds until the pool has confirmed all submitted tasks, acks and released locks."""

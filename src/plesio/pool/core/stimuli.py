@@ -14,13 +14,11 @@ class ClientUp(Stimulus, frozen=True):
     """A client connected.
 
     `session`: the client's secret id, which stays the same after a reconnection.
-    `same_host`: whether the client can read the pool's shared memory segments.
     `holds`: ids of the messages that the client has received, except those whose ack or nack the pool has confirmed.
     `in_task`: whether a task of this pool uses the client. Such a client does not keep an embedded pool alive.
     """
 
     session: str
-    same_host: bool = False
     holds: tuple[int, ...] = ()
     in_task: bool = False
 
@@ -109,7 +107,6 @@ class SlotUp(Stimulus, frozen=True):
     """A slot connected.
 
     `holds`: ids of unfinished tasks that the slot has, and of finished tasks whose results it will send again.
-    `same_host`: whether the slot can read the pool's shared memory segments.
     """
 
     slot: str
@@ -117,7 +114,6 @@ class SlotUp(Stimulus, frozen=True):
     incarnation: str
     tags: tuple[tuple[str, float], ...] = ()
     holds: tuple[int, ...] = ()
-    same_host: bool = False
 
 
 class SlotLost(Stimulus, frozen=True):

@@ -128,7 +128,7 @@ class WorkerSlot:
             for message in self.recent:
                 holds += message.ids if isinstance(message, s.Finished) else [getattr(message, "id", 0)]
             holds += self.result_ids
-            self._send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds), bool(known.pool)))
+            self._send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds)))
             for message in self.recent:
                 self._send(message)
             for fn in tuple(self._declared):  # a restarted coordinator does not know which functions are concurrent
