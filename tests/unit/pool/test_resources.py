@@ -100,6 +100,6 @@ def test_spare_slots_for_unrelated_tasks_have_a_limit_that_the_pool_reports() ->
     pool = node(*slots)
     pool.submit(1, 100)
     for count in range(1, len(slots)):
-        assert answer(pool.state, Query(1, "unmet")).body == b"[]"
+        assert answer(pool.state, Query(1, "unmet"), False).body == b"[]"
         pass_time(pool, 2, *slots[:count])
-    assert len(leased(pool)) == 1 + MAX_SPARES and b"add workers" in answer(pool.state, Query(1, "unmet")).body
+    assert len(leased(pool)) == 1 + MAX_SPARES and b"add workers" in answer(pool.state, Query(1, "unmet"), False).body
