@@ -146,7 +146,8 @@ class Client(concurrent.futures.Executor):
             args, keywords = (*fn.args, *args), fn.keywords | keywords
             fn = fn.func
         options = (queue, priority, timeout_s, retries, retry_for, backoff_s, requires, yields_s)
-        if not isinstance(fn, str) and (keywords or key != "" or delay_s or block is not True or options != NO_OPTIONS):
+        plain = options == NO_OPTIONS
+        if (not plain or keywords or key != "" or delay_s or block is not True) and not isinstance(fn, str):
             name_of(fn)  # refuses objects that are not functions
             given = [name for name, value in zip(RECIPE_OPTIONS, options, strict=True) if value is not None]
             others = {"key": key != "", "delay_s": bool(delay_s), "block": block is not True}
@@ -155,7 +156,7 @@ class Client(concurrent.futures.Executor):
             raise UserError(
                 f"the option key must be a text, not {key!r}; give the function a key with kwargs={{'key': ...}}"
             )
-        recipe = self._recipe(fn, options)
+        recipe = self._recipe(fn, options, plain and type(fn).__hash__ is not None)
         inputs: list[Future] = []
         data, needs = self._encode(args, keywords, inputs)
         future = self._submitter.submit(recipe, data, needs, key, float(delay_s), block, on_durable, inputs)
@@ -167,7 +168,8 @@ class Client(concurrent.futures.Executor):
     ) -> tuple[bytes, tuple[int, ...]]:
         """Return what `encode_call` returns. Append the futures in the arguments to `inputs`."""
         if Future in map(type, args):
-            args = tuple(self._refer(inputs, arg) if type(arg) is Future else arg for arg in args)
+            refer = functools.partial(self._refer, inputs)
+            args = tuple(refer(arg) if type(arg) is Future else arg for arg in args)
         try:
             return encode_call(args, kwargs, self._submitter.shares)
         except CannotSend:  # search the arguments only now, because most have no futures inside
@@ -179,13 +181,12 @@ class Client(concurrent.futures.Executor):
         inputs.append(future)
         return future.reference(self._submitter.token)
 
-    def _recipe(self, fn: Any, options: tuple[Any, ...]) -> Recipe:
-        plain = options == NO_OPTIONS and type(fn).__hash__ is not None
-        recipe = self._recipes.get(fn) if plain else None
+    def _recipe(self, fn: Any, options: tuple[Any, ...], cache: bool) -> Recipe:
+        recipe = self._recipes.get(fn) if cache else None
         if recipe is None:
             recipe = self._submitter.intern(recipe_of(fn, dict(zip(RECIPE_OPTIONS, options, strict=True))))
             self._connection.requirements.required.add(recipe.requires)
-            if plain:
+            if cache:
                 self._recipes[fn] = recipe
         if self._connection.address.in_task:
             return self._submitter.intern(replace(recipe, depth=context.child_depth()))

@@ -6,7 +6,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import sys
-import threading
+from _thread import RLock  # `threading.RLock` is a slower wrapper
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Protocol
 
@@ -44,7 +44,7 @@ class Future(concurrent.futures.Future[Any]):
 
     def __init__(self, owner: FutureOwner, id: int) -> None:
         # `as_completed` and `wait` use these three attributes. The base class would make a Condition, which is slow.
-        self._condition = threading.RLock()  # type: ignore[assignment]
+        self._condition = RLock()  # type: ignore[assignment]
         self._state = "PENDING"
         self._waiters = []
         self.id = id
@@ -95,7 +95,7 @@ class Future(concurrent.futures.Future[Any]):
 
         If the function raised an exception, the TaskFailed is also an instance of that exception's class.
         """
-        if not self.done():
+        if self._state == "PENDING":
             self._owner.wait(self, timeout)
         if self._error is not None:
             raise self._error
@@ -106,7 +106,7 @@ class Future(concurrent.futures.Future[Any]):
 
     def exception(self, timeout: float | None = None) -> PlesioError | None:
         """Wait for the task's end and return its error, or None if it succeeded. Raises TimeoutError."""
-        if not self.done():
+        if self._state == "PENDING":
             self._owner.wait(self, timeout)
         return self._error
 
@@ -140,7 +140,7 @@ class Future(concurrent.futures.Future[Any]):
         return self.result()
 
     def __del__(self) -> None:
-        if self.done():  # the pool may delete a result early only if this client has received it
+        if self._state != "PENDING":  # the pool may delete a result early only if this client has received it
             self._owner.release(self.id, self.large)
 
     # -- called by the owner

@@ -42,10 +42,11 @@ class Functions:
         modules.on_unload += (self._known.clear, self._checked.clear)
 
     def select_code(self, item: QueuedTask) -> None:
-        """Let `get` return the code that the task's client means. Raises NotImportable if this worker has other code."""
+        """Import the code that the task's client means, for `get`. Raises NotImportable if this worker lacks that code."""
         if item.origin is not self._last_origin or item.id != self._last_id + 1 or item.fn not in self._known:
             self._last_id = 0
             self._select(item)  # only once for the tasks of one client in one batch
+            self.get(item.fn)
         self._last_origin, self._last_id = item.origin, item.id
 
     def _select(self, item: QueuedTask) -> None:

@@ -21,7 +21,7 @@ class SlotSettings(msgspec.Struct, frozen=True):
     logs: str = ""  # the folder of the node's log files
 
 
-class QueuedTask(msgspec.Struct):
+class QueuedTask(msgspec.Struct, gc=False):
     """A task that the slot has leased but not yet started."""
 
     id: int

@@ -186,11 +186,13 @@ class WorkerSlot:
         if self.concurrent is not None:
             known.update(self.concurrent.active)
         for order in message.batches:
+            attempt, yields, origin, depth = order.attempt, order.yields, order.origin, order.depth
             inputs = order.inputs or ((),) * len(order.ids)
             for id, args, needs in zip(order.ids, order.args, inputs, strict=True):
                 if id not in known and id != self.current:
-                    options = (order.attempt, order.yields, order.origin, order.depth)
-                    self.queue.append(QueuedTask(id, order.fn, order.timeout_s, args, needs, *options))
+                    self.queue.append(
+                        QueuedTask(id, order.fn, order.timeout_s, args, needs, attempt, yields, origin, depth)
+                    )
 
     def _return_tasks(self, ids: tuple[int, ...]) -> None:
         """Give up these tasks: cancel those that run concurrently, and give the queued ones back to the pool."""
@@ -206,7 +208,6 @@ class WorkerSlot:
         """Import the task's function. If that is impossible, report that the task has failed, and return False."""
         try:
             self.functions.select_code(item)
-            self.functions.get(item.fn)
         except NotImportable as error:
             self.fail(item, failures.NOT_FOUND, str(error))
             return False
