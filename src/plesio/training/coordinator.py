@@ -60,7 +60,7 @@ LIMITS = {  # role of a peer -> largest body and largest payload of its messages
 
 
 class RunCoordinator:
-    """Owns the run's state, journal and files, and the connections to its peers, the other processes.
+    """Owns the run's state, journal and files. Also owns the connections to all other processes, called peers.
 
     `gather`: true if the user has just started or resumed the run. Then the next round waits for all learners, but only
     for a limited time. False if this process replaces a coordinator that crashed.

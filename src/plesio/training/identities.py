@@ -69,7 +69,7 @@ class LearnerGenerations:
         self.subscribers: dict[Channel, tuple[str, int]] = {}  # connection -> (learner's name, generation)
 
     def admit(self, name: str, generation: int, incarnation: str) -> None:
-        """Record a learner's newest generation, a number that increases each time that the learner joins the run."""
+        """Record that a learner has joined. `generation` counts its joins, and `incarnation` is its process's secret."""
         if generation >= self.generation(name):  # after a reconnection, the coordinator may repeat an older generation
             self.admitted[name] = (generation, incarnation)
 

@@ -24,7 +24,7 @@ from plesio.errors import CannotSend
 from plesio.values import arrays, layout
 from plesio.values.layout import THRESHOLD_BYTES, Ref, SegmentStore
 
-INLINE_BYTES = 4096  # larger buffers are written behind the body, so that they are copied only once
+INLINE_BYTES = 4096  # larger buffers are appended after the encoded value, so that they are copied only once
 # The most buffers that a value may have, because the head lists them all and must fit into one message.
 MAX_BUFFERS = 1_000_000
 

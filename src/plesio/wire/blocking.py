@@ -90,7 +90,7 @@ class BlockingChannel:
         return self._bodies(data)
 
     def receive_frame(self, memory: memoryview) -> tuple[bytes, int]:
-        """Receive one frame of a bulk channel, with its payload into `memory`. Return its body and the payload's size.
+        """Receive one frame of a bulk channel, and write its payload into `memory`. Return (message, size of payload).
 
         Only one thread may use the channel. Raises WireError, also if nothing arrives for SEND_S.
         """

@@ -142,7 +142,7 @@ def test_batch_statistics_of_a_float64_model_are_sent_in_full() -> None:
 
 
 def test_buffers_that_are_too_large_for_a_message_are_refused() -> None:
-    with pytest.raises(UserError, match="buffers queue change during training, .* not 16; .* persistent=False"):
+    with pytest.raises(UserError, match="buffers queue change during training, and have 16 MiB, .* persistent=False"):
         buffers.pack({"queue": torch.zeros(1 << 22)})
 
 

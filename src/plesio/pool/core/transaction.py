@@ -86,7 +86,8 @@ class VolatilePool:
         self.node_heartbeats: dict[str, Heartbeats] = {}  # node name -> heartbeats, for connected nodes
         self.slot_heartbeats: dict[str, Heartbeats] = {}  # slot name -> heartbeats
         self.online: set[str] = set()  # session ids of connected clients
-        # Postponed groups of tasks: session -> number of the first task -> (last number + 1, name of the full queue).
+        # Groups of tasks that must wait until a queue has room. The keys are the client's session, then the number of the
+        # group's first task. The value is (number of its last task + 1, name of that queue).
         # The name is '' if the group needs other postponed tasks first, or if the client was told that the queue has room.
         self.postponed: dict[str, dict[int, tuple[int, str]]] = {}
         self.watchers: dict[int, set[str]] = {}  # task -> sessions of the clients that await its outcome

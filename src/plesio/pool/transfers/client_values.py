@@ -105,7 +105,7 @@ class _FetchedShares(RemoteShares):
         self._own = threading.local()  # one attribute per segment: its buffers, or the error of its download
 
     def fetch(self, data: bytes) -> bool:
-        """Download the segment of an encoded value for this thread's next `read`. Return whether it has arrived."""
+        """Download a large value's file, and keep it for this thread's next `read`. Return whether it has arrived."""
         head = head_of(data)
         try:
             vars(self._own)[head.segment] = super().read(head.segment, head.shared_parts())

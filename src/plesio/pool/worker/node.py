@@ -234,9 +234,8 @@ class WorkerNode:
             elif not slot.alive:
                 self.slots.remove(slot)
             elif now_s - slot.needed_s > SPARE_S:
-                slot.needed_s = (
-                    now_s - SPARE_S + 1.0
-                )  # repeat it only after a second: each signal restarts the slot's wait
+                # Send SIGTERM at most once a second. Each signal makes the slot wait anew for a message before it ends.
+                slot.needed_s = now_s - SPARE_S + 1.0
                 slot.signal(signal.SIGTERM)
         if waiting != self._waiting:
             self._waiting = waiting

@@ -61,7 +61,7 @@ def take_units_back(tx: RunTransaction) -> None:
 
 
 def on_all_ended(tx: RunTransaction, _: s.AllEnded) -> None:
-    """Record that the scripts have ended. If all remaining learners pause for too long, finish the run without them."""
+    """Record that each script has either ended or hangs. Remove the hung learners, so that the run can finish."""
     volatile, members = tx.volatile, tx.durable.live_members
     volatile.all_ended = True
     overdue = {name for name, beat in volatile.pauses.items() if beat.pause_s >= deadline_s(beat.longest_s)}

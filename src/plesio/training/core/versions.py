@@ -51,7 +51,7 @@ class VersionMade(WireMessage, frozen=True):
     digest: str = ""
 
     def replacing(self, older: VersionMade) -> VersionMade:
-        """Return this header for a learner that will skip `older`. Missing buffers and evaluator are copied from `older`."""
+        """Return a copy for a learner that skips `older`. If `buffers` or `evaluator` is empty, take it from `older`."""
         return msgspec.structs.replace(
             self, buffers=self.buffers or older.buffers, evaluator=self.evaluator or older.evaluator
         )

@@ -76,7 +76,7 @@ class ScriptPauses:
         return self.current_s() >= hangs.deadline_s(self.longest_s)
 
     def stack(self) -> str:
-        """Return where the script is, if it pauses for too long; otherwise ''."""
+        """Return the script's stack trace if the script pauses for too long; otherwise ''."""
         if not self.is_overdue() or (frame := sys._current_frames().get(self._thread)) is None:
             return ""
         frames = traceback.extract_stack(frame)

@@ -223,7 +223,7 @@ class Replica:
         self.optimizers.paused = False
 
     def measure_loss(self) -> float:
-        """Return the held-out loss of the base, as the user's function measures it."""
+        """Return the held-out loss of the newest merged version, as the user's function measures it."""
         assert self.evaluate is not None
         local = self.layout.gather(self.parameters, self._scratch).clone() if self.kind == "local" else None
         if local is not None:

@@ -48,8 +48,8 @@ def pack(buffers: Mapping[str, Tensor]) -> bytes:
     size_bytes = sum(b.numel() * b.element_size() for b in buffers.values())
     if size_bytes > LIMIT_BYTES:
         raise UserError(
-            f"the model's buffers {', '.join(buffers)} change during training, and learners exchange at most "
-            f"{LIMIT_BYTES >> 20} MiB of them, not {size_bytes >> 20}; register a large one with persistent=False, then "
+            f"the model's buffers {', '.join(buffers)} change during training, and have {size_bytes >> 20} MiB, but "
+            f"learners can exchange at most {LIMIT_BYTES >> 20} MiB; register a large one with persistent=False, then "
             "each learner keeps its own"
         )
     for name, buffer in buffers.items():
