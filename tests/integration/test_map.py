@@ -19,6 +19,7 @@ from chaos.pool_processes import PoolProcesses
 from chaos.processes import children
 from chaos.waiting import wait_for
 from plesio.batch import Progress, map_records
+from plesio.batch.flow import TasksInFlight
 from plesio.errors import TaskFailed, UserError
 from plesio.pool.client import Client
 
@@ -503,3 +504,30 @@ def test_killing_a_worker_and_the_coordinator_does_not_change_the_output(tmp_pat
         b"".join(p.read_bytes() for p in sorted((tmp_path / x).glob("part-*"))) for x in ("undisturbed", "out")
     )
     assert out == undisturbed and dead(tmp_path / "out") == []
+
+
+def test_a_task_that_ends_between_two_looks_at_it_is_not_lost(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done, seen = plesio.Future.done, set()
+
+    def done_late(future: plesio.Future) -> bool:
+        """Hide the end of every second task from the first look."""
+        ended = done(future)
+        hidden = ended and future.id % 2 and future.id not in seen
+        if ended:
+            seen.add(future.id)
+        return ended and not hidden
+
+    collect = TasksInFlight._collect
+
+    def collect_late(tasks: TasksInFlight) -> None:
+        for batch in tasks.batches:
+            batch.future.exception(WAIT_S)
+        with monkeypatch.context() as patch:
+            patch.setattr(plesio.Future, "done", done_late)
+            collect(tasks)
+
+    monkeypatch.setattr(TasksInFlight, "_collect", collect_late)
+    map_records(fn("double"), make(tmp_path / "in.jsonl", 40), tmp_path / "out", pool=client, batch=4)
+    assert len(results(tmp_path / "out")) == 40

@@ -33,7 +33,7 @@ SIZE = 4
 class RecordingConnection:
     """Replaces LearnerConnection, and records what the learner sends."""
 
-    def __init__(self, coordinator: Any, token: str, identity: Any, on_event: Any, metrics: Any, tls: Any) -> None:
+    def __init__(self, coordinator: Any, token: str, identity: Any, *others: Any) -> None:
         self.identity = identity
         self.messages: list[Any] = []
         self.sent: dict[tuple[int, int], bytes] = {}  # (generation, seq)

@@ -129,10 +129,9 @@ class TasksInFlight:
 
     def _collect(self) -> None:
         """Handle all ended tasks. Drop their futures, so that the pool forgets the results."""
-        ended = [batch for batch in self.batches if batch.future.done()]
-        if not ended:
-            return
-        self.batches = [batch for batch in self.batches if not batch.future.done()]
+        states = [(batch, batch.future.done()) for batch in self.batches]  # ask once: a task can end at any moment
+        ended = [batch for batch, done in states if done]
+        self.batches = [batch for batch, done in states if not done]
         for batch in ended:
             error, future, batch.future = batch.future.exception(), batch.future, None
             if error is None:
