@@ -144,7 +144,11 @@ def _suspend(run: RunUnderTest, fault: PlannedFault) -> InjectionRecord:
     pid, unix_s = run.main.wait_for_process(name), time.time()
     send_signal(pid, signal.SIGSTOP)
     wait_for(lambda: is_stopped(pid), f"{name} is suspended", EFFECT_S)
-    time.sleep(fault.lasts_s)
+    until_s = time.monotonic() + fault.lasts_s
+    while time.monotonic() < until_s and run.watcher.merged_tokens() < (fault.at + 0.1) * run.tokens:
+        time.sleep(0.02)
+    with run.slowed_down():  # otherwise the other learners might finish the run before its next fault
+        time.sleep(max(0.0, until_s - time.monotonic()))
     still_stopped = is_stopped(pid)
     send_signal(pid, signal.SIGCONT)
     if not still_stopped:
