@@ -67,6 +67,13 @@ def test_a_round_waits_for_a_pausing_script_as_long_as_its_steps_suggest(
     assert len(run.of(f.RoundClosed)) == 1 + rounds
 
 
+def test_a_learner_that_died_in_its_first_step_does_not_extend_the_deadline() -> None:
+    run = Pair()
+    run.give(s.Join("guest", "x", "m", 10), s.Beat("guest", 1, "x", 0.0, 30.0))
+    run.pause(40, B)
+    assert B in run.state.volatile.hung
+
+
 def test_scripts_that_pause_together_do_not_hang() -> None:
     run = Pair()
     run.push(A)

@@ -42,10 +42,9 @@ def on_beat(tx: RunTransaction, beat: s.Beat) -> None:
 
 def _is_left_behind(tx: RunTransaction, beat: s.Beat) -> bool:
     """Return whether a learner pauses for too long while another one does not. Scripts often pause together to evaluate."""
-    pauses = tx.volatile.pauses
-    if beat.pause_s < deadline_s(max(other.longest_s for other in pauses.values())):
-        return False
-    return any(x.pause_s < SHORTEST_S / 2 and not tx.heartbeats(x.name).suspected(tx.now_s) for x in pauses.values())
+    alive = [x for x in tx.volatile.pauses.values() if not tx.heartbeats(x.name).suspected(tx.now_s)]
+    overdue = beat.pause_s >= deadline_s(max(x.longest_s for x in (beat, *alive)))
+    return overdue and any(x.pause_s < SHORTEST_S / 2 for x in alive)
 
 
 def take_units_back(tx: RunTransaction) -> None:
