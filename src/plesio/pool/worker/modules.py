@@ -37,7 +37,7 @@ _task_folders: tuple[str, ...] = ()  # the folders of the program that submitted
 
 
 class _RecordingLoader(SourceFileLoader):
-    """Records what it imports. It ignores .pyc files, which miss an edit in the same second as the previous one."""
+    """Records each imported file. This loader ignores .pyc files, which miss a second edit within one second."""
 
     def get_code(self, fullname: str) -> CodeType:
         stamp, source = _stamp(self.path), self.get_data(self.path)

@@ -26,7 +26,7 @@ STATE_BYTES = 64 << 30  # the largest state file that a learner accepts
 class BulkTransfer:
     """Sends each message until it is acknowledged, and assembles incoming messages from their parts.
 
-    `subscribe`: returns the first message for a new connection. Its argument: what has arrived of an unfinished version.
+    `subscribe`: returns the first message for a new connection. It gets the received part of an unfinished version.
     """
 
     def __init__(
