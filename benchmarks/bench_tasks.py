@@ -8,6 +8,9 @@ alone. Every peer is installed into a virtual environment of its own on the firs
 With --kill: 200 tasks of 50 ms run on two nodes with one worker each, and one node is killed after a quarter of them.
 The result counts the tasks without a result after 30 s, and those whose effect happened twice or never. It compares
 the time until the last result with that of an undisturbed run, to 0.05 s. Writes benchmarks/results/tasks_kill.json.
+
+With --work: plesio, Ray and Dask run the tasks of peers/workloads.py, which compute and carry data. All rounds run on the
+quiet machine, and again beside two busy loops. Writes benchmarks/results/tasks_work.json.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import os
 import statistics
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -33,13 +37,15 @@ FIGURES = (
     "tasks_per_s_full", "p50_ms_full",
 )  # fmt: skip
 KILL_FIGURES = ("not_done", "effects_twice", "effects_never", "undisturbed_s", "disturbed_s")
+WORK_SYSTEMS = ("plesio", "ray", "dask")
+WORK_FIGURES = ("mix_s", "array_s", "chains_s", "tree_s", "core_wait_ms")
 LIMIT_S = 900.0  # for one run of a system, its installation included
 GRACE_S = 15.0
 
 
 def run(name: str, options: list[str], folder: Path) -> dict[str, Any]:
-    """Run the script of a system, which keeps its files in `folder`. Return the result that it prints."""
-    command = [sys.executable, str(ROOT / "benchmarks" / "peers" / f"{name}_tasks.py"), *options]
+    """Run a script in peers/, whose name comes first in `options`. Return its result. It keeps its files in `folder`."""
+    command = [sys.executable, str(ROOT / "benchmarks" / "peers" / options[0]), *options[1:]]
     environ = {**os.environ, "TMPDIR": str(folder)}
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True, env=environ)
     try:
@@ -131,42 +137,82 @@ def variants(found: dict[str, list[dict[str, Any]]]) -> dict[str, dict[str, Any]
     return rows
 
 
+@contextlib.contextmanager
+def busy_loops(count: int) -> Iterator[None]:
+    """Keep cores busy. Like each system, each loop has its own session: Linux can divide CPU time among sessions."""
+    loops = [subprocess.Popen([sys.executable, "-c", "while True: pass"], start_new_session=True) for _ in range(count)]
+    try:
+        yield
+    finally:
+        for loop in loops:
+            loop.kill()
+            loop.wait()
+
+
+def compare_work(names: list[str], rounds: int, options: dict[str, list[str]], folder: Path) -> dict[str, Any]:
+    """Measure for --work. A ratio is a peer's time divided by plesio's time in the same round: above 1, plesio is faster."""
+    rows, speeds = {}, {}
+    for machine, loops in (("quiet", 0), ("loaded", 2)):
+        with busy_loops(loops):
+            found = measure(names, rounds, options, folder)
+        for name, objects in found.items():
+            rows[f"{name}, {machine}"] = summarise(objects, WORK_FIGURES)
+            if name != "plesio" and "plesio" in found:
+                pairs = list(zip(found["plesio"], objects, strict=True))
+                speeds[f"{name}, {machine}"] = {
+                    figure: round(statistics.median(peer[figure] / own[figure] for own, peer in pairs), 2)
+                    for figure in WORK_FIGURES[:-1]
+                }
+    print(table(rows, WORK_FIGURES), file=sys.stderr)
+    return {"what": "tasks that compute and carry data, two worker processes", "ratios": speeds, "systems": rows}
+
+
+def compare_kills(found: dict[str, list[dict[str, Any]]]) -> dict[str, Any]:
+    rows = variants(found)
+    print(table(rows, KILL_FIGURES), file=sys.stderr)
+    return {"what": "a node killed -9 among 200 tasks", "ratios": {}, "systems": rows}
+
+
+def compare_noops(found: dict[str, list[dict[str, Any]]], tasks: int) -> dict[str, Any]:
+    rows = {name: summarise(objects, FIGURES) for name, objects in found.items()}
+    print(table(rows, FIGURES), file=sys.stderr)
+    what = "no-op tasks with results, two worker processes"
+    return {"what": what, "tasks": tasks, "ratios": ratios(found), "systems": rows}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", default=",".join(SYSTEMS), help="systems to run, separated by commas")
+    parser.add_argument("--rounds", type=int, help="default: 3, and 5 with --work")
+    parser.add_argument("--only", help="systems to run, separated by commas; default: all")
     parser.add_argument("--tasks", type=int, default=10_000)
-    parser.add_argument("--kill", action="store_true", help="kill a node instead of measuring speed")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--kill", action="store_true", help="kill a node instead of measuring speed")
+    kinds.add_argument("--work", action="store_true", help="run tasks that compute and carry data")
     parser.add_argument("--envs", type=Path, help="folder for the peers' virtual environments; default: a cache folder")
-    parser.add_argument("--out", type=Path, help="default: tasks.json or tasks_kill.json in benchmarks/results")
+    parser.add_argument("--out", type=Path, help="default: a file in benchmarks/results")
     parser.add_argument("--json", action="store_true", help="also print the result as JSON")
     args = parser.parse_args()
-    names = args.only.split(",")
-    if unknown := [name for name in names if name not in SYSTEMS]:
-        parser.error(f"unknown systems: {', '.join(unknown)}; choose from {', '.join(SYSTEMS)}")
-    options = {name: ["--tasks", str(args.tasks)] + ["--kill"] * args.kill for name in names}
+    known, rounds = WORK_SYSTEMS if args.work else SYSTEMS, args.rounds or (5 if args.work else 3)
+    names = args.only.split(",") if args.only else list(known)
+    if unknown := [name for name in names if name not in known]:
+        parser.error(f"unknown systems: {', '.join(unknown)}; choose from {', '.join(known)}")
+    usual = ["--tasks", str(args.tasks)] + ["--kill"] * args.kill
+    options = {name: ["workloads.py", name] if args.work else [f"{name}_tasks.py", *usual] for name in names}
     for name in names:
         if args.envs and name != "plesio":
             options[name] += ["--env", str(args.envs / name)]
     before = os.getloadavg()
     with children.folder() as folder:
-        found = measure(names, args.rounds, options, folder)
-    figures = KILL_FIGURES if args.kill else FIGURES
-    rows = variants(found) if args.kill else {name: summarise(objects, FIGURES) for name, objects in found.items()}
-    print(table(rows, figures), file=sys.stderr)
-    result = {
-        "what": "a node killed -9 among 200 tasks" if args.kill else "no-op tasks with results, two worker processes",
-        "tasks": None if args.kill else args.tasks,
-        "rounds": args.rounds,
-        "ratios": {} if args.kill else ratios(found),
-        "systems": rows,
-        "niceness": os.nice(0),
-        "load_before_and_after": [before, os.getloadavg()],
-        **provenance(),
-    }
+        if args.work:
+            result, file = compare_work(names, rounds, options, folder), "tasks_work.json"
+        elif args.kill:
+            result, file = compare_kills(measure(names, rounds, options, folder)), "tasks_kill.json"
+        else:
+            result, file = compare_noops(measure(names, rounds, options, folder), args.tasks), "tasks.json"
+    result |= {"rounds": rounds, "niceness": os.nice(0), "load_before_and_after": [before, os.getloadavg()]}
+    result |= provenance()
     print(json.dumps(result["ratios"]), file=sys.stderr)
-    out = args.out or ROOT / "benchmarks" / "results" / ("tasks_kill.json" if args.kill else "tasks.json")
-    write_results(out, result)
+    write_results(args.out or ROOT / "benchmarks" / "results" / file, result)
     if args.json:
         print(json.dumps(result))
 

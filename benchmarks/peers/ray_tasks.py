@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import figures
+import workloads
 
 STORE_BYTES = 150_000_000
 OPTIONS = {"include_dashboard": False, "object_store_memory": STORE_BYTES}
@@ -22,7 +23,7 @@ class RayPeer:
     """Ray, measured by figures.main."""
 
     name = "ray"
-    pins = ("ray==2.60.0",)
+    pins = workloads.PINS["ray"]
     journal = "none: all tasks are in memory; those of a lost worker or node run again, those of a lost client are gone"
     settings = "num_cpus=2, tasks, no dashboard"
     variants = ("defaults",)

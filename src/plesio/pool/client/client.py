@@ -192,6 +192,13 @@ class Client(concurrent.futures.Executor):
             return self._submitter.intern(replace(recipe, depth=context.child_depth()))
         return recipe
 
+    def put(self, value: Any, **options: Any) -> Future:
+        """Send a value to the pool once. Give the Future to any number of tasks instead of the value.
+
+        A task stores the value, so `options` are those of `submit`. The pool keeps the value while the Future exists.
+        """
+        return self.submit("plesio.pool.noop:identity", value, **options)
+
     def flush(self, timeout: float = 60.0) -> None:
         """Wait until the pool has stored or refused all submitted tasks. Raises TimeoutError after `timeout` seconds."""
         self._submitter.confirm(timeout)
