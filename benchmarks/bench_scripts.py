@@ -25,6 +25,7 @@ ROOT = Path(__file__).parents[1]
 SCRIPTS = ROOT / "tests" / "scripts" / "real"
 RESULTS = Path(__file__).parent / "results" / "real_scripts.json"
 SEEDS = (1, 2, 3)
+NOISY = {"fixmatch": 32, "one_cycle": 12}  # numbers of seeds for scripts whose seeds differ by 12 and 6 %
 CLOSE = 0.03  # how far synchronous learners may be from the joined batch
 LIMIT_S = 300.0  # for one run; alone, a script trains for 5 to 20 seconds
 
@@ -90,15 +91,17 @@ def together(name: str, *options: str, seed: int = SEEDS[0]) -> float:
 def compare(name: str) -> dict[str, Any]:
     """Measure how far `--strategy sync` is from the joined batch, and by how much it may differ: by 3 %.
 
-    If the first seed differs by more, the means of all seeds are compared. They may then differ by three standard errors.
+    If the script is noisy, or the first seed differs by more, the means of all seeds are compared. They may then differ by
+    three standard errors.
     """
-    joined = [train(name, 2 * TABLE[name].batch, seed) for seed in SEEDS]
+    seeds = range(1, NOISY[name] + 1) if name in NOISY else SEEDS
+    joined = [train(name, 2 * TABLE[name].batch, seed) for seed in seeds]
     mean, spread, limit = statistics.mean(joined), statistics.stdev(joined), CLOSE
     sync = [together(name, "--strategy", "sync")]
-    if abs(sync[0] / mean - 1) > CLOSE:
-        sync += [together(name, "--strategy", "sync", seed=seed) for seed in SEEDS[1:]]
+    if name in NOISY or abs(sync[0] / mean - 1) > CLOSE:
+        sync += [together(name, "--strategy", "sync", seed=seed) for seed in seeds[1:]]
         spread = math.sqrt((statistics.variance(joined) + statistics.variance(sync)) / 2)
-        limit = max(CLOSE, 3 * spread / mean * math.sqrt(2 / len(SEEDS)))
+        limit = max(CLOSE, 3 * spread / mean * math.sqrt(2 / len(seeds)))
     return {
         "joined": joined,
         "spread": round(spread / mean, 4),

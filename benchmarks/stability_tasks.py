@@ -184,3 +184,17 @@ def gan(seed: int) -> Script:
         )
 
     return Script(make, train, held_out)
+
+
+def tiny_gpt2(seed: int) -> Script:
+    """GPT-2 of the library transformers, with one narrow layer, on the bytes of Python's standard library."""
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    from plesio.cli.training_bench.task import read_text
+
+    text, held = (windows[:, :33] for windows in read_text(256))
+    config = GPT2Config(vocab_size=256, n_positions=32, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    return supervised(
+        seed, (text[:, :-1], text[:, 1:], held[:, :-1], held[:, 1:]), lambda: GPT2LMHeadModel(config),
+        partial(ADAMW, lr=3e-3), lambda output, y: F.cross_entropy(output["logits"].flatten(0, 1), y.flatten()), 8,
+    )  # fmt: skip

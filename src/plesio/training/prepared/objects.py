@@ -55,6 +55,7 @@ def prepare_loaders(loaders: Sequence[DataLoader[Any]], script: PreparedScript) 
     for loader in loaders:
         script.loaders += 1
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
+        script.originals.append(own)
         part = DealtLoader(own, script) if loader is dealt else SplitLoader(own, script, script.loaders)
         made.append(part if own is loader else AcceleratedLoader(loader, part, script))
     return made

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import sys
 import time
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
 from plesio.training.core.same_data import COMPARED_STEPS
@@ -49,6 +52,18 @@ def next_number(shown: int, reached: int) -> int:
     if reached > shown:
         return min(reached, (shown // 5 + 1) * 5)
     return shown + 1 if shown % 5 == 0 else shown
+
+
+def refuse_undivided(loaders: list[DataLoader[Any]]) -> None:
+    """Raise UserError if the script loops over a loader that it gave to `run.prepare`, instead of the returned one."""
+    samplers = {id(loader._index_sampler) for loader in loaders}
+    # A DataLoader has no hook for the start of a loop, so search for its iterator.
+    iterators = (found for found in gc.get_objects() if issubclass(type(found), _BaseDataLoaderIter))
+    if any(id(getattr(iterator, "_index_sampler", None)) in samplers for iterator in iterators):
+        raise UserError(
+            "the script trains with its original DataLoader, so every learner would train on all batches; use the loader "
+            "that run.prepare returns: model, optimizer, loader = run.prepare(model, optimizer, loader)"
+        )
 
 
 class LossFinder:
@@ -93,6 +108,7 @@ class PreparedScript:
         self.index = index
         self.loads = loads  # whether the script has a prepared loader
         self.loaders = 0  # how many loaders were prepared
+        self.originals: list[DataLoader[Any]] = []  # the loaders given to `run.prepare` since the last optimizer step
         self.deals = False  # whether the coordinator assigns the batches of one loader
         self.optimizers_made = 0  # how many optimizers for the run's models the script has made since it joined
         self._trained = {id(p) for p in engine.replica.parameters}
@@ -256,6 +272,10 @@ class PreparedScript:
     def _after_step(self, optimizer: Optimizer, closure_loss: Any) -> None:
         """Count a step, and let the learner push and wait as the run's strategy requires."""
         self.activity += 1
+        if self.originals:
+            if not (self._passes or self.between_passes):  # the script has not used a prepared loader yet
+                refuse_undivided(self.originals)
+            self.originals = []
         if len(self._stepped) >= LONGEST_ITERATION:  # the script trains on one batch many times
             self._batches_end_iterations = False
         if not (self._passes and self._batches_end_iterations) and any(optimizer is o for o in self._stepped):

@@ -37,6 +37,7 @@ def identical_updates(learners: Sequence[str]) -> str:
     names = f"{', '.join(learners[:-1])} and {learners[-1]}"
     return (
         f"{names} compute identical updates: they train on the same data, so they are no faster than one of them; "
+        "give your DataLoader to `run.prepare`, or "
         "use `run.index` in your seed, for example `torch.Generator().manual_seed(run.index)`"
     )
 
