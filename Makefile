@@ -68,7 +68,7 @@ RESULTS = benchmarks/results
 chaos: setup
 	$(CHAOS) runs --seeds $(or $(SEEDS),20) --fresh --out $(RESULTS)/chaos.json
 
-# fifteen minutes: 50 seeded schedules of faults under tasks, and 50 under messages
+# an hour: 50 seeded schedules of faults under tasks, and 50 under messages
 pool-chaos: setup
 	$(CHAOS) tasks --seeds $(or $(SEEDS),50) --fresh --out $(RESULTS)/pool_chaos.json
 	$(CHAOS) messages --seeds $(or $(SEEDS),50) --fresh --out $(RESULTS)/pool_chaos.json
@@ -77,7 +77,7 @@ pool-chaos: setup
 lock-chaos: setup
 	$(CHAOS) locks --seeds $(or $(SEEDS),10) --fresh --out $(RESULTS)/locks_chaos.json
 
-# twenty minutes: 20 seeded schedules of kills under a run, a map, two queues, a lock and urgent tasks in one pool
+# forty minutes: 20 seeded schedules of kills under a run, a map, two queues, a lock and urgent tasks in one pool
 everything: setup
 	$(CHAOS) all --seeds $(or $(SEEDS),20) --fresh --out $(RESULTS)/everything.json
 
@@ -86,12 +86,13 @@ fuzz: setup
 	$(CHAOS) wire --seeds $(or $(SEEDS),10) --first $$(date +%s)
 	$(CHAOS) packets --seeds $(or $(SEEDS),10) --first $$(date +%s)
 
-# two hours: all scripts of known projects, and ten seeds of every scenario; started again, it goes on after the last finished
-# seed or script; `rm -r build/acceptance` starts over
+# four hours: all scripts of known projects, 20 seeds of every fault scenario, and ten of both fuzzers; started again, it goes
+# on after the last finished seed or script; `rm -r build/acceptance` starts over
 acceptance: setup
 	@failed=; $(BIN)/python benchmarks/bench_scripts.py --missing --out build/acceptance/scripts.json || failed=" scripts"; \
 	for scenario in runs tasks messages locks all wire packets; do \
-	  $(CHAOS) $$scenario --seeds $(or $(SEEDS),10) --out build/acceptance/$$scenario.json || failed="$$failed $$scenario"; \
+	  case $$scenario in wire|packets) seeds=10;; *) seeds=20;; esac; \
+	  $(CHAOS) $$scenario --seeds $(or $(SEEDS),$$seeds) --out build/acceptance/$$scenario.json || failed="$$failed $$scenario"; \
 	done; test -z "$$failed" || { echo "failed:$$failed; see build/acceptance"; exit 1; }
 
 # machines made of network namespaces; two or three minutes; needs `ip` and `tc`

@@ -1,7 +1,7 @@
 """Use one pool for many kinds of work at the same time, while its processes are killed one after the other.
 
 The work: a training run, a `plesio map`, two queues of messages, a counter that is protected by a lock, and urgent tasks.
-At the end, no result may be missing or wrong.
+After the kills, a learner and a task hang. At the end, no result may be missing or wrong.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 import random
-import shutil
 import signal
 import threading
 import time
@@ -19,18 +18,28 @@ from pathlib import Path
 from typing import Any
 
 from chaos.driver import FAILURES, Row
+from chaos.hanging import ask_to_hang, still_hangs, wait_for_hang
 from chaos.pool_command import PoolCommand
 from chaos.pool_verdict import problems, read_facts
 from chaos.processes import send_signal
+from chaos.tasks import survive_hung_task
+from chaos.waiting import wait_for
 from plesio.errors import LeaseLost
 from plesio.pool.client.client import Client
 from plesio.pool.client.embedded import attach
+from plesio.training.reports.events import read_events
 
 STEADY = Path(__file__).parents[1] / "tests" / "scripts" / "steady.py"
 RECORDS, MESSAGES, INCREMENTS, URGENT = 20_000, 300, 60, 12
 KILLS, BETWEEN_S = 6, (2.0, 6.0)
 VICTIMS = ("a slot", "a slot", "the coordinator", "a learner", "the supervisor", "the supervisor's slot")
-LIMIT_S = 240.0
+LIMIT_S = 400.0
+PRELUDE = "from pathlib import Path\nfrom chaos.hanging import hang_if_asked\nsteps = 0\n"
+# The end of the script's loop. The script does not hang in its first steps, for which a run waits two minutes.
+HANG = """\
+    if (steps := steps + 1) > 2:
+        hang_if_asked(Path({request!r}))
+"""
 
 
 def fingerprint(record: dict[str, Any]) -> str:
@@ -47,6 +56,9 @@ class CombinedRun:
     """One run of the scenario, with everything that its clients sent and received."""
 
     def __init__(self, seed: int, folder: Path) -> None:
+        self.seed = seed
+        self.slow_file = folder / "slow"  # while it exists, training is slow, so that the run outlasts the kills
+        self.hang_request = folder / "hang-learner"
         self.rng = random.Random(seed)
         self.pool = PoolCommand(folder, workers=3)
         self.until_s = time.monotonic() + LIMIT_S
@@ -60,13 +72,16 @@ class CombinedRun:
 
     def run(self) -> Row:
         """Start all clients, kill processes, wait for the clients, and check the results."""
-        shutil.copy(STEADY, self.pool.code)
+        script = PRELUDE + STEADY.read_text() + HANG.format(request=str(self.hang_request))
+        (self.pool.code / "steady.py").write_text(script)
+        self.slow_file.touch()
         records = (json.dumps({"text": f"record {i}"}) + "\n" for i in range(RECORDS))
         (self.pool.code / "in.jsonl").write_text("".join(records))
         settings = ("--name", "r", "--learners", "2", "--strategy", "decoupled(every=8)", "--start-rounds", "4")
+        trained = ("run", "--on", str(self.pool.folder), *settings, "steady.py", str(self.slow_file))
         mapped = ("map", f"{__file__}:fingerprint", "in.jsonl", "--out", "out", "--batch", "64")
         clients = {
-            "training run": partial(self._run_command, "run", "--on", str(self.pool.folder), *settings, "steady.py"),
+            "training run": partial(self._run_command, *trained),
             "map": partial(self._run_command, *mapped, "--dir", str(self.pool.folder)),
             "sending to a": partial(self._send, "a"), "sending to b": partial(self._send, "b"),
             "receiving": self._receive, "counting": self._count, "urgent tasks": self._submit_urgent_tasks,
@@ -76,15 +91,17 @@ class CombinedRun:
             for thread in threads:
                 thread.start()
             self._kill_processes()
+            way, pid = self._hang_learner_and_task()
             for name, thread in zip(clients, threads, strict=True):
                 thread.join(max(1.0, self.until_s - time.monotonic()))
                 if thread.is_alive():
                     self.problems.append(f"{name}: did not end")
             self._check_run()
+            self._check_hung_learner(pid)
             self._check_map()
             self._check_queues()
             self._check_pool()
-        return {"killed": self.killed, "problems": self.problems + problems(read_facts(self.pool.folder))}
+        return {"killed": self.killed, "hang": way, "problems": self.problems + problems(read_facts(self.pool.folder))}
 
     def _run_client(self, name: str, work: Callable[[Client], None]) -> None:
         try:
@@ -144,7 +161,26 @@ class CombinedRun:
             if pids and send_signal(self.rng.choice(pids), signal.SIGKILL):
                 self.killed.append(victim)
 
+    def _hang_learner_and_task(self) -> tuple[str, int]:
+        """Return how the learner hangs, and the id of its process."""
+        wait_for(lambda: len(self.urgent) == URGENT, "the urgent tasks end")  # they could preempt the hung learner
+        self.pool.wait_for_tokens("r", (self.pool.run("r").get("tokens") or 0) + 1)
+        way = ask_to_hang(self.hang_request, self.seed)
+        pid = wait_for_hang(self.hang_request)
+        self.slow_file.unlink()
+        with attach(self.pool.folder) as client:
+            survive_hung_task(client, self.hang_request.with_name("hang-task"), self.seed + 1)
+        return way, pid
+
     # -- checks
+
+    def _check_hung_learner(self, pid: int) -> None:
+        folder = self.pool.folder / "runs" / "r"
+        if not any(event["type"] == "MemberEnded" and event["reason"] == "hung" for event in read_events(folder)):
+            self.problems.append("the run has not recorded that a learner hung")
+        if "hang_if_asked" not in (folder / "logs" / "supervisor.log").read_text():
+            self.problems.append("the run has not logged where the learner hangs")
+        wait_for(lambda: not still_hangs(self.hang_request, pid), "the pool ends the hung learner")
 
     def _check_run(self) -> None:
         state = self.pool.run("r").get("state")

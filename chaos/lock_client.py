@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos import pool_clients
+from chaos.hanging import REQUEST, hang_if_asked
 from chaos.linearizability import NEVER_S, TAKING, BarrierModel, CounterModel, EventModel, LockModel, Model, Operation
 from chaos.pool_clients import STOP
 from plesio.errors import LeaseLost
@@ -61,13 +62,13 @@ def use_all(client: Client, folder: Path, name: str) -> None:
     ]  # fmt: skip
     counter, event, barrier = client.counter(NAME), client.event(NAME), client.barrier(NAME, PARTIES)
     while not (folder / STOP).exists():
-        _use_lock(*rng.choice(locks), record, rng)
+        _use_lock(*rng.choice(locks), record, rng, folder)
         _use_counter(counter, record, rng)
         _use_event(event, record, rng)
         _use_barrier(barrier, record, rng)
 
 
-def _use_lock(kind: str, name: str, lock: Lock, record: CallRecorder, rng: random.Random) -> None:
+def _use_lock(kind: str, name: str, lock: Lock, record: CallRecorder, rng: random.Random, folder: Path) -> None:
     held: list[HeldLock] = []
 
     def acquire() -> int:
@@ -75,6 +76,8 @@ def _use_lock(kind: str, name: str, lock: Lock, record: CallRecorder, rng: rando
         return held[0].token
 
     token = record.call(kind, name, None, acquire)
+    if kind == "lock":
+        hang_if_asked(folder / REQUEST)
     time.sleep(HOLD_S * rng.random())
     record.call(kind, "check", token, lambda: _done_or_lost(held[0].check))
     record.call(kind, "release", token, lambda: _done_or_lost(held[0].release))

@@ -1,18 +1,22 @@
 """Use locks, counters, events and barriers while their clients are killed or suspended, and the coordinator is killed.
 
 The clients run chaos/lock_client.py, which records all their calls. chaos/linearizability.py checks these records.
+At the end, a client hangs while it holds a lock. It must keep the lock, and the waiting clients must name its process.
+The scenario then kills this process, as the message advises.
 """
 
 from __future__ import annotations
 
 import itertools
 import random
+import re
 import signal
 import time
 from collections import Counter
 from pathlib import Path
 
 from chaos.driver import Row
+from chaos.hanging import REQUEST, ask_to_hang, still_hangs, wait_for_hang
 from chaos.linearizability import is_linearizable
 from chaos.lock_client import MODELS, histories
 from chaos.pool_clients import PoolClients
@@ -53,7 +57,15 @@ def run(seed: int, folder: Path, rounds: int = ROUNDS) -> Row:
                 clients.processes[victim].send_signal(signal.SIGSTOP)
                 time.sleep(rng.choice((0.5, LEASE_S + 1)))
                 clients.processes[victim].send_signal(signal.SIGCONT)
-        wait_for(lambda: fewest_operations(folder) >= LEAST, f"{LEAST} operations on each kind of object", LIMIT_S)
+        used = fewest_operations(folder) + 2 * CLIENTS  # a client that was suspended must first notice its lost lock
+        wait_for(lambda: fewest_operations(folder) >= used, "the clients work again", LIMIT_S)
+        injected[ask_to_hang(folder / REQUEST, seed)] += 1
+        victim = _wait_until_hung_holder_is_named(clients)
+        faults_s.setdefault(victim, []).append(time.monotonic())
+        clients.kill(victim)
+        clients.start(next(names))
+        least = max(LEAST, fewest_operations(folder) + 2 * CLIENTS)
+        wait_for(lambda: fewest_operations(folder) >= least, f"{least} operations on each kind of object", LIMIT_S)
         clients.end()
     found = histories(folder, faults_s)
     return {
@@ -62,6 +74,15 @@ def run(seed: int, folder: Path, rounds: int = ROUNDS) -> Row:
         "lost": sum(operation.result == "lost" for history in found.values() for operation in history),
         "troubles": [f"{kind}: not linearizable" for kind in MODELS if not is_linearizable(found[kind], MODELS[kind])],
     }
+
+
+def _wait_until_hung_holder_is_named(clients: PoolClients) -> str:
+    """Wait until a client hangs, and another client prints its process id. Return the name of the hung client."""
+    pid, known = wait_for_hang(clients.folder / REQUEST), len(clients.errors())
+    notice = re.compile(rf"waiting for lock 'chaos', held by \S+:{pid} ")
+    wait_for(lambda: notice.search(clients.errors(), known), "a waiting client names the hung one")
+    assert still_hangs(clients.folder / REQUEST, pid), "the hung client has ended"
+    return clients.name_of(pid)
 
 
 def fewest_operations(folder: Path) -> int:

@@ -1,6 +1,7 @@
 """Send and receive messages while the senders, the receivers and the pool are killed.
 
 Each fault is injected after a planned number of received messages, so that the test does not depend on the machine's speed.
+After the last of these faults, a receiver hangs while it holds messages.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from pathlib import Path
 
 from chaos import pool_clients
 from chaos.driver import Row
+from chaos.hanging import REQUEST, ask_to_hang, hang_if_asked, still_hangs, wait_for_hang
 from chaos.pool_clients import STOP, PoolClients
 from chaos.pool_processes import PoolProcesses
 from chaos.pool_verdict import problems, read_facts
@@ -18,8 +20,9 @@ from chaos.waiting import wait_for
 from plesio.pool.client.client import Client
 
 MESSAGES = 1500
+LATE = 20  # how many more messages are sent while a receiver hangs
 FAULTS = 5
-LIMIT_S = 180.0
+LIMIT_S = 240.0
 KINDS = ("coordinator", "coordinator", "sender", "receiver", "receiver", "host")
 CLIENTS = ("sender-0", "sender-1", "receiver-0", "receiver-1")
 QUEUE = "work"
@@ -49,6 +52,8 @@ def receive(client: Client, folder: Path, name: str) -> None:
     with (folder / f"{name}.log").open("a", buffering=1) as out:
         while not (folder / STOP).exists():
             for message in queue.get_many(7, 0.2):
+                if message.value[0] == "late":
+                    hang_if_asked(folder / REQUEST)
                 out.write(f"{message.value}\n")
                 message.ack()
 
@@ -79,7 +84,13 @@ def run(seed: int, folder: Path) -> Row:
                     clients.start(name)
                 else:
                     pool.inject(fault, rng)
-            wait_for_messages(MESSAGES)
+            way = ask_to_hang(folder / REQUEST, seed)
+            with pool.client() as client:
+                client.queue(QUEUE).put_many(("late", i) for i in range(LATE))
+            pid = wait_for_hang(folder / REQUEST)
+            wait_for_messages(MESSAGES + LATE)
+            assert still_hangs(folder / REQUEST, pid), "the hung receiver has ended, which also frees its messages"
+            clients.kill(clients.name_of(pid))
             clients.end()
         with pool.client() as client:
 
@@ -89,7 +100,7 @@ def run(seed: int, folder: Path) -> Row:
                 return not counts["waiting"] and not counts["running"]
 
             wait_for(is_empty, "the queue is empty", 60)
-    return {"faults": plan, "troubles": problems(read_facts(folder))[:20]}
+    return {"faults": plan, "hang": way, "troubles": problems(read_facts(folder))[:20]}
 
 
 if __name__ == "__main__":

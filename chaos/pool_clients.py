@@ -12,6 +12,7 @@ from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
 
 STOP = "stop"  # the clients end when this file is in their folder
+ERRORS = "clients.stderr"
 END_S = 60.0
 
 
@@ -32,7 +33,16 @@ class PoolClients:
     def start(self, name: str) -> None:
         """Start a client process. It runs `self.module`, which must call `pool_clients.main`."""
         words = [str(self.pool.port), self.pool.token, str(self.folder), name]
-        self.processes[name] = subprocess.Popen([sys.executable, "-m", self.module, *words])
+        with (self.folder / ERRORS).open("ab") as errors:
+            self.processes[name] = subprocess.Popen([sys.executable, "-m", self.module, *words], stderr=errors)
+
+    def errors(self) -> str:
+        """Return what all clients have written to stderr."""
+        return (self.folder / ERRORS).read_text()
+
+    def name_of(self, pid: int) -> str:
+        """Return the name of the client with this process id."""
+        return next(name for name, process in self.processes.items() if process.pid == pid)
 
     def kill(self, name: str) -> None:
         """Kill a client."""
@@ -43,7 +53,7 @@ class PoolClients:
     def check(self) -> None:
         """Raise AssertionError when a client has failed."""
         for name, process in self.processes.items():
-            assert not process.poll(), f"client {name} ended with code {process.returncode}"
+            assert not process.poll(), f"client {name} ended with code {process.returncode}: {self.errors()[-2000:]}"
 
     def end(self) -> None:
         """Ask the clients to end, and wait for them. Raises TimeoutExpired when one hangs, AssertionError when one fails."""

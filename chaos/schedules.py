@@ -11,6 +11,8 @@ import random
 
 import msgspec
 
+from chaos.hanging import HANGS
+
 LEARNERS = 3
 KINDS = (
     "kill learner",
@@ -31,7 +33,7 @@ SHORT, LONG = KINDS[:-BLOCK], KINDS[-BLOCK:]
 STRATEGIES = ("decoupled", "decoupled", "sync", "diloco", "localsgd")  # for the first BLOCK seeds, the next BLOCK, ...
 PROGRESS = ((0.02, 0.15), (0.25, 0.4), (0.5, 0.62))  # in which part of the run the first, second and third fault comes
 LATE = 0.93  # share of the run after which a late fault comes: so late that other learners then run out of work
-HANG_AT, HANGS = 0.85, ("a loop that sleeps for ever", "a lock that is never released")
+HANG_AT = 0.85
 
 
 class PlannedFault(msgspec.Struct, frozen=True):

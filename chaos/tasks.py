@@ -1,20 +1,24 @@
 """Run thousands of tasks on two nodes while processes of the pool are killed and suspended.
 
 Each fault is injected after a planned number of finished tasks, so that the test does not depend on the machine's speed.
+After the last of these faults, a task without a timeout hangs.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 import random
 import time
 from pathlib import Path
 
 from chaos.driver import Row
+from chaos.hanging import REQUEST, ask_to_hang, hang_if_asked, still_hangs, wait_for_hang
 from chaos.pool_processes import PoolProcesses
 from chaos.pool_verdict import problems, read_facts
 from chaos.waiting import wait_for
 from plesio.pool.client.client import Client
+from plesio.pool.core.schedule import WELL_KNOWN
 
 TASKS = 5000
 FAULTS = 6
@@ -26,6 +30,25 @@ def double(i: int, pause_s: float) -> int:
     """Return 2 * i after a pause. All tasks call this function."""
     time.sleep(pause_s)
     return 2 * i
+
+
+def process_id(request: str) -> int:
+    """Return the id of the slot's process, unless the request file makes the task hang."""
+    hang_if_asked(Path(request))
+    return os.getpid()
+
+
+def survive_hung_task(client: Client, request: Path, seed: int) -> str:
+    """Make a task hang, and return how. Another slot must compute the result, and the pool must free the hung slot."""
+    for _ in range(2 * WELL_KNOWN):  # the pool learns how long the function takes
+        client.submit("chaos.tasks:process_id", str(request)).result(LIMIT_S)
+    way = ask_to_hang(request, seed)
+    future = client.submit("chaos.tasks:process_id", str(request))
+    pid = wait_for_hang(request)
+    wait_for(future.done, "the hung task has a result", LIMIT_S)
+    assert future.result() != pid, "the hung slot has sent the result"
+    wait_for(lambda: not still_hangs(request, pid), "the pool stops the hung attempt")
+    return way
 
 
 def run(seed: int, folder: Path) -> Row:
@@ -51,9 +74,10 @@ def run(seed: int, folder: Path) -> Row:
             wait_for_tasks(after_tasks)
             break_connection(client) if fault == "client" else pool.inject(fault, rng)
         wait_for_tasks(TASKS)
+        way = survive_hung_task(client, folder / REQUEST, seed)
         wrong = [i for i, future in enumerate(futures) if future.exception() or future.result() != 2 * i]
         found = [f"task {i}: {futures[i]!r} {futures[i].exception()}" for i in wrong[:10]]
-    return {"faults": plan, "troubles": (found + problems(read_facts(folder)))[:20]}
+    return {"faults": plan, "hang": way, "troubles": (found + problems(read_facts(folder)))[:20]}
 
 
 def break_connection(client: Client) -> None:

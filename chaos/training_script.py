@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
 import time
 from collections.abc import Coroutine
 from pathlib import Path
@@ -18,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 import plesio
+from chaos.hanging import hang_if_asked
 from plesio.training.learner import connection
 
 RELAY = "PLESIO_CHAOS_RELAY"  # environment variable: HOST:PORT of the relay for tensors
@@ -77,16 +77,6 @@ def send_bulk_through(host: str, port: int) -> None:
     connection.keep_connected = connect_bulk_to_relay  # type: ignore[attr-defined]
 
 
-def hang_if_asked() -> None:
-    """Hang for ever if the current folder has a file `hang-NAME` with this learner's name. The file says how."""
-    request = Path(f"hang-{os.environ.get('PLESIO_NAME')}")
-    if request.exists() and (way := request.read_text()):
-        request.unlink()
-        lock = threading.Lock()
-        while True:
-            lock.acquire() if "lock" in way else time.sleep(1.0)
-
-
 def main() -> None:
     """Train as a learner. The script's argument is the strategy, which selects the settings."""
     torch.set_num_threads(1)
@@ -101,7 +91,7 @@ def main() -> None:
     run = plesio.join()
     learner = run.learner(model, optimizer, evaluate=held_out_loss)
     for unit in run.units(SAMPLES, UNIT, epochs=epochs):
-        hang_if_asked()
+        hang_if_asked(Path(f"hang-{os.environ.get('PLESIO_NAME')}"))
         optimizer.zero_grad()
         loss = nn.functional.mse_loss(model(x[unit.samples]), y[unit.samples])
         loss.backward()  # type: ignore[no-untyped-call]

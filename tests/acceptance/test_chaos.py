@@ -1,4 +1,4 @@
-"""One to four seeds of each scenario of `python -m chaos`; `make acceptance` runs ten."""
+"""Two to four seeds of each scenario of `python -m chaos`; `make acceptance` runs twenty."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ def test_the_histories_of_locks_counters_events_and_barriers_are_linearizable(se
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(480)
-def test_one_pool_under_everything_at_once_keeps_its_promises(tmp_path: Path) -> None:
-    row = all_together.run(1, tmp_path)
+@pytest.mark.timeout(720)
+@pytest.mark.parametrize("seed", range(1, 3))
+def test_one_pool_under_everything_at_once_keeps_its_promises(seed: int, tmp_path: Path) -> None:
+    row = all_together.run(seed, tmp_path)
     assert row["killed"] and not row["problems"], row

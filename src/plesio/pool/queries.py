@@ -10,6 +10,7 @@ from msgspec import json
 from msgspec.structs import asdict
 
 from plesio.errors import UserError
+from plesio.pool.core.hangs import explain_hung_tasks
 from plesio.pool.core.lock_table import BARRIER
 from plesio.pool.core.options import id_of, name_of
 from plesio.pool.core.resources import explain_unmet
@@ -110,10 +111,11 @@ def _counts(state: PoolState, _: str) -> dict[str, int]:
 
 
 def _unmet(state: PoolState, _: str) -> list[tuple[Any, str]]:
-    """Return the requirements of ready tasks that no worker can start, each with a message for the user."""
+    """Return the requirements of tasks that hang or that no worker can start, each with a message for the user."""
     required = {ready.requires for ready in state.durable.tasks.ready_queues.values()}
     stall = explain_stall(state.volatile)
-    return [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
+    unmet = [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
+    return unmet + [(task.recipe.requires, text) for task, text in explain_hung_tasks(state)]
 
 
 def _waiting(state: PoolState, name: str) -> int:
@@ -156,7 +158,14 @@ def _locks(state: PoolState, _: str) -> list[dict[str, Any]]:
     ]
 
 
+def _holders(state: PoolState, argument: str) -> str:
+    """Return a message for a program that waits for a lock, or '' if the lock is free. `argument`: 'KIND NAME'."""
+    kind, _, name = argument.partition(" ")
+    owners = ", ".join([hold.owner for hold in state.durable.locks.by_key.get((kind, name), {}).values()][:MAX_ROWS])
+    return owners and f"waiting for {kind} {name!r}, held by {owners} (host:pid thread); if that process hangs, kill it"
+
+
 _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
-    "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress,
+    "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress, "holders": _holders,
 }  # fmt: skip

@@ -5,6 +5,7 @@ The name of a queue may contain slashes: the queue of a topic's subscription is 
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Any
 
@@ -73,7 +74,7 @@ async def take(name: QueueName, body: m.Take, request: Request) -> JSONResponse:
     if len(leased) + body.count > MAX_MESSAGES:
         raise busy(f"HTTP clients have taken {len(leased)} messages without an ack or nack; ack some of them first")
     try:
-        taken = await gateway.client.queue(name).get_many_async(body.count, body.wait_s)
+        taken = await gateway.client.queue(name, hold_s=math.inf).get_many_async(body.count, body.wait_s)
     except TimeoutError:
         raise unavailable() from None
     if not taken and body.wait_s:

@@ -295,9 +295,13 @@ class Client(concurrent.futures.Executor):
         """Record in the pool's journal that this program refused a request. `peer`: the address that sent the request."""
         self._connection.send(s.refused(peer, reason))
 
-    def queue(self, name: str, *, capacity: int | None = None) -> MessageQueue:
-        """Return a queue of messages. The pool creates it at its first use. `capacity`: how many messages may wait in it."""
+    def queue(self, name: str, *, capacity: int | None = None, hold_s: float = 0.0) -> MessageQueue:
+        """Return a queue of messages. The pool creates it at its first use. `capacity`: how many messages may wait in it.
+
+        `hold_s`: for this many seconds after the program has taken a message, the pool does not assume that it hangs.
+        """
         queue = MessageQueue(self._connection, self._unsettled, name)
+        queue.hold_s = hold_s
         if capacity is not None:
             queue.set(capacity)
         return queue

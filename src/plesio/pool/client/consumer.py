@@ -30,10 +30,10 @@ class MessageConsumer:
         """Whether a coroutine waits for a message."""
         return bool(self._wake)
 
-    def take(self, queue: str, count: int, timeout: float | None) -> e.DeliverMessages | None:
+    def take(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         """Take up to `count` messages as soon as the queue has one. See MessageQueue.get for the timeout."""
         with self._lock:
-            request = self.messages.request(queue, count)
+            request = self.messages.request(queue, count, hold_s)
         try:
             self._link.send(request)
             if timeout == 0:
@@ -46,11 +46,11 @@ class MessageConsumer:
             raise
         return self._end(request.number)
 
-    async def take_async(self, queue: str, count: int, timeout: float | None) -> e.DeliverMessages | None:
+    async def take_async(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         loop, arrived = asyncio.get_running_loop(), asyncio.Event()
         with self._lock:
             self._link.check()
-            request = self.messages.request(queue, count)
+            request = self.messages.request(queue, count, hold_s)
             self._wake[request.number] = lambda: in_loop(loop, arrived.set)
         try:
             self._link.send(request)

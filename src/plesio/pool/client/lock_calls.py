@@ -7,7 +7,9 @@ import contextlib
 import itertools
 import os
 import socket
+import sys
 import threading
+import time
 from collections.abc import Callable, Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -19,9 +21,13 @@ from plesio.pool.client.future import in_loop
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
-from plesio.pool.core.lock_table import BARRIER
+from plesio.pool.core.lock_table import BARRIER, HELD
 from plesio.pool.core.stimuli import Acquire
+from plesio.pool.protocol import Query, QueryReply
 
+NOTICE_S = 10.0  # after a wait of this length for a lock, the client prints who holds the lock
+AGAIN_S = 60.0  # seconds between further notices
+HOLDERS = -2  # the number of the queries for these notices
 ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BUSY: TimeoutError}
 
 _numbers = itertools.count(1)
@@ -55,6 +61,7 @@ class LockRequests:
         self._requests = ClientLocks(session)
         self._lock = threading.Lock()  # guards `_requests` and `_wake`; its holder must not acquire another lock
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
+        self._unreported: dict[int, tuple[float, Acquire]] = {}  # by request number: when its notice is due, and the request
 
     @property
     def is_awaited(self) -> bool:
@@ -65,7 +72,7 @@ class LockRequests:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""
         with self._lock:
             self._link.check()
-            request = make(self._requests)
+            request = self._watch(make(self._requests))
         try:
             self._link.send(request)
             self._link.wait_until(lambda: self._requests.arrived(request.number), timeout)
@@ -80,7 +87,7 @@ class LockRequests:
         loop, arrived = asyncio.get_running_loop(), asyncio.Event()
         with self._lock:
             self._link.check()
-            request = make(self._requests)
+            request = self._watch(make(self._requests))
             self._wake[request.number] = lambda: in_loop(loop, arrived.set)
         try:
             self._link.send(request)
@@ -94,6 +101,11 @@ class LockRequests:
             raise
         return self._end(request, timeout)
 
+    def _watch(self, request: LockRequest) -> LockRequest:
+        if isinstance(request, Acquire) and request.kind in HELD:
+            self._unreported[request.number] = time.monotonic() + NOTICE_S, request
+        return request
+
     def _left_barrier(self, request: LockRequest) -> bool:
         """Did a wait at a barrier time out? If so, the caller must tell the pool, or the pool still counts the wait."""
         return isinstance(request, Acquire) and request.kind == BARRIER and not self._requests.arrived(request.number)
@@ -101,6 +113,7 @@ class LockRequests:
     def _end(self, request: LockRequest, timeout: float | None) -> Outcome:
         with self._lock:
             self._wake.pop(request.number, None)
+            self._unreported.pop(request.number, None)
             outcome = self._requests.take(request.number) if self._requests.arrived(request.number) else None
         if outcome is None:
             assert isinstance(request, Acquire) and timeout is not None, "only waits have a timeout"
@@ -115,6 +128,7 @@ class LockRequests:
     def _give_up(self, number: int) -> None:
         with self._lock:
             self._wake.pop(number, None)
+            self._unreported.pop(number, None)
             release = self._requests.give_up(number)
         if release is not None:
             self._link.send(release)
@@ -139,6 +153,9 @@ class LockRequests:
             with self._lock:
                 waits = self._requests.expire()
             self._send(waits)
+        elif isinstance(message, QueryReply) and message.number == HOLDERS:
+            if not message.error and (text := msgspec.json.decode(message.body)):
+                print(f"plesio: {text}", file=sys.stderr, flush=True)
         else:
             return False
         return True
@@ -147,7 +164,9 @@ class LockRequests:
         """Send the periodic messages that are due: they renew the lease of this client's locks, and acknowledge replies."""
         with self._lock:
             due = self._requests.due(now_s)
-        self._send(due)
+            late = {number: request for number, (at_s, request) in self._unreported.items() if at_s < now_s}
+            self._unreported.update({number: (now_s + AGAIN_S, request) for number, request in late.items()})
+        self._send((*due, *{Query(HOLDERS, "holders", f"{request.kind} {request.name}") for request in late.values()}))
 
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: an acknowledgement of replies, and all unanswered requests."""

@@ -84,6 +84,7 @@ class MessageQueue:
 
     def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
         self.name = name
+        self.hold_s = 0.0  # see Client.queue
         self._connection = connection
         self._unsettled = unsettled  # ids of the messages that the Client must still ack or nack
 
@@ -119,7 +120,7 @@ class MessageQueue:
 
     def get_many(self, count: int, timeout: float | None = None) -> list[ReceivedMessage]:
         """Take up to `count` messages as soon as the queue has at least one. See `get` for the timeout."""
-        return self._received(self._connection.consumer.take(self.name, count, timeout))
+        return self._received(self._connection.consumer.take(self.name, count, timeout, float(self.hold_s)))
 
     async def get_async(self, timeout: float | None = None) -> ReceivedMessage | None:
         """Do what `get` does, for coroutines. There is no `put_async`: await the Future that `put` returns."""
@@ -127,7 +128,7 @@ class MessageQueue:
         return messages[0] if messages else None
 
     async def get_many_async(self, count: int, timeout: float | None = None) -> list[ReceivedMessage]:
-        delivered = await self._connection.consumer.take_async(self.name, count, timeout)
+        delivered = await self._connection.consumer.take_async(self.name, count, timeout, float(self.hold_s))
         if delivered is None or not segments_of(delivered.values):
             return self._received(delivered)
         try:

@@ -9,7 +9,7 @@ import msgspec
 from plesio.pool.protocol import Query
 
 ASK_S = 3.0  # seconds between two queries
-QUERY = Query(-1, "unmet")  # all other queries have higher numbers
+QUERY = Query(-1, "unmet")  # the queries of `ask` have positive numbers
 Requirements = tuple[tuple[str, float], ...]
 
 

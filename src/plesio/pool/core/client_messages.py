@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from plesio.pool.core.effects import ConfirmSettled, DeliverMessages
 from plesio.pool.core.stimuli import SettleMessages, TakeMessages
 
@@ -23,10 +25,10 @@ class ClientMessages:
         self._unsettled: set[int] = set()  # ids of received messages whose settlement the pool has not confirmed
         self._settling: dict[int, SettleMessages] = {}  # by number: settlements that the pool has not confirmed
 
-    def request(self, queue: str, count: int) -> TakeMessages:
+    def request(self, queue: str, count: int, hold_s: float = 0.0) -> TakeMessages:
         """Create a request for up to `count` messages of a queue. The pool answers as soon as the queue has a message."""
         self._newest += 1
-        request = self._requests[self._newest] = TakeMessages(self.session, self._newest, queue, count)
+        request = self._requests[self._newest] = TakeMessages(self.session, self._newest, queue, count, hold_s)
         return request
 
     def arrived(self, number: int) -> bool:
@@ -36,7 +38,7 @@ class ClientMessages:
     def end_request(self, number: int) -> tuple[DeliverMessages | None, TakeMessages | None]:
         """End a request. If its messages arrived, return (messages, None). If not, return (None, a withdrawal to send)."""
         request, delivery = self._requests.pop(number), self._deliveries.pop(number, None)
-        return delivery, None if delivery is not None else TakeMessages(self.session, number, request.queue, 0)
+        return delivery, None if delivery is not None else replace(request, count=0)
 
     def receive(self, delivery: DeliverMessages) -> SettleMessages | None:
         """Handle messages that arrived. If their request has ended already, return a settlement that requeues them."""

@@ -16,6 +16,7 @@ from plesio.pool.core import clients, counters, leases, locks, messages, queues,
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.hangs import copy_hung_tasks, requeue_hung_messages
 from plesio.pool.core.preemption import ask_to_yield
 from plesio.pool.core.schedule import rebalance, schedule, speculate
 from plesio.pool.core.transaction import PoolState, PoolTransaction, VolatilePool
@@ -66,7 +67,9 @@ def wake_s(state: PoolState, now_s: float) -> float | None:
         times.append(tasks.delayed[0][0])
     if any(ready.queue in volatile.buckets for ready in tasks.ready_queues.values()):
         times.append(now_s + RATE_TICK_S)
-    if state.durable.slots or volatile.disconnected_s or volatile.lease_ends_s or volatile.refusals.due_s() is not None:
+    may_hang = volatile.message_requests and any(tasks.leases.values())
+    may_expire = volatile.disconnected_s or volatile.lease_ends_s
+    if state.durable.slots or may_hang or may_expire or volatile.refusals.due_s() is not None:
         times.append(max(now_s, volatile.ticked_s + TICK_S))
     return min(times, default=None)
 
@@ -84,6 +87,8 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
     rebalance(tx)
     spares.unblock(tx)
     speculate(tx)
+    copy_hung_tasks(tx)
+    requeue_hung_messages(tx)
     ask_to_yield(tx)
     if volatile.delivered_large:
         retention.forget_large(tx)

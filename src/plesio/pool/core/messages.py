@@ -1,7 +1,7 @@
 """Handles messages. A message is a task that no slot runs: a client takes it out of its queue. Pure.
 
-A client keeps a message until it acknowledges or rejects the message, however long that takes. If the client is
-disconnected for longer than GRACE_S, the pool requeues its messages.
+A client keeps a message until it acknowledges or rejects the message. If the client is disconnected for longer than
+GRACE_S, or if it hangs (see hangs.py), the pool requeues its messages.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.schedule import may_start, rank
 from plesio.pool.core.state import ClientRecord
 from plesio.pool.core.tasks import TaskRecord
-from plesio.pool.core.transaction import MESSAGE_BYTES, PoolTransaction
+from plesio.pool.core.transaction import MESSAGE_BYTES, PoolTransaction, ReceiverActivity
 
 MAX_MESSAGES = 10_000  # the largest number of messages in one delivery
+MAX_OBSERVED = 10_000  # for how many queues the pool remembers how clients use them
 GRACE_S = 2.0  # after a client lost its connection, it keeps its messages and locks for this many seconds
 CLIENT_PREFIX = "@"  # first character of the name under which a client leases messages; no slot's name begins with it
 REJECTED = "rejected"  # the `kind` of an `AttemptFailed` when a client rejected a message
@@ -35,10 +36,14 @@ def take(tx: PoolTransaction, stimulus: s.TakeMessages) -> None:
         requests[key] = min(stimulus.count, MAX_MESSAGES)
     else:
         requests.pop(key, None)
+    if len(activities := tx.volatile.receivers.setdefault(stimulus.session, {})) > MAX_OBSERVED:
+        activities.clear()
+    activities[stimulus.queue] = ReceiverActivity(tx.now_s, stimulus.hold_s)
 
 
 def client_lost(tx: PoolTransaction, session: str) -> None:
     """Withdraw the requests of a client that lost its connection. The client keeps its messages for GRACE_S."""
+    tx.volatile.receivers.pop(session, None)
     for requests in tx.volatile.message_requests.values():
         for key in [key for key in requests if key[0] == session]:
             del requests[key]
@@ -80,6 +85,7 @@ def deliver(tx: PoolTransaction) -> None:
             if not messages:
                 break
             del requests[session, number]
+            _end_pause(tx, session, queue)
             ids = tuple([message.id for message in messages])
             values = tuple([message.args for message in messages])
             tx.emit(f.TasksLeased(owner_of(tx.durable.clients[session].number), ids))
@@ -87,6 +93,15 @@ def deliver(tx: PoolTransaction) -> None:
             tx.order(e.DeliverMessages(session, number, ids, values, attempts))
         if not requests:
             del tx.volatile.message_requests[queue]
+
+
+def _end_pause(tx: PoolTransaction, session: str, queue: str) -> float | None:
+    """Record that a client uses a queue now. Return the seconds since its previous use, or None if they are unknown."""
+    activity = tx.volatile.receivers.get(session, {}).get(queue)
+    if activity is None:
+        return None
+    pause_s, activity.at_s = tx.now_s - activity.at_s, tx.now_s
+    return pause_s
 
 
 def _pop_messages(tx: PoolTransaction, queue: str, count: int) -> list[TaskRecord]:
@@ -117,6 +132,11 @@ def settle(tx: PoolTransaction, stimulus: s.SettleMessages) -> None:
     owner = owner_of(client.number)
     held = tx.tasks.leases.get(owner, {})
     messages = [held[id] for id in dict.fromkeys(stimulus.ids) if id in held]
+    if len(longest_s := tx.volatile.longest_hold_s) > MAX_OBSERVED:
+        longest_s.clear()
+    for queue in {message.recipe.queue for message in messages}:
+        if (pause_s := _end_pause(tx, client.session, queue)) is not None:
+            longest_s[queue] = max(pause_s, longest_s.get(queue, 0.0))
     if stimulus.ok and messages:
         tx.emit(f.TasksDone(owner, tuple(message.id for message in messages), (b"",) * len(messages), tx.now_s))
         tx.volatile.delivered.extend(message.id for message in messages)

@@ -201,29 +201,36 @@ def speculate(tx: PoolTransaction) -> None:
     """
     slots, copies, policy = tx.volatile.slots, tx.volatile.copies, tx.policies.speculation
     room = policy.room(len(slots), len(copies))
-    idle = [slot for slot in slots.values() if not slot.tasks and not slot.leaving]
-    if room <= 0 or not idle:
+    if room <= 0 or all(slot.tasks for slot in slots.values()):
         return
     stragglers: list[tuple[float, TaskRecord]] = []
     for slot in slots.values():
         task = tx.tasks.records.get(next(iter(slot.tasks), 0))
-        if task is None or task.state is not TaskState.LEASED or task.owner != slot.name or task.id in copies:
+        if task is None or not may_copy(tx, slot, task):
             continue
-        if task.recipe.yields_s > 0:  # make no copy: the task may be a learner, and a copy would be one more learner
-            continue
-        if slot.name in tx.volatile.waiting or resources.counted(task.recipe):
-            continue  # a copy would submit the same children again, or use resources without a lease
         usual_s = None if task.recipe.fn in tx.volatile.concurrent else tx.volatile.costs_s.get(task.recipe.fn)
         spent_s = tx.now_s - slot.progress_s
         if usual_s is not None and policy.is_straggler(usual_s, spent_s):
             stragglers.append((spent_s, task))
     for _, task in sorted(stragglers, key=lambda x: -x[0])[:room]:
-        able = [slot for slot in idle if fits(tx, slot, task.recipe)]
-        if not able:
-            continue
+        start_copy(tx, task)
+
+
+def may_copy(tx: PoolTransaction, slot: SlotSchedule, task: TaskRecord) -> bool:
+    """May another slot run a second copy of the task that this slot runs?"""
+    if task.state is not TaskState.LEASED or task.owner != slot.name or task.id in tx.volatile.copies:
+        return False
+    # A copy must not be one more learner, submit the same children again, or use resources without a lease.
+    harmful = task.recipe.yields_s > 0 or slot.name in tx.volatile.waiting or resources.counted(task.recipe)
+    return not harmful and slot.copied_in_vain != task.id
+
+
+def start_copy(tx: PoolTransaction, task: TaskRecord) -> None:
+    """Send a second copy of a task to the fastest idle slot that can run it, if there is one."""
+    idle = [slot for slot in tx.volatile.slots.values() if not slot.tasks and not slot.leaving]
+    if able := [slot for slot in idle if fits(tx, slot, task.recipe)]:
         slot = max(able, key=lambda slot: slot.speed)
-        idle.remove(slot)
-        copies[task.id] = slot.name
+        tx.volatile.copies[task.id] = slot.name
         slot.tasks[task.id] = tx.volatile.costs_s[task.recipe.fn]
         slot.progress_s = tx.now_s
         tx.to_run.setdefault(slot.name, []).append(task)

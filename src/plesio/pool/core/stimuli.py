@@ -195,6 +195,7 @@ class TakeMessages(Stimulus, frozen=True):
     number: int
     queue: str
     count: int
+    hold_s: float = 0.0  # the client does not count as hung while it holds the messages for at most this long
 
 
 class SettleMessages(Stimulus, frozen=True):

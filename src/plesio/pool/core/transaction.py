@@ -24,6 +24,7 @@ from plesio.pool.policies.rate_aware import RateAware
 from plesio.pool.policies.speculation import Speculation
 from plesio.pool.policies.stealing import Stealing
 
+UNKNOWN_HOLD_S = 3600.0  # how long a client may hold messages if the pool does not know what is usual
 MESSAGE_BYTES = 16 << 20  # one message carries at most this many bytes of values, unless a single value is larger
 
 
@@ -40,8 +41,8 @@ class SlotSchedule:
     """What the scheduler knows about a connected slot. `tasks`: task id -> expected seconds, in the order of execution."""
 
     __slots__ = (
-        "backlog_s", "exited", "leaving", "name", "node", "progress_s", "reports", "reserved", "spare", "speed", "tags",
-        "tasks",
+        "backlog_s", "copied_in_vain", "exited", "leaving", "name", "node", "progress_s", "reports", "reserved", "spare",
+        "speed", "tags", "tasks",
     )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
@@ -53,6 +54,7 @@ class SlotSchedule:
         self.tasks: dict[int, float] = {}
         self.reports: dict[int, bytes] = {}  # task id -> the task's newest progress report
         self.backlog_s = 0.0  # expected seconds of all tasks together
+        self.copied_in_vain = 0  # id of this slot's task whose second copy hung, too
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
         self.exited = False  # whether the slot's process has ended, although its connection is still open
@@ -78,6 +80,13 @@ class TokenBucket(msgspec.Struct):
     at_s: float
 
 
+class ReceiverActivity(msgspec.Struct):
+    """When a client last requested, received or settled messages of a queue. `hold_s`: see TakeMessages."""
+
+    at_s: float
+    hold_s: float = UNKNOWN_HOLD_S
+
+
 class VolatilePool:
     """The part of a pool's state that is never journaled, for example connections. The handlers of stimuli change it."""
 
@@ -92,6 +101,9 @@ class VolatilePool:
         self.postponed: dict[str, dict[int, tuple[int, str]]] = {}
         self.watchers: dict[int, set[str]] = {}  # task -> sessions of the clients that await its outcome
         self.costs_s: dict[str, float] = {}  # function -> estimated seconds of one task on an average slot
+        self.longest_task_s: dict[str, float] = {}  # function -> its highest measured cost
+        self.longest_hold_s: dict[str, float] = {}  # queue -> the longest time that a client needed to settle a message
+        self.receivers: dict[str, dict[str, ReceiverActivity]] = {}  # session -> queue -> activity, for connected clients
         self.measurements: dict[str, int] = {}  # function -> how often its cost was measured
         self.not_importable: dict[tuple[str, str], str] = {}  # (node, function) -> why the import failed
         self.concurrent: set[str] = set()  # functions whose tasks can run concurrently in one slot

@@ -181,6 +181,7 @@ def _measure(tx: PoolTransaction, stimulus: s.Finished) -> None:
     if task is None or not 0 <= stimulus.busy_s < 1e9:
         return
     fn, cost_s = task.recipe.fn, stimulus.busy_s / n
+    tx.volatile.longest_task_s[fn] = max(cost_s, tx.volatile.longest_task_s.get(fn, 0.0))
     known_s = tx.volatile.costs_s.get(fn)
     tx.volatile.measurements[fn] = tx.volatile.measurements.get(fn, 0) + 1
     slot = tx.volatile.slots.get(stimulus.slot)

@@ -1,0 +1,94 @@
+"""What the pool's core does about tasks and receivers that hang."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from plesio.pool.core import effects as e
+from plesio.pool.core import stimuli as s
+from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, task_id
+from plesio.pool.protocol import Query
+from plesio.pool.queries import answer
+from tests.pool_by_hand import ANN, Bench, results, runs
+
+BOB = "b" * 16
+
+
+def live(bench: Bench, seconds: int) -> list[e.Effect]:
+    """Let time pass while all slots send heartbeats."""
+    effects = []
+    for _ in range(2 * seconds):
+        bench.handle(*(s.NodeUp(f"node of {slot}", ((slot, "1"),)) for slot in bench.state.durable.slots))
+        effects += bench.wait(0.5)
+    return effects
+
+
+def stopped(effects: list[e.Effect]) -> list[str]:
+    return [effect.slot for effect in effects if isinstance(effect, e.StopTask)]
+
+
+def hung_task(longest_s: float = 0.1, **options: Any) -> Bench:
+    """Return a pool in which slot a has just begun task 9, and slot b is idle."""
+    bench = Bench("a")
+    for n in range(1, 9):
+        bench.submit(n)
+        bench.finish("a", n, busy_s=longest_s if n == 1 else 0.1)
+    bench.submit(9, **options)
+    bench.slot_up("b")
+    return bench
+
+
+@pytest.mark.parametrize(("longest_s", "deadline_s"), [(0.1, 30), (6.0, 60)])
+def test_a_hung_task_gets_a_copy_whose_result_counts(longest_s: float, deadline_s: int) -> None:
+    bench = hung_task(longest_s)
+    assert runs(live(bench, deadline_s - 1)) == {}
+    assert runs(live(bench, 2)) == {"b": [9]}
+    effects = bench.finish("b", 9)
+    assert results(effects) == [9] and stopped(effects) == ["a"]
+
+
+def test_a_task_that_always_hangs_blocks_only_one_slot_and_is_named() -> None:
+    bench = hung_task()
+    effects = live(bench, 200)
+    assert runs(effects) == {"b": [9]} and stopped(effects) == ["b"]
+    assert runs(bench.submit(10)) == {"b": [10]}
+    assert b"`plesio tasks cancel 1-9`" in answer(bench.state, Query(1, "unmet"), False).body
+
+
+def test_a_task_with_a_timeout_or_with_progress_gets_no_copy() -> None:
+    assert runs(live(hung_task(timeout_s=500.0), 100)) == {}
+    bench = hung_task()
+    bench.handle(s.ReportProgress(slot="a", id=task_id(1, 9), value=b"1"))
+    assert runs(live(bench, 100)) == {}
+
+
+def receivers(effects: list[e.Effect]) -> list[str]:
+    return [effect.session for effect in effects if isinstance(effect, e.DeliverMessages)]
+
+
+def hung_receiver(usual_s: int = 1, hold_s: float = 0.0) -> Bench:
+    """Return a pool in which Ann holds a message, and Bob waits for one."""
+    bench = Bench()
+    bench.submit(1, 2, fn=MESSAGE)
+    bench.handle(s.TakeMessages(ANN, 1, DEFAULT_QUEUE, 2, hold_s))
+    live(bench, usual_s)
+    bench.handle(s.SettleMessages(ANN, 2, (task_id(1, 1),), True))
+    bench.handle(s.ClientUp(BOB), s.TakeMessages(BOB, 1, DEFAULT_QUEUE, 1))
+    return bench
+
+
+@pytest.mark.parametrize(("usual_s", "hold_s", "deadline_s"), [(1, 0.0, 30), (6, 0.0, 60), (1, 90.0, 90)])
+def test_the_messages_of_a_hung_receiver_go_to_another_one(usual_s: int, hold_s: float, deadline_s: int) -> None:
+    bench = hung_receiver(usual_s, hold_s)
+    assert receivers(live(bench, deadline_s - 1)) == []
+    assert receivers(live(bench, 2)) == [BOB]
+    bench.handle(s.TakeMessages(ANN, 3, DEFAULT_QUEUE, 1))
+    assert receivers(live(bench, 9 * deadline_s)) == [], "the second receiver gets more time"
+
+
+def test_a_receiver_that_waits_for_more_messages_keeps_its_messages() -> None:
+    bench = hung_receiver()
+    bench.handle(s.TakeMessages(ANN, 3, DEFAULT_QUEUE, 1))
+    assert receivers(live(bench, 100)) == []
