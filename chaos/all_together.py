@@ -67,6 +67,7 @@ class CombinedRun:
         # queue -> (priority, number) of its messages; a message counts as sent when the pool has acknowledged it
         self.sent: dict[str, list[tuple[int, int]]] = {"a": [], "b": []}
         self.received: dict[str, list[tuple[int, int]]] = {"a": [], "b": []}
+        self.printed: dict[str, str] = {}  # command -> its stderr
         self.increments = 0
         self.urgent: list[int] = []
 
@@ -116,6 +117,7 @@ class CombinedRun:
         *words, _ = words_and_client
         process = self.pool.command(*words)
         _, errors = process.communicate(timeout=max(1.0, self.until_s - time.monotonic()))
+        self.printed[words[0]] = errors
         assert process.returncode == 0, f"ended with code {process.returncode}: {errors[-300:]}"
 
     def _send(self, name: str, client: Client) -> None:
@@ -178,8 +180,8 @@ class CombinedRun:
         folder = self.pool.folder / "runs" / "r"
         if not any(event["type"] == "MemberEnded" and event["reason"] == "hung" for event in read_events(folder)):
             self.problems.append("the run has not recorded that a learner hung")
-        if "hang_if_asked" not in (folder / "logs" / "supervisor.log").read_text():
-            self.problems.append("the run has not logged where the learner hangs")
+        if "hang_if_asked" not in self.printed.get("run", ""):
+            self.problems.append("the command has not printed where the learner hangs")
         wait_for(lambda: not still_hangs(self.hang_request, pid), "the pool ends the hung learner")
 
     def _check_run(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.network  # `make test-network` has the right to mount
 
 FILL = "os.system('cat /dev/zero > disk/filler 2> /dev/null')"
 CONNECT = "client = plesio.connect(folder='disk/pool', workers=1); client.submit(abs, 1).result()"
@@ -22,10 +22,9 @@ def test_a_full_disk_is_named(steps: tuple[str, ...], tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "program.py").write_text("\n".join(("import os, plesio", *steps)))
     command = (
-        f"unshare -rm sh -c 'mount -t tmpfs -o size=4m none disk && echo mounted && exec {sys.executable} program.py'"
+        f"unshare --mount sh -c 'mount -t tmpfs -o size=4m none disk && echo mounted && exec {sys.executable} program.py'"
     )
     ended = subprocess.run(f"exec {command}", shell=True, cwd=tmp_path, capture_output=True, text=True, timeout=200)
-    if "mounted" not in ended.stdout:
-        pytest.skip(f"this user cannot mount a disk: {ended.stderr}")
+    assert "mounted" in ended.stdout, f"this user cannot mount a disk; use `make test-network`: {ended.stderr}"
     message = ended.stderr.splitlines()[-1]
     assert ended.returncode == 1 and "is full; free some space" in message and "disk/pool" in message

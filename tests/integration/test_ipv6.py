@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -21,14 +22,21 @@ from plesio.training.launch.supervisor import bind
 PLESIO = [sys.executable, "-m", "plesio"]
 SCRIPT = Path(__file__).parents[1] / "scripts" / "tiny.py"
 WAIT_S = 150.0
+pytestmark = pytest.mark.network
+CLONE_NEWNET = 0x40000000
 
 
 @pytest.fixture(autouse=True)
-def needs_ipv6() -> None:
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        pytest.skip("this machine has no IPv6")
+def own_network() -> Iterator[None]:
+    """Move this thread into a new network namespace, which has ::1 even if the machine has switched IPv6 off."""
+    libc = ctypes.CDLL(None)
+    with open("/proc/thread-self/ns/net") as before:
+        assert libc.unshare(CLONE_NEWNET) == 0, "this user cannot create a network namespace; use `make test-network`"
+        try:
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            yield
+        finally:
+            assert libc.setns(before.fileno(), CLONE_NEWNET) == 0
 
 
 def train(folder: Path, *words: str) -> None:
@@ -43,12 +51,10 @@ def test_a_run_binds_an_ipv6_address_or_says_why_it_cannot() -> None:
         bind(*listener.getsockname()[:2])
 
 
-@pytest.mark.slow
 def test_a_run_trains_on_an_ipv6_address(tmp_path: Path) -> None:
     train(tmp_path, "--listen", "[::1]:0")
 
 
-@pytest.mark.slow
 def test_a_pool_on_an_ipv6_address_runs_tasks_and_trains(tmp_path: Path) -> None:
     command = [*PLESIO, "up", "--listen", "[::1]:0", "--workers", "1"]
     up = subprocess.Popen(command, cwd=tmp_path, start_new_session=True)

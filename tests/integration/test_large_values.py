@@ -93,13 +93,14 @@ def test_each_subscription_gets_a_large_message_and_can_read_it_after_the_ack(
         assert message.value == DATA
 
 
-def test_tasks_with_one_key_share_a_result_until_the_last_one_is_forgotten(client: Client) -> None:
-    first, second = (client.submit(SAME, np.ones(MB), key=str(client)) for _ in range(2))
-    client.gather([first, second], WAIT_S)
-    name = first.name
-    del first
-    wait_for(lambda: name not in [row["id"] for row in client.ask("tasks", "", WAIT_S)], "it is forgotten", WAIT_S)
-    assert client.submit("numpy:sum", second).result(WAIT_S) == MB
+def test_a_key_keeps_its_large_result_for_later_clients(tmp_path: Path) -> None:
+    with PoolProcesses(tmp_path) as pool:
+        pool.start_node("far")
+        results = set()
+        for _ in range(3):  # the second client's task is forgotten, which must not delete the shared result
+            with pool.client() as client:
+                results.add(hash(client.submit("os:urandom", 2 * MB, key="once").result(WAIT_S)))
+        assert len(results) == 1 and len(files(tmp_path)) == 1
 
 
 def test_a_peer_cannot_delete_a_segment_that_a_task_needs(client: Client, pool: PoolProcesses) -> None:

@@ -40,7 +40,7 @@ class MapStage(msgspec.Struct, frozen=True):
     batched: bool = False
     form: str = "jsonl"
     requires: dict[str, float] = {}
-    digest: str = ""  # of the function's file at the start of the map
+    versions: work.Versions = {}  # of the code that the function has used; grows if it imports more modules later
 
 
 class MapCall(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ class TasksInFlight:
     def run(self, todo: Iterator[list[RecordBatch]]) -> Iterator[InputSpan | None]:
         """Submit the spans in `todo`, and yield them in the same order when they are finished. Yield None while waiting.
 
-        Raises TaskFailed if a task fails for a reason other than a bad record.
+        Raises TaskFailed if a task fails for a reason other than a bad record, and UserError if it has used edited code.
         """
         more = True
         while True:
@@ -123,7 +123,7 @@ class TasksInFlight:
         payload = records.pack(stage.form, batch.raws)
         batch.future = self.client.submit(
             work.APPLY[batch.stage], stage.fn, stage.batched, stage.form, call.batch, payload, batch.index(),
-            stage.digest, queue=call.queue, priority=priority, retries=RETRIES, requires=stage.requires,
+            stage.versions, queue=call.queue, priority=priority, retries=RETRIES, requires=stage.requires,
         )  # fmt: skip
         self.batches.append(batch)
 
@@ -135,7 +135,9 @@ class TasksInFlight:
         for batch in ended:
             error, future, batch.future = batch.future.exception(), batch.future, None
             if error is None:
-                self._add_results(batch, *future.result())
+                *results, versions = future.result()
+                work.pin(self.call.stages[batch.stage].versions, versions)
+                self._add_results(batch, *results)
             else:
                 self._handle_failure(batch, error)
 

@@ -102,7 +102,10 @@ def map_records(
     if not output.completed.ended:
         with contextlib.nullcontext(pool) if isinstance(pool, Client) else pool() as client:
             run = _Run(client, source, output, progress, began_s)
-            stages = [check(client, stage, run.report) for stage in stages]
+            pinned = output.completed.versions
+            stages = [msgspec.structs.replace(stage, versions=pinned[n]) for n, stage in enumerate(stages)]
+            for stage in stages:
+                work.pin(stage.versions, check(client, stage, run.report))
             run.execute(MapCall(tuple(stages), f"map-{id}", batch, part_records // 8), sort_by_length)
     seconds = time.monotonic() - began_s
     done = output.completed
@@ -110,10 +113,10 @@ def map_records(
     return Summary(done.records, done.dead, done.parts, round(seconds, 3), round(rate, 1), resumed_from)
 
 
-def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> MapStage:
+def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> work.Versions:
     """Check that one worker can import the function and set it up. Raises UserError if it cannot.
 
-    Return the stage with the digest of the function's file.
+    Return the versions of the function's code.
     `waiting`: called repeatedly until the result arrives. Its argument is what `missing_tags` returns.
     """
     future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, requires=stage.requires)
@@ -122,7 +125,7 @@ def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> 
             waiting(missing_tags(client, stage.requires))
             with contextlib.suppress(TimeoutError):
                 future.exception(PROGRESS_S)
-        problem, digest = future.result()
+        problem, versions = future.result()
     except TaskFailed as error:
         if error.kind == failures.NOT_FOUND:
             raise UserError(error.message) from error
@@ -132,7 +135,7 @@ def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> 
         raise
     if problem:
         raise UserError(problem)
-    return msgspec.structs.replace(stage, digest=digest)
+    return dict(versions)
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:

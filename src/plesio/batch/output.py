@@ -46,6 +46,7 @@ class OutputPart(msgspec.Struct, frozen=True, tag="part"):
     dead: int
     dead_bytes: int  # the size of dead.jsonl when the part was complete
     next: Position  # the input's position after the part
+    versions: tuple[dict[str, str], ...] = ()  # see Completed
 
 
 class End(msgspec.Struct, frozen=True, tag="end"):
@@ -78,6 +79,8 @@ class Completed(msgspec.Struct):
     next: Position = Position()
     ended: bool = False
     size_bytes: int = 0  # the size of the manifest, without a half-written last line
+    # For each of the two functions: module -> digest of the code that has computed the results. A running map adds to them.
+    versions: tuple[dict[str, str], ...] = msgspec.field(default_factory=lambda: ({}, {}))
 
     def add(self, entry: Header | OutputPart | End) -> None:
         """Update the fields of this object from one more line of the manifest."""
@@ -87,6 +90,7 @@ class Completed(msgspec.Struct):
             self.parts, self.next, self.dead_bytes = entry.number + 1, entry.next, entry.dead_bytes
             self.records += entry.records
             self.dead += entry.dead
+            self.versions = entry.versions or self.versions
         else:
             self.ended = True
 
@@ -220,7 +224,9 @@ class Output:
         if written.records:
             os.rename(self.folder / OPEN_PART, self.folder / f"part-{number:05}.jsonl")
             _sync_folder(self.folder)
-            self._add_to_manifest(OutputPart(number, written.records, written.dead, written.dead_bytes, written.next))
+            self._add_to_manifest(
+                OutputPart(number, written.records, written.dead, written.dead_bytes, written.next, self.completed.versions)
+            )
         else:
             os.unlink(self.folder / OPEN_PART)
         part, self._part, self._open = self._part, None, OpenPart(dead_bytes=written.dead_bytes)

@@ -26,6 +26,7 @@ CHECK = f"{__name__}:check"
 APPLY = (f"{__name__}:apply", f"{__name__}:apply_next")
 USER_ERRORS = (Exception, SystemExit)  # what a user's code may raise without ending the worker
 MAX_MESSAGE = 2000  # the most characters of an error message in dead.jsonl
+Versions = dict[str, str]  # name of a user's module -> digest of its file
 _MISSING = object()
 
 
@@ -34,7 +35,7 @@ class Prepared(msgspec.Struct, frozen=True):
 
     call: Callable[[Any], Any]
     batched: bool
-    digest: str = ""  # of the function's file
+    module_names: set[str] = set()  # the function's module, and the modules that were first imported while it ran
 
 
 _functions = Functions()
@@ -43,6 +44,7 @@ _functions = Functions()
 @functools.cache
 def prepare(fn: str, batched: bool) -> Prepared:
     """Import a function, or create the instance of a class. Raises NotImportable, UserError, or what `setup` raises."""
+    before = modules.loaded_names()
     found: Any = _functions.get(fn)
     if isinstance(found, type):
         found = found()
@@ -55,53 +57,59 @@ def prepare(fn: str, batched: bool) -> Prepared:
     call = found if inspect.isroutine(found) or isinstance(found, type) else found.__call__
     if inspect.iscoroutinefunction(call):
         raise UserError(f"{fn!r} is a coroutine function; give an ordinary function, which may call asyncio.run")
-    return Prepared(found, batched, _functions.digest(fn))
+    return Prepared(found, batched, {_functions.module_name(fn), *(modules.loaded_names() - before)})
 
 
 modules.on_unload.append(prepare.cache_clear)
 
 
-def check(fn: str, batched: bool, form: str) -> tuple[str, str]:
-    """Return (problem, digest of the function's file). Raises NotImportable.
+def check(fn: str, batched: bool, form: str) -> tuple[str, Versions]:
+    """Return (problem, versions of the function's code). Raises NotImportable.
 
     The problem says why this worker cannot call the function on records of this form. It is '' if the worker can.
     """
     modules.unload_if_edited()
     try:
         records.check_installed(form)
-        return "", prepare(fn, batched).digest
+        return "", modules.versions(prepare(fn, batched).module_names)
     except UserError as error:
         if type(error) is not UserError:
             raise
-        return str(error), ""
+        return str(error), {}
     except USER_ERRORS as error:
-        return f"{fn!r} cannot be set up on a worker: {describe(error)}", ""
+        return f"{fn!r} cannot be set up on a worker: {describe(error)}", {}
 
 
-def _prepare_version(fn: str, batched: bool, digest: str) -> Prepared:
-    """Prepare the function whose file has this digest. Raises UserError if this worker has another version."""
-    if digest and prepare(fn, batched).digest not in ("", digest):
+def pin(pinned: Versions, used: Versions) -> None:
+    """Add versions to those that a map has used so far. Raises UserError if a module now has another version."""
+    if edited := sorted(name for name, digest in used.items() if pinned.get(name, digest) != digest):
+        raise UserError(
+            f"{', '.join(edited)} was edited after the map began, or differs between workers; restore the code and run "
+            "the command again, or add --restart to apply the new code to all records"
+        )
+    pinned.update(used)
+
+
+def _prepare_version(fn: str, batched: bool, pinned: Versions) -> Prepared:
+    """Prepare the function. Raises UserError if this worker has another version of its code."""
+    if not modules.versions(prepare(fn, batched).module_names).items() <= pinned.items():
         modules.unload_if_edited()  # this worker may still have an older version
-        if prepare(fn, batched).digest != digest:
-            raise UserError(
-                "the function's file was edited during the map, or differs between workers; restore the file and run "
-                "the command again, or add --restart to apply the new code to all records"
-            )
+        pin(pinned, modules.versions(prepare(fn, batched).module_names))
     return prepare(fn, batched)
 
 
 def apply(
-    fn: str, batched: bool, form: str, batch: int, payload: Any, index: int | list[int], digest: str = ""
+    fn: str, batched: bool, form: str, batch: int, payload: Any, index: int | list[int], pinned: Versions | None = None
 ) -> list[Any]:
-    """Call the function on all records of a task. Return [results, dead records, seconds that the calls took].
+    """Call the function on all records of a task. Return [results, dead records, seconds that the calls took, versions].
 
     The results are JSON lines, as an array of bytes. A dead record is [position in the payload, line of dead.jsonl].
     `batch`: how many records a batched function gets at once. `index`: the first record's index in the input, or a list
-    with the index of each record. `digest`: what `check` returned at the start of the map.
+    with the index of each record. `pinned`: the versions that the map has used so far.
     """
     records.check_installed(form)
-    prepared = _prepare_version(fn, batched, digest)
-    began_s = time.monotonic()
+    prepared = _prepare_version(fn, batched, pinned or {})
+    before, began_s = modules.loaded_names(), time.monotonic()
     work = _Work(fn, form, records.unpack(form, payload), index)
     if prepared.batched:
         for first in range(0, len(work.raws), batch):
@@ -112,7 +120,8 @@ def apply(
     out = b"\n".join([*work.lines, b""])
     if len(out) > records.MAX_BYTES:
         raise MemoryError  # The client then submits each half of the batch as a task.
-    return [records.as_array(out), work.dead, time.monotonic() - began_s]
+    prepared.module_names.update(modules.loaded_names() - before)
+    return [records.as_array(out), work.dead, time.monotonic() - began_s, modules.versions(prepared.module_names)]
 
 
 apply_next = apply

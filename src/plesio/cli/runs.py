@@ -108,9 +108,13 @@ def follow(client: Client, run: str, future: Future, as_json: bool) -> None:
     from plesio.runs.storage import error_text
 
     shown, shown_s = "", 0.0
+    hangs: dict[str, str] = {}  # learner -> message
     try:
         while not future.done():
-            words = _progress(requests.show(client, run))
+            row = requests.show(client, run)
+            known, hangs, words = hangs, row.get("hangs", {}), _progress(row)
+            for name in sorted(hangs.keys() - known.keys()):
+                say(hangs[name])
             new_state = words.split(":")[0] != shown.split(":")[0]
             if new_state or (words != shown and time.monotonic() - shown_s > PROGRESS_S):
                 shown, shown_s = words, time.monotonic()

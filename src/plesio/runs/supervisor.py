@@ -29,6 +29,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.launch import run_lock
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
+from plesio.training.launch.waits import describe_hang
 from plesio.wire.tls import load
 
 RETRIES = 1  # how often a learner's task is retried after its script has failed
@@ -114,6 +115,7 @@ class PoolSupervisor(Supervisor):
             "tokens": status.tokens, "until": status.target, "units": list(status.units), "live": status.live,
             "loss": sum(losses) / len(losses) if losses else None,
             "held_out": status.losses[-1][1] if status.losses else None,
+            "hangs": {x.name: describe_hang(x) for x in status.learners if x.stack},
         }  # fmt: skip
         with contextlib.suppress(OSError):
             storage.write_whole(self.plan.run_dir / storage.PROGRESS, msgspec.json.encode(progress))

@@ -1,5 +1,5 @@
 # The function's file is edited during a map, and then another program submits a task.
-# prints: ...the function's file was edited during the map...add --restart...
+# prints: ...labels.py was edited after the map began...add --restart...
 # prints: new results: False
 from pathlib import Path
 

@@ -8,7 +8,7 @@ if __name__ == "__main__":
         next(results)
         other = plesio.connect()
         future = other.submit(abs, 1, delay_s=3600)
-        other.shutdown(wait=False)
+        other.close()
     try:
         list(results)
     except plesio.errors.WireError as error:

@@ -6,15 +6,16 @@ import concurrent.futures
 import contextlib
 import functools
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from plesio.errors import CannotSend, UserError
+from plesio.errors import CannotSend, PlesioError, UserError, WireError
 from plesio.pool.client.arguments import RECIPE_OPTIONS, check_keywords, with_references
-from plesio.pool.client.connection import PoolConnection
+from plesio.pool.client.connection import CLOSED, PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
 from plesio.pool.client.dial import Address
 from plesio.pool.client.functions import ExceptionClasses, name_of, recipe_of
@@ -48,6 +49,7 @@ class Client(concurrent.futures.Executor):
         self._recipes: dict[Any, Recipe] = {}  # by function: its name and its default options
         self._unread: dict[MappedTasks, None] = {}  # maps with unsubmitted items, whose results were never read
         self._schedules: list[PeriodicTask] = []
+        self._closing = False  # whether `shutdown(wait=False)` has left a thread to close this client
         self._held: set[int] = set()  # the request numbers of the locks that this client holds
         self._unsettled: set[int] = set()  # ids of the messages that this client must still ack or nack
 
@@ -55,24 +57,41 @@ class Client(concurrent.futures.Executor):
         return self
 
     def __exit__(self, kind: object = None, *_: object) -> None:
-        if kind is None:
-            self.shutdown(wait=self._connection.address.embedded)
-        else:
+        if kind is not None:
             self.close()
+        elif self._connection.address.embedded or self._closing:
+            self.shutdown()
+        else:
+            with contextlib.closing(self):
+                self._end_submissions(cancel=False)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Wait for this client's tasks, and close it. `cancel_futures`: first cancel them, even those that are running."""
-        try:
-            self._stop_schedules()
-            if cancel_futures:
-                self._submitter.cancel([future.id for future in self._submitter.unfinished(self)])
-            else:
-                for tasks in tuple(self._unread):
-                    tasks.submit_rest()
+        """Wait for this client's tasks, and close it. `cancel_futures`: first cancel them, even those that are running.
+
+        With wait=False, the call returns at once. The futures still get their results, and the program ends only after that.
+        """
+        with contextlib.ExitStack() as on_return:
+            on_return.callback(self.close)
+            self._end_submissions(cancel_futures)
             if wait:
                 self._wait_for_tasks()
-        finally:
-            self.close()
+            elif self._submitter.unfinished(self) and not self._connection.address.in_task:  # see TaskClient.close
+                self._closing = True
+                self._recipes.clear()
+                threading.Thread(target=self._close_later, name="plesio-shutdown", daemon=False).start()
+                on_return.pop_all()
+
+    def _end_submissions(self, cancel: bool) -> None:
+        self._stop_schedules()
+        if cancel:
+            self._submitter.cancel([future.id for future in self._submitter.unfinished(self)])
+        elif not self._closing:
+            for tasks in tuple(self._unread):
+                tasks.submit_rest()
+
+    def _close_later(self) -> None:
+        with contextlib.closing(self), contextlib.suppress(PlesioError):  # the futures report such an error
+            self._wait_for_tasks()
 
     def _wait_for_tasks(self) -> None:
         timeout: float | None = NOTICE_S
@@ -91,7 +110,7 @@ class Client(concurrent.futures.Executor):
     def close(self, *, keep_results: bool = False) -> None:
         """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
 
-        The pool deletes the large results that this client has received, unless `keep_results` is true.
+        The pool deletes the large results that this client has received, unless `keep_results` is true or they have a key.
         """
         self._stop_schedules()
         self._connection.close(keep_results)
@@ -123,9 +142,8 @@ class Client(concurrent.futures.Executor):
         `queue`: the name of the queue in which the task waits.
         `priority`: tasks with a higher priority start earlier. A waiting task's priority grows, so no task waits forever.
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
-        gets the older task's result. The pool forgets a key with its task, at the latest a day after the task's end.
-        It forgets a result of 1 MiB or more as soon as the submitting client drops the Future or closes. To share such a
-        result with later clients, keep the Future and call `close(keep_results=True)`.
+        gets the older task's result. The pool keeps the key and the result, however large, for a day after the task's end.
+        It may forget them earlier once the Future is dropped and 10,000 newer tasks or messages have ended.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
@@ -184,6 +202,8 @@ class Client(concurrent.futures.Executor):
     def _recipe(self, fn: Any, options: tuple[Any, ...], cache: bool) -> Recipe:
         recipe = self._recipes.get(fn) if cache else None
         if recipe is None:
+            if self._closing:
+                raise WireError(CLOSED)
             recipe = self._submitter.intern(recipe_of(fn, dict(zip(RECIPE_OPTIONS, options, strict=True))))
             self._connection.requirements.required.add(recipe.requires)
             if cache:

@@ -1,8 +1,8 @@
 """Decides how long the pool keeps tasks that have ended. Pure.
 
 The pool deletes a task one day after its end, or earlier if the client no longer needs the result. In that case, it
-deletes a task with a large result at once, but keeps the newest KEPT tasks with small results. The pool never deletes a
-task while an unfinished task needs its result.
+deletes a task with a large result at once, but keeps the newest KEPT tasks with small results or with a key. The pool
+never deletes a task while an unfinished task needs its result.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ def acknowledge_results(tx: PoolTransaction, stimulus: s.AckResults) -> None:
     ended = [
         records[id] for id in stimulus.ids if client_of(id) == client.number and id in records and records[id].ended
     ]
-    tx.volatile.delivered_large.update(task.id for task in ended if task.result[:1] == LARGE_VALUE)
+    large = {task.id for task in ended if task.result[:1] == LARGE_VALUE and not task.key}
+    tx.volatile.delivered_large.update(large)
     forget_large(tx)
-    tx.volatile.delivered.extend(task.id for task in ended if task.result[:1] != LARGE_VALUE)
+    tx.volatile.delivered.extend(task.id for task in ended if task.id not in large)
 
 
 def forget_delivered(tx: PoolTransaction) -> None:

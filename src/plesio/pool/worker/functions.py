@@ -79,10 +79,9 @@ class Functions:
             known = self._known[name] = _load(name)
         return known
 
-    def digest(self, name: str) -> str:
-        """Return the digest that an imported function's file had at its import. An installed function has the digest ''."""
-        module = _import(name.rpartition(":")[0])
-        return "" if modules.is_installed(getattr(module, "__file__", None) or "") else modules.digest_of(module)
+    def module_name(self, name: str) -> str:
+        """Return the name under which this process has imported a function's module."""
+        return _import(name.rpartition(":")[0]).__name__
 
     def is_concurrent(self, name: str) -> bool:
         """Can a slot run many calls of this function in parallel? True for coroutines and functions with `run="thread"`."""

@@ -7,12 +7,14 @@ this file belongs to the process.
 
 from __future__ import annotations
 
+import ast
+import contextlib
 import functools
 import hashlib
 import importlib.util
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
@@ -28,6 +30,7 @@ class LoadedFile(NamedTuple):
     path: str
     stamp: tuple[int, int]
     digest: str
+    source: bytes
 
 
 on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
@@ -41,7 +44,7 @@ class _RecordingLoader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         stamp, source = _stamp(self.path), self.get_data(self.path)
-        _loaded[fullname] = LoadedFile(self.path, stamp, _digest(source))
+        _loaded[fullname] = LoadedFile(self.path, stamp, _digest(source), source)
         return self.source_to_code(source, self.path)
 
 
@@ -83,6 +86,40 @@ def digest_of(module: ModuleType) -> str:
     """Return the digest of a module's file; '' if it has no readable file."""
     loaded = _loaded.get(module.__name__)
     return loaded.digest if loaded is not None else _file_digest(getattr(module, "__file__", None) or "")
+
+
+def loaded_names() -> set[str]:
+    """Return the names of the user's modules that this worker has imported."""
+    return set(_loaded)
+
+
+def versions(names: Iterable[str]) -> dict[str, str]:
+    """Return name -> digest for these modules and for all that they have imported. Installed modules are left out."""
+    found: dict[str, str] = {}
+    pending, seen = list(names), {""}
+    while pending:
+        if (name := pending.pop()) in seen:
+            continue
+        seen.add(name)
+        pending.append(parent := name.rpartition(".")[0])
+        if (file := _loaded.get(name)) is not None:
+            found[os.path.basename(file.path) if name.startswith(SCRIPT) else name] = file.digest
+            pending += _imported_names(file.source, name if file.path.endswith("__init__.py") else parent)
+    return found
+
+
+@functools.lru_cache(maxsize=4096)
+def _imported_names(source: bytes, package: str) -> list[str]:
+    """Return the absolute names in all import statements of a module, also in those inside of functions."""
+    names: list[str] = []
+    with contextlib.suppress(SyntaxError, ValueError):  # such a module has imported nothing
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Import):
+                names += [alias.name for alias in node.names]
+            elif isinstance(node, ast.ImportFrom) and node.level <= package.count(".") + bool(package):
+                base = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+                names += [f"{base}.{alias.name}" for alias in node.names]
+    return names
 
 
 def use_folders(folders: tuple[str, ...]) -> None:

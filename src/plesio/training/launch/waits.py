@@ -70,11 +70,16 @@ class WaitReporter:
         rows = [x for x in status.learners if x.stack and (x.state in HUNG or not status.finished)] if status else []
         for x in rows:
             if self._stuck.get(x.name) != (x.state in HUNG):
-                effect = "; the run goes on without it" if x.state in HUNG else ""
-                stack = "".join(c if c.isprintable() or c == "\n" else "?" for c in x.stack)
-                where = "" if x.name in self._stuck else f"; plesio restarts it if you kill it; its {stack}"
-                yield f"{x.name} has taken no step for {x.pause_s:.0f} s{effect}{where}"
+                yield describe_hang(x, with_stack=x.name not in self._stuck)
         self._stuck = {x.name: x.state in HUNG for x in rows}
+
+
+def describe_hang(x: m.LearnerStatus, with_stack: bool = True) -> str:
+    """Return the message about a learner whose script has paused for too long."""
+    effect = "; the run goes on without it" if x.state in HUNG else ""
+    stack = "".join(c if c.isprintable() or c == "\n" else "?" for c in x.stack)
+    where = f"; plesio restarts it if you kill it; its {stack}" if with_stack else ""
+    return f"{x.name} has taken no step for {x.pause_s:.0f} s{effect}{where}"
 
 
 def _fill(text: str, names: list[str], for_s: float) -> str:
