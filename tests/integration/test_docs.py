@@ -77,3 +77,5 @@ def test_the_generated_pages_are_current() -> None:
 def test_each_claim_about_security_names_a_test_that_exists() -> None:
     links = re.findall(r'\[test\]\(\.\./(\S+) "(\w+)"\)', (ROOT / "docs/security.md").read_text())
     assert len(links) > 20 and not [name for file, name in links if f"def {name}(" not in (ROOT / file).read_text()]
+    claims = re.findall(r"^- .*(?:\n  .*)*", (ROOT / "docs/security.md").read_text(), re.MULTILINE)
+    assert claims and not [claim for claim in claims if "[test](" not in claim]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from enum import Enum
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal, TypeVar
@@ -13,7 +12,7 @@ from typing import Any, Literal, TypeVar
 from msgspec.structs import replace
 
 from plesio.errors import UserError
-from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe
+from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe, check_type
 from plesio.pool.exceptions import class_names
 from plesio.pool.worker import modules
 
@@ -129,10 +128,8 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
     recipe = replace(options, fn=name_of(function), **changes)
     if recipe.retry_for and not recipe.retries and "retries" not in changes:
         raise UserError("retry_for has no effect without retries; add for example retries=3")
-    # The pool drops the connection after a message with a wrong type, and the client would send it again for ever.
-    for option, kind in (("queue", str), ("priority", int), ("retries", int)):
-        if type(getattr(recipe, option)) is not kind and not isinstance(getattr(recipe, option), Enum):
-            raise UserError(f"{option} is {getattr(recipe, option)!r}; it must be of type {kind.__name__}")
+    check_type(str, queue=recipe.queue)
+    check_type(int, priority=recipe.priority, retries=recipe.retries)
     for option in ("timeout_s", "retries", "backoff_s", "yields_s"):
         if getattr(recipe, option) < 0:
             raise UserError(f"{option} is {getattr(recipe, option)}; it must not be negative")

@@ -13,7 +13,7 @@ from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.future import Future
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.effects import DeliverMessages
-from plesio.pool.core.options import MESSAGE, TOPIC, QueueChange, Recipe, name_of, queue_of
+from plesio.pool.core.options import MESSAGE, TOPIC, QueueChange, Recipe, check_type, name_of, queue_of
 from plesio.pool.segments import segments_of
 from plesio.values import SegmentStore, decode, encode
 
@@ -83,6 +83,7 @@ class MessageQueue:
     """A queue of messages, made by `Client.queue`. Any number of programs may put messages into it and get them."""
 
     def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
+        check_type(str, name=name)
         self.name = name
         self.hold_s = 0.0  # see Client.queue
         self._connection = connection
@@ -101,6 +102,7 @@ class MessageQueue:
         Messages with a higher `priority` are delivered first. The other options are those of Client.submit.
         Raises CannotSend if the value cannot be sent.
         """
+        check_type(int, priority=priority)
         submitter = self._connection.submitter
         recipe = submitter.intern(Recipe(MESSAGE, self.name, priority))
         return submitter.submit(recipe, encode(value, submitter.shares), (), "", delay_s, block, on_durable)
@@ -186,6 +188,7 @@ class MessageQueue:
 
         `capacity`: how many messages may wait. `rate_per_s`: how many messages are delivered per second; 0: no limit.
         """
+        check_type(int, capacity=0 if capacity is None else capacity)
         self._connection.send(s.SetQueue(self.name, QueueChange(capacity, rate_per_s, paused)))
 
     def pause(self, paused: bool = True) -> None:
@@ -212,12 +215,14 @@ class Topic:
     """A topic, made by `Client.topic`. Each of its subscriptions gets a copy of each message."""
 
     def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
+        check_type(str, name=name)
         self.name = name
         self._connection = connection
         self._unsettled = unsettled  # ids of the messages that the Client must still ack or nack
 
     def publish(self, value: Any, priority: int = 0, block: bool = True) -> Future:
         """Send a message to all subscriptions. The Future is done once the pool has stored it. See MessageQueue.put."""
+        check_type(int, priority=priority)
         submitter = self._connection.submitter
         recipe = submitter.intern(Recipe(TOPIC, self.name, priority))
         return submitter.submit(recipe, encode(value, submitter.shares), block=block)

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from plesio.pool.core.effects import LOST, GrantLock, RejectRequest, SendReply
 from plesio.pool.core.lock_table import LEASE_S
+from plesio.pool.core.options import check_type
 from plesio.pool.core.stimuli import AccessValue, AckReplies, Acquire, Release, RenewLeases
 
 REPLIES_PER_ACK = 100  # after this many replies, the client acknowledges them all with one message
@@ -33,6 +34,8 @@ class ClientLocks:
 
     def acquire(self, kind: str, name: str, owner: str, shared: bool, limit: int, wait: bool) -> Acquire:
         """Create a request for a lock, or a request that waits for an event or a barrier. Parameters: see `Acquire`."""
+        check_type(str, name=name)
+        check_type(int, n=limit)
         return self._await(Acquire(self.session, self._number(), kind, name, owner, shared, limit, wait))
 
     def release(self, request: int) -> Release:
@@ -43,6 +46,8 @@ class ClientLocks:
         self, kind: str, name: str, action: str, amount: int = 0, expected: int | None = None, fence: int = 0
     ) -> AccessValue:
         """Create a request that reads or changes a counter or an event. Parameters: see `AccessValue`."""
+        check_type(str, name=name)
+        check_type(int, amount=amount, expected=0 if expected is None else expected)
         return self._await(AccessValue(self.session, self._number(), kind, name, action, amount, expected, fence))
 
     def _number(self) -> int:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from plesio.pool.core.effects import ConfirmSettled, DeliverMessages
+from plesio.pool.core.options import check_type
 from plesio.pool.core.stimuli import SettleMessages, TakeMessages
 
 
@@ -27,6 +28,7 @@ class ClientMessages:
 
     def request(self, queue: str, count: int, hold_s: float = 0.0) -> TakeMessages:
         """Create a request for up to `count` messages of a queue. The pool answers as soon as the queue has a message."""
+        check_type(int, count=count)
         self._newest += 1
         request = self._requests[self._newest] = TakeMessages(self.session, self._newest, queue, count, hold_s)
         return request

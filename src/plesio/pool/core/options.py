@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from enum import Enum
+
 import msgspec
 
 from plesio.errors import UserError
@@ -71,6 +73,16 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True):
     capacity: int | None = None
     rate_per_s: float | None = None
     paused: bool | None = None
+
+
+def check_type(kind: type, **values: object) -> None:
+    """Raise UserError if a value has another type.
+
+    The pool drops the connection after a message with a wrong type, and the client would send it again for ever.
+    """
+    for name, value in values.items():
+        if type(value.value if isinstance(value, Enum) else value) is not kind:
+            raise UserError(f"{name} is {value!r}; it must be of type {kind.__name__}")
 
 
 def task_id(client: int, n: int) -> int:
