@@ -102,10 +102,11 @@ class PoolReference:
             able = [slot for slot in idle if slot.offers(ready.requires) and slot.node not in failed]
             able = [slot for slot in able if self._has_resources(slot.name, head.recipe)]
             assert not able, f"task {head.id} waits while {able[0].name} is idle"
-        copies_now = len(volatile.copies)
+        hung = {id for slot in volatile.slots.values() if volatile.ticked_s - slot.progress_s >= 30 for id in slot.tasks}
+        copies_now = len(volatile.copies.keys() - hung)  # the share does not limit the copies of hung tasks
         most = int(len(volatile.slots) * state.policies.speculation.share)
         assert copies_now <= max(most, self.copies), f"{copies_now} second copies on {len(volatile.slots)} slots"
-        self.copies = copies_now
+        self.copies = len(volatile.copies)
 
     def compare(self, state: DurablePool) -> None:
         """Check that the committed facts, applied in order, give this state."""
