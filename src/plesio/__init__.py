@@ -11,11 +11,11 @@ from typing import Any
 from plesio.version import VERSION
 
 __version__ = VERSION
-__all__ = ["attach", "connect", "join", "progress", "task"]
+__all__ = ["attach", "connect", "follow", "join", "progress", "task"]
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("join", "Learner", "Run", "Unit"):
+    if name in ("follow", "join", "Follower", "Learner", "Run", "Unit"):
         import plesio.training
 
         return getattr(plesio.training, name)

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from plesio.training.ddp import ddp_hook
+    from plesio.training.followers.follower import Follower, follow
     from plesio.training.run import Learner, Run, Unit, join
 
-__all__ = ["Learner", "Run", "Unit", "ddp_hook", "join"]
+__all__ = ["Follower", "Learner", "Run", "Unit", "ddp_hook", "follow", "join"]
 
 
 def __getattr__(name: str) -> Any:
@@ -16,6 +17,10 @@ def __getattr__(name: str) -> Any:
         from plesio.training.ddp import ddp_hook
 
         return ddp_hook
+    if name in ("follow", "Follower"):
+        from plesio.training.followers import follower
+
+        return getattr(follower, name)
     if name in __all__:
         from plesio.training import run
 

@@ -138,7 +138,8 @@ class RunCoordinator:
         self._carry_out(effects)
         for fact in facts:
             if isinstance(fact, f.VersionCommitted):
-                self._send("synchronizer", m.Committed(fact.snapshot, self.state.durable.losses.snapshots))
+                needed = self.state.durable.losses.snapshots
+                self._send("synchronizer", m.Committed(fact.snapshot, needed, fact.version, fact.digest))
 
     def _carry_out(self, effects: list[e.Effect]) -> None:
         for effect in effects:

@@ -68,6 +68,8 @@ class Committed(WireMessage, frozen=True):
 
     snapshot: str
     needed: tuple[str, ...] = ()  # older snapshots that must stay
+    version: Version = Version(0, 0)
+    digest: str = ""
 
 
 class WatchStatus(WireMessage, frozen=True):

@@ -8,6 +8,7 @@ import itertools
 import os
 import re
 import signal
+import socket
 import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -63,8 +64,7 @@ class Learner:
     @property
     def version(self) -> int:
         """How many merged rounds the model contains. With strategy `sync`, a resumed loop must begin at this step."""
-        base = self._engine.push_log.base if self._engine is not None else None
-        return base.number if base is not None else 0
+        return self._run.version
 
 
 class Run:
@@ -149,6 +149,34 @@ class Run:
         so a script can evaluate and save there.
         """
         return self.script.step if self.script is not None else self._steps_alone
+
+    @property
+    def version(self) -> int:
+        """The number of the newest version that this learner's model contains; compare it with `Follower.version`."""
+        base = self._engine.push_log.base if self._engine is not None else None
+        return base.number if base is not None else 0
+
+    @property
+    def address(self) -> str:
+        """The run's HOST:PORT, for `plesio.follow`. Other machines reach it only if the run was started with --listen."""
+        connection = self._joined("address").participant.connection
+        host, port = connection.coordinator
+        return f"{socket.gethostname() if connection.listens_everywhere and host in ('127.0.0.1', '::1') else host}:{port}"
+
+    @property
+    def follow_token(self) -> str:
+        """The secret for `plesio.follow(run.address, model, token=...)`. It allows reading the weights, but no training."""
+        from plesio.training.followers.access import follow_token
+
+        engine = self._joined("follow_token")
+        assert engine.arrivals.spec is not None
+        return follow_token(engine.settings.token, engine.arrivals.spec)
+
+    def _joined(self, name: str) -> LearnerEngine:
+        if self._engine is None:
+            advice = "start the script with `plesio run`" if self.alone else "call run.prepare(...) first"
+            raise UserError(f"run.{name} is only known in a learner of a run; {advice}")
+        return self._engine
 
     def log(self, **values: Any) -> None:
         """Show these numbers in the run's table, report and TensorBoard files. `loss` is the training loss."""

@@ -21,6 +21,7 @@ from plesio.training import protocol as m
 from plesio.training.core import hangs
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
+from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
 from plesio.training.launch.process_group import ManagedProcess, ProcessGroup
 from plesio.training.synchronizer import snapshots
@@ -57,16 +58,17 @@ class Supervisor(ProcessGroup):
         super().__init__(plan.run_dir, names, plan.token, say, plan.tls, show)
         self.plan = plan
         self.secret = secrets.token_hex(16)  # see `protocol.TRUSTED_ROLES`
+        self.follow_token = access.follow_token(plan.token, plan.spec)
         self.sockets: dict[str, socket.socket] = {}
 
     async def run(self) -> None:
         """Start all processes and return when the run is finished or stopped. Raises PlesioError if the run failed."""
-        host, port = self.plan.listen
-        self.sockets = {"coordinator": bind(host, port)}
+        self.sockets["coordinator"], self.sockets["synchronizer"] = bind_pair(*self.plan.listen)
         for signum in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signum, self.stop_requested.set)
         try:
-            self.sockets["synchronizer"] = bind(host, port + 1 if port else 0)
+            host, port = self.sockets["coordinator"].getsockname()[:2]
+            access.announce(self.run_dir, host, port, self.follow_token, self.tls.text if self.tls is not None else "")
             self.spawn(self.report_waits())
             self.spawn(self._start_all())
             await self._until_over()
@@ -90,7 +92,7 @@ class Supervisor(ProcessGroup):
     def _coordinator(self) -> tuple[str, int]:
         """Return the address at which processes on this machine reach the coordinator."""
         host, port = self.sockets["coordinator"].getsockname()[:2]
-        return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port  # noqa: S104  it is compared, not bound
+        return access.LOOPBACK.get(host, host), port
 
     def process(self, child: ManagedProcess) -> ProcessSpec:
         env, spec = self.environment(child, self._coordinator()), self.plan.spec
@@ -106,6 +108,7 @@ class Supervisor(ProcessGroup):
                 fresh=True, sockets=sockets,
             )  # fmt: skip
         if child.name == "synchronizer":
+            trusted[access.TOKEN_VARIABLE] = self.follow_token
             env |= {"OMP_NUM_THREADS": "1", "PLESIO_KEEP_SNAPSHOTS": str(self.plan.keep_snapshots)}
             return ProcessSpec(
                 name=child.name, target="plesio.training.synchronizer.process:main", env=env, secrets=trusted,
@@ -213,6 +216,18 @@ class Supervisor(ProcessGroup):
     async def _continue(self, id: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
         self.launcher.signal(id, signal.SIGCONT)
+
+
+def bind_pair(host: str, port: int, attempts: int = 100) -> tuple[socket.socket, socket.socket]:
+    """Return sockets that listen on a port and on the next one. Port 0: any free pair. Raises PortInUse."""
+    first = bind(host, port)
+    try:
+        return first, bind(host, min(65535, first.getsockname()[1] + 1))
+    except PortInUse:
+        first.close()
+        if port or not attempts:
+            raise
+    return bind_pair(host, port, attempts - 1)
 
 
 def bind(host: str, port: int) -> socket.socket:

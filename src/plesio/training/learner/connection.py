@@ -75,6 +75,7 @@ class LearnerConnection:
         )
         self._control: wire.Channel | None = None
         self._bulk_task: asyncio.Task[None] | None = None
+        self.listens_everywhere = False  # whether the run listens on all addresses of its machine
         self._synchronizer: tuple[str, int] | None = None
         self._leave: s.Leave | None = None
         self._hung = False  # whether the bulk connection is closed until the script continues
@@ -193,6 +194,7 @@ class LearnerConnection:
         message = m.decode("from", body)
         if isinstance(message, m.SynchronizerAt):
             same_host = message.host in ("0.0.0.0", "::")  # noqa: S104  the coordinator's host
+            self.listens_everywhere = same_host
             self._synchronizer = (self.coordinator[0] if same_host else message.host, message.port)
             self._connect_bulk()
         else:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from plesio.training.reports import chart_sections as charts
-from plesio.training.reports import page
+from plesio.training.reports import follower_values, page
 from plesio.training.reports.charts import short
 from plesio.training.reports.events import Event, read_events, read_metrics
 from plesio.training.reports.files import replace
@@ -30,7 +30,7 @@ def write_results(run_dir: Path) -> tuple[dict[str, Any], str]:
     summary = summarise(history, metrics)
     try:
         replace(run_dir / "summary.json", json.dumps(summary, indent=2, allow_nan=False).encode() + b"\n")
-        content = render(history, metrics, summary, write_trace(run_dir, events))
+        content = render(history, metrics, summary, write_trace(run_dir, events), follower_values.section(run_dir))
         replace(run_dir / "report.html", content.encode())
     except OSError as error:
         advice = f"free some space, then run `plesio report {run_dir}`"
@@ -38,12 +38,14 @@ def write_results(run_dir: Path) -> tuple[dict[str, Any], str]:
     return summary, ""
 
 
-def render(history: RunHistory, metrics: list[Event], summary: dict[str, Any], traced: Traced | None) -> str:
+def render(
+    history: RunHistory, metrics: list[Event], summary: dict[str, Any], traced: Traced | None, followers: str = ""
+) -> str:
     """Return the content of report.html. `traced`: how many spans trace.json has; None if that file could not be written."""
     name = summary["run"] or "a run"
     body = f"<h1>{escape(name)}</h1>" + _headline(summary) + _tiles(summary)
     sections = [
-        charts.training_loss(history, summary), charts.held_out_loss(history, summary),
+        charts.training_loss(history, summary), charts.held_out_loss(history, summary), followers,
         charts.logged_values(history, metrics), _learners(summary), charts.speed(history, metrics),
         charts.rounds(history, summary), _faults(history, summary), charts.wire(history, metrics), _trace(traced),
         _settings(history),

@@ -21,7 +21,7 @@ from plesio.training.strategies import outer
 from plesio.training.strategies.base import Kind, Outer, Strategy
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout, pack_state, unpack_state
-from plesio.training.tensors.models import FILE, by_file
+from plesio.training.tensors.models import FILE, model_files
 from plesio.training.tensors.optimizers import ServedOptimizer, read_rule, read_step, without_state
 
 LARGEST = 1e15  # the largest magnitude allowed in a push; sums of squares of larger values overflow in float32
@@ -115,11 +115,7 @@ class OuterState:
         kept = {name.removeprefix(buffers.FROZEN): tensor for name, tensor in self.buffers.items()}
         tensors = {**self.layout.named(self.theta, ""), **kept}
         tensors |= {name: tensors[first] for name, first in self.layout.aliases.items()}
-        files = {name.removeprefix(FILE): data.numpy().tobytes() for name, data in self.files.items()}
-        for name, found in by_file(tensors).items():
-            # `save` gets clones, because safetensors refuses tensors that share memory
-            files[name] = save({k: v.clone() for k, v in found.items()}, metadata={"format": "pt"})
-        return files
+        return model_files(tensors | self.files)
 
     def check_state(self, data: bytes | memoryview) -> None:
         """Check a state file that a learner uploaded. Raises CodecError unless it fits this model and is finite."""

@@ -28,6 +28,10 @@ from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import Versions
+from plesio.training.followers.access import TOKEN_VARIABLE
+from plesio.training.followers.messages import ROLE as FOLLOWER
+from plesio.training.followers.publisher import WeightsPublisher
+from plesio.training.followers.service import FollowerService
 from plesio.training.identities import LearnerGenerations
 from plesio.training.synchronizer import snapshots
 from plesio.training.synchronizer.outer_state import OuterState, snapshot_name
@@ -79,6 +83,8 @@ class Synchronizer:
         self.subscribers = Subscribers(self.versions, self.sends)
         self.orders: asyncio.Queue[Any] = asyncio.Queue()
         self.receiver = Receiver(self.versions, self.learners, self._tell, self._on_subscribe, self._on_upload)
+        self.publisher = WeightsPublisher(run_dir, self.versions, lambda: self.outer)
+        self.followers = FollowerService(self.publisher)
         self.tensors = ThreadPoolExecutor(1, "tensors")
         self.control: wire.Channel | None = None
         self.channels: set[wire.Channel] = set()
@@ -90,11 +96,12 @@ class Synchronizer:
         """The merged model and the outer optimizer's state. `self.receiver` keeps them, to check pushes."""
         return self.receiver.outer
 
-    async def run(self, listener: socket.socket, coordinator: tuple[str, int], secret: str) -> None:
-        """Serve learners on `listener`, and obey the coordinator at this address, until `stopping` is set."""
+    async def run(self, listener: socket.socket, coordinator: tuple[str, int], secret: str, follow_token: str) -> None:
+        """Serve learners and followers on `listener`, and obey the coordinator at this address, until `stopping` is set."""
         server = await serving.serve(
-            listener, token=self.token, on_channel=self._on_channel, on_message=self.receiver.receive,
+            listener, token=self.token, on_channel=self._on_channel, on_message=self._on_frame,
             on_close=self._on_close, on_refused=lambda peer, reason: self._tell(s.refused(str(peer), reason)), tls=self.tls,
+            role_tokens={FOLLOWER: follow_token},
         )  # fmt: skip
         self.address = m.SynchronizerListening(*listener.getsockname()[:2])
         connection = keep_connected(
@@ -103,6 +110,7 @@ class Synchronizer:
         )  # fmt: skip
         try:
             await run_until(self.stopping, connection, self._obey(), self._measure())
+            await self.followers.farewell()
         finally:
             self._tell_metrics()
             self.subscribers.close()
@@ -111,9 +119,18 @@ class Synchronizer:
 
     def _on_channel(self, channel: wire.Channel) -> None:
         self.channels.add(channel)
+        if channel.role == FOLLOWER:
+            self.followers.accept(channel)
+            return
         if (channel.role, channel.kind) != ("learner", "bulk"):
             raise WireError(f"unexpected role {channel.role!r} on the synchronizer's port; only learners connect to it")
         channel.accept_frames(Limits(BODY_BYTES, 0))  # payloads are refused until the learner has subscribed
+
+    def _on_frame(self, channel: wire.Channel, body: Any, payload: memoryview | None) -> None:
+        if channel.role == FOLLOWER:
+            self.followers.receive(channel, body)
+        else:
+            self.receiver.receive(channel, body, payload)
 
     def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
         self.channels.discard(channel)
@@ -121,6 +138,7 @@ class Synchronizer:
         self.closed_bytes[0] += channel.bytes_sent
         self.closed_bytes[1] += channel.bytes_received
         self.subscribers.closed(channel)
+        self.followers.closed(channel)
 
     def _on_subscribe(self, channel: wire.Channel, message: m.SubscribeVersions) -> None:
         self.subscribers.add(channel, message, self.outer.parameter_bytes)
@@ -157,26 +175,35 @@ class Synchronizer:
             self.versions.donors[order.to] = order.generation
         elif isinstance(order, e.AnswerPush):
             self.versions.held.pop((order.to, order.generation, order.seq), None)
+        elif isinstance(order, e.EndRun):
+            self.followers.finish()
         else:
             self.orders.put_nowait(order)
 
     async def _obey(self) -> None:
         while True:
             order = await self.orders.get()
-            if isinstance(order, e.LoadState):
-                await self._load(order)
-            elif isinstance(order, e.CloseRound):
-                await self._close_round(order)
-            elif isinstance(order, e.TakeSnapshot):
-                await self._take_snapshot()
-            elif isinstance(order, SendState):
-                await self._send_state()
-            elif isinstance(order, TakeUpload):
-                await self._take_upload(order.upload, order.payload)
-            elif isinstance(order, m.Committed):
-                await self._in_thread(snapshots.prune, self.run_dir, order.snapshot, self.keep, order.needed)
-            elif isinstance(order, e.WriteModel) and self.versions.state_of == order.version:
-                self._tell(await self._in_thread(self._write_model, order))
+            async with self.publisher.changing:
+                await self._carry_out(order)
+            self.followers.wake()
+
+    async def _carry_out(self, order: Any) -> None:
+        if isinstance(order, e.LoadState):
+            await self._load(order)
+        elif isinstance(order, e.CloseRound):
+            await self._close_round(order)
+        elif isinstance(order, e.TakeSnapshot):
+            await self._take_snapshot()
+        elif isinstance(order, SendState):
+            await self._send_state()
+        elif isinstance(order, TakeUpload):
+            await self._take_upload(order.upload, order.payload)
+        elif isinstance(order, m.Committed):
+            self.publisher.commit(order.version, order.snapshot, order.digest)
+            await self._in_thread(snapshots.prune, self.run_dir, order.snapshot, self.keep, order.needed)
+        elif isinstance(order, e.WriteModel) and self.versions.state_of == order.version:
+            self.publisher.best = order.best, order.digest
+            self._tell(await self._in_thread(self._write_model, order))
 
     async def _in_thread(self, function: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self.tensors, function, *args)
@@ -186,6 +213,8 @@ class Synchronizer:
             self.learners.admit(name, generation, incarnation)
         frozen = await self._in_thread(snapshots.read_frozen, self.run_dir)
         if not self.versions.start_lineage(order, self.subscribers.connected):
+            if order.version is not None:  # a coordinator that was killed may not have sent Committed
+                self.publisher.commit(order.version, order.snapshot, order.digests.get(order.snapshot, ""))
             return
         self.subscribers.start_lineage()
         self.receiver.outer = OuterState(order.spec.downlink, frozen)
@@ -204,6 +233,8 @@ class Synchronizer:
         self._loaded(version, code)
         if not order.snapshot:  # a former synchronizer has written and sent version 0, but could not report it
             self._tell(self.versions.written(version, name, code, 0.0))
+        else:
+            self.publisher.commit(version, used, order.digests.get(used, ""))
         await self._send_state()
 
     def _loaded(self, version: Version, code: str) -> None:
@@ -245,6 +276,7 @@ class Synchronizer:
         self.work.add(Kind.MERGE, began_s, spent_s, order.version.number)
         self._tell(merged)
         self.subscribers.offer(made, payload, self.outer.parameter_bytes)
+        self.followers.offer(made, payload)
         await self._send_state()
 
     async def _take_snapshot(self) -> None:
@@ -337,7 +369,8 @@ def main() -> None:
         synchronizer = Synchronizer(run_dir, token, incarnation, keep, from_environment(serves=True))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        await synchronizer.run(listener, (host, int(port)), os.environ.pop(m.SECRET_VARIABLE))
+        secret, follow_token = os.environ.pop(m.SECRET_VARIABLE), os.environ.pop(TOKEN_VARIABLE)
+        await synchronizer.run(listener, (host, int(port)), secret, follow_token)
 
     try:
         asyncio.run(serve())

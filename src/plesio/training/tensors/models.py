@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import torch
+from safetensors.torch import save
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
@@ -67,6 +68,15 @@ def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
             name = f"config-{number}.json" if number else "config.json"
             found[FILE + name] = torch.frombuffer(bytearray(to_json().encode()), dtype=torch.uint8)
     return found
+
+
+def model_files(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
+    """Return the files that users load. `tensors`: the complete states of all models, and their `config_files`."""
+    files = {name.removeprefix(FILE): x.numpy().tobytes() for name, x in tensors.items() if name.startswith(FILE)}
+    for name, found in by_file({name: x for name, x in tensors.items() if not name.startswith(FILE)}).items():
+        # `save` gets clones, because safetensors refuses tensors that share memory
+        files[name] = save({k: v.clone() for k, v in found.items()}, metadata={"format": "pt"})
+    return files
 
 
 def by_file(tensors: Mapping[str, Any]) -> dict[str, dict[str, Any]]:

@@ -1,0 +1,78 @@
+"""How a follower finds a run and proves that it may follow: the follow token, and two files in the run's folder."""
+
+from __future__ import annotations
+
+import hmac
+import socket
+from pathlib import Path
+
+import msgspec
+
+from plesio.errors import UserError
+from plesio.training.core.spec import RunSpec
+from plesio.training.reports.files import replace
+from plesio.training.viewer import Target
+from plesio.wire import token_file as tokens
+from plesio.wire.tls import load
+
+TOKEN_FILE, ADDRESS_FILE = "follow-token", "follow.json"
+TOKEN_VARIABLE = "PLESIO_FOLLOW_TOKEN"  # noqa: S105  only the variable's name
+LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  address that a server listens on -> how to reach it
+
+
+class RunAddress(msgspec.Struct, frozen=True):
+    """The content of ADDRESS_FILE: where the run's coordinator listens. The synchronizer has the next port."""
+
+    host: str
+    port: int
+    machine: str
+    tls: str
+
+
+def follow_token(token: str, spec: RunSpec) -> str:
+    """Return the token that only allows following this run. The run's `token` cannot be computed from it."""
+    return hmac.digest(token.encode(), f"follow {spec.run} {spec.started_unix_s}".encode(), "sha256").hex()[:32]
+
+
+def announce(run_dir: Path, host: str, port: int, token: str, tls: str) -> None:
+    """Write the files with which followers find a run. `token`: the follow token. Raises OSError."""
+    tokens.write(run_dir / TOKEN_FILE, token)
+    replace(run_dir / ADDRESS_FILE, msgspec.json.encode(RunAddress(host, port, socket.gethostname(), tls)))
+
+
+class FollowedRun:
+    """The run that a user has named: by its folder, or by HOST:PORT and a token. `tls`: None for the run's own files."""
+
+    def __init__(self, name: str, token: str, tls: str | None) -> None:
+        host, _, port = name.rpartition(":")
+        remote = bool(host) and port.isdigit() and int(port) < 65535 and "/" not in name
+        self.name = name
+        self.folder = None if remote else Path(name).resolve()
+        self._token = token
+        self._tls = tls
+        if remote and not token:
+            raise UserError(
+                f"the run at {name} requires a token; copy the file {TOKEN_FILE} from the run's folder, and name it "
+                "with token_file= or --token-file"
+            )
+
+    def identity(self) -> str:
+        """Return a secret text that is equal for followers that may share a connection; '' if the folder has no run."""
+        if self.folder is None:
+            return f"{self.name} {self._token} {bool(self._tls)}"
+        try:
+            spec = msgspec.json.decode((self.folder / "run.json").read_bytes(), type=RunSpec)
+        except (FileNotFoundError, NotADirectoryError):
+            return ""
+        return f"{self.folder} {spec.started_unix_s}"
+
+    def synchronizer(self) -> Target:
+        """Return how to reach the synchronizer now: a resumed run can have a new address. Raises OSError, UserError."""
+        if self.folder is None:
+            host, _, port = self.name.rpartition(":")
+            return Target(host.strip("[]"), int(port) + 1, self._token, load(self._tls) if self._tls else None)
+        at = msgspec.json.decode((self.folder / ADDRESS_FILE).read_bytes(), type=RunAddress)
+        elsewhere = at.host in LOOPBACK and at.machine != socket.gethostname()
+        host = at.machine if elsewhere else LOOPBACK.get(at.host, at.host)
+        token, tls = self._token or tokens.read(self.folder / TOKEN_FILE), at.tls if self._tls is None else self._tls
+        return Target(host, at.port + 1, token, load(tls) if tls else None)

@@ -1,0 +1,190 @@
+"""Each follower's background thread. One of these threads on a machine downloads; the others wait to replace it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from pathlib import Path
+
+from safetensors.torch import load
+
+from plesio.errors import AccessRefused, PlesioError, StoreError, TokenRefused, UserError, WireError
+from plesio.journal.driver import run_until
+from plesio.training.followers import images
+from plesio.training.followers import messages as m
+from plesio.training.followers.access import TOKEN_FILE, FollowedRun
+from plesio.training.followers.publisher import ImageMaker, on_disk, result_of
+from plesio.training.followers.shared import DOWNLOADER, SharedWeights
+from plesio.training.launch import run_lock
+from plesio.training.learner.bulk import STATE_BYTES
+from plesio.training.reports.follow import RunFolder
+from plesio.training.synchronizer import snapshots
+from plesio.wire import channel as wire
+from plesio.wire.reconnect import ReconnectPauses
+from plesio.wire.resumable import Assembler, MessagePart
+
+CHECK_S = 0.2  # seconds between two looks at the locks of the shared folder
+PUBLISH_S = 0.1  # while a downloader catches up, it publishes a version only this often
+# Files in the shared folder. TROUBLE: why there is no connection. MISSED: the run ended before its result had arrived.
+TROUBLE, MISSED, FROZEN = "trouble", "missed", "frozen-"
+
+
+class Downloader(threading.Thread):
+    """Keeps the shared folder up to date whenever no other follower does. `error`: why this thread has given up."""
+
+    def __init__(self, followed: FollowedRun, identity: str, shared: SharedWeights) -> None:
+        super().__init__(name="plesio-follower", daemon=True)
+        self.followed = followed
+        self.identity = identity
+        self.shared = shared
+        self.error: Exception | None = None
+        self.stopping = threading.Event()
+        self._incoming = Assembler(STATE_BYTES)
+        self._images: dict[m.Stream, tuple[m.WeightsLabel, memoryview]] = {}  # the newest weights of this connection
+        self._published_s = 0.0
+        self._over = False  # whether the synchronizer has said that the run is finished
+        self._files = RunFolder(followed.folder or Path())
+
+    def run(self) -> None:
+        try:
+            while not self.stopping.is_set() and self.error is None:
+                if self.shared.lead():
+                    wanted = self.shared.wanted()
+                    asyncio.run(run_until(asyncio.Event(), self._watch(wanted), self._download(wanted)))
+                    self._images.clear()
+                else:
+                    self.stopping.wait(CHECK_S)
+                self.shared.release(DOWNLOADER)
+        except Exception as error:  # the edge of this thread; the user's thread raises the error
+            self.error = error
+            self.shared.release(DOWNLOADER)
+
+    async def _watch(self, wanted: list[m.Stream]) -> None:
+        """Return when this thread must stop downloading, or must ask for other streams."""
+        while not (self.stopping.is_set() or self.error) and self.shared.leads() and self.shared.wanted() == wanted:
+            await asyncio.sleep(CHECK_S)
+
+    async def _download(self, wanted: list[m.Stream]) -> None:
+        shared, folder, pauses = self.shared, self.followed.folder, ReconnectPauses()
+        for path in (*shared.folder.glob("*.tmp"), *(shared.folder / s for s in m.STREAMS if s not in wanted)):
+            path.unlink(missing_ok=True)  # a later follower must not find outdated weights
+        while not shared.head(MISSED) and not self._share_result(wanted):
+            if self.followed.identity() not in ("", self.identity):
+                raise UserError(f"{folder} now contains another run; call plesio.follow again to follow that run")
+            if folder is not None and (self._over or run_lock.is_abandoned(folder)):
+                self._read_folder(folder, wanted)
+                self._say(f"the run is stopped; continue it with `plesio resume {self.followed.name}`")
+            elif self._over:
+                shared.write(MISSED, b"yes")
+            else:
+                await self._receive(wanted, pauses)
+            await asyncio.sleep(pauses.next_s())
+        self._say("")
+        await asyncio.Event().wait()
+
+    def _share_result(self, wanted: list[m.Stream]) -> bool:
+        """If one stream has the run's result, give it to the other one, too. Return whether the result is there."""
+        final = [stream for stream in wanted if (label := self.shared.label(stream)) and label.final]
+        for stream in wanted:
+            if final and stream not in final:
+                self.shared.publish(stream, *self.shared.read(final[0]))
+        return bool(final)
+
+    def _say(self, trouble: str) -> None:
+        self.shared.write(TROUBLE, trouble.encode())
+
+    async def _receive(self, wanted: list[m.Stream], pauses: ReconnectPauses) -> None:
+        """Connect, and receive weights until the connection ends."""
+        try:
+            to = self.followed.synchronizer()
+            channel = await wire.connect(
+                to.host, to.port, to.token, m.ROLE, "bulk", self._on_frame, lambda *_: None, to.tls
+            )
+            try:
+                self._say("")
+                self._images.clear()
+                channel.receive_into(self._incoming.buffer_for)
+                have = {stream: self.shared.label(stream) for stream in wanted}
+                channel.send(m.encode(m.FollowRun(have, self.shared.head(FROZEN).decode(), self._incoming.arrived)))
+                await channel.wait_closed()
+            finally:
+                channel.abort()
+            if self._images:
+                pauses.reset()
+            self._say("the run has closed the connection")
+        except (OSError, WireError, AccessRefused) as error:
+            if self.followed.folder is None and isinstance(error, AccessRefused):  # a folder's address can be outdated
+                advice = f"use the file {TOKEN_FILE} from the folder of the run that listens there now"
+                refused = TokenRefused(f"the run at {self.followed.name} refused the token; {advice}")
+                raise (refused if isinstance(error, TokenRefused) else error) from None
+            self._say(f"the run does not answer ({str(error) or 'timeout'})")
+
+    def _on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
+        part = m.decode("down", body)
+        self._over = self._over or isinstance(part, m.RunOver)
+        if not isinstance(part, MessagePart) or (whole := self._incoming.add(part, payload)) is None:
+            return
+        message = m.decode("down", whole[0])
+        try:
+            if isinstance(message, m.FrozenWeights):
+                self._keep_frozen(whole[1])
+            else:
+                self._apply(message, whole[1])
+        except WireError:
+            raise
+        except Exception as error:  # asyncio would only log the error
+            known = isinstance(error, PlesioError)
+            self.error = error if known else PlesioError(f"cannot use the weights of {self.followed.name}: {error!r}")
+            channel.abort()
+        if isinstance(message, m.NewWeights) and not message.more:
+            channel.send(m.encode(m.WeightsTaken()))
+
+    def _apply(self, message: m.NewWeights, payload: memoryview) -> None:
+        image = payload
+        if message.kind != "image":
+            label, image = self._images.get(message.stream) or self.shared.read(message.stream)
+            if label.id != message.base:
+                raise WireError("a change does not fit the weights of this machine")
+            if message.kind == "delta":
+                images.WeightsImage(image).add_delta(payload, message.buffers)
+            else:
+                images.apply_difference(image, payload)
+        self._images[message.stream] = message.label, image
+        if not message.more or time.monotonic() - self._published_s > PUBLISH_S:
+            self.shared.publish(message.stream, message.label, image)
+            self._published_s = time.monotonic()
+
+    def _keep_frozen(self, data: bytes | memoryview) -> None:
+        """Store frozen parameters, and delete those that no stream needs. The file FROZEN names the newest ones."""
+        digest = snapshots.digest(data)
+        self.shared.write(FROZEN + digest, data)
+        self.shared.write(FROZEN, digest.encode())
+        needed = {"", digest}
+        for stream in m.STREAMS:
+            with contextlib.suppress(FileNotFoundError):
+                needed.add(images.WeightsImage(self.shared.read(stream)[1]).frozen)
+        for path in self.shared.folder.glob(FROZEN + "*"):
+            if path.name.removeprefix(FROZEN) not in needed and self.shared.leads():
+                path.unlink()
+
+    def _read_folder(self, folder: Path, wanted: list[m.Stream]) -> None:
+        """Publish the result of a finished run, or the committed version of a stopped one."""
+        self._files.status(time.time())
+        run = self._files.state.durable
+        if run.committed is None:
+            return
+        source = on_disk(run.committed, run.snapshot, run.digests.get(run.snapshot, ""))
+        if run.finished:
+            source = result_of(source, run.best_snapshot, run.digests.get(run.best_snapshot, ""))
+        for stream in wanted:
+            have = self.shared.label(stream)
+            if have is None or run.finished or have.version < run.committed:
+                frozen = snapshots.read_frozen(folder)
+                found = ImageMaker().read(folder, source, load(frozen) if frozen else {})
+                if found is None:
+                    advice = "load model.safetensors instead" if run.finished else "`plesio resume` uses an earlier one"
+                    raise StoreError(f"{folder / source.snapshot} is damaged or missing; {advice}")
+                self._keep_frozen(found.frozen)
+                self.shared.publish(stream, found.label, found.image)

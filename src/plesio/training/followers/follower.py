@@ -1,0 +1,263 @@
+"""The interface for programs that keep a run's newest weights: `follow` and `Follower`."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor
+
+from plesio.errors import AccessRefused, UserError, WireError
+from plesio.records import Version
+from plesio.training.followers import loading
+from plesio.training.followers import messages as m
+from plesio.training.followers.access import FollowedRun
+from plesio.training.followers.downloader import FROZEN, MISSED, TROUBLE, Downloader
+from plesio.training.followers.images import WeightsImage
+from plesio.training.followers.shared import SharedWeights, private_root
+from plesio.training.learner.meter import LoggedValues
+from plesio.training.reports import follower_values
+from plesio.training.tensors.models import FILE, model_files
+from plesio.wire import blocking
+from plesio.wire import token_file as tokens
+
+SAY_S = 5.0  # a wait that takes longer says what it waits for
+RECEIPT_S = 5.0
+
+
+class Follower:
+    """Keeps models at the newest version of a run. `follow` creates it. Threads can share it.
+
+    A background thread downloads. The models change only in `update`, and keep their weights while the run is away.
+    `for version in weights:` waits for each new version and updates the models, until the run is finished.
+    """
+
+    def __init__(
+        self, downloader: Downloader, models: tuple[torch.nn.Module, ...], committed: bool, timeout_s: float | None
+    ) -> None:
+        self._downloader, self._shared, self._run = downloader, downloader.shared, downloader.followed
+        self._models = models
+        self._committed = committed
+        self._timeout_s = timeout_s
+        self._label = m.WeightsLabel("", Version(0, 0))
+        self._tensors: dict[str, Tensor] = {}  # without models: the current version's tensors and files
+        self._frozen: tuple[str, dict[str, Tensor]] = "", {}  # the digest and the tensors of the frozen parameters
+        self._gate, self._updating = loading.StepGate(), threading.Lock()
+        self._pid = os.getpid()
+        self._close = weakref.finalize(self, _stop, downloader, self._pid)
+
+    @property
+    def version(self) -> int:
+        """The number of the version in the models; compare it with `run.version`. It falls if the run rolls back."""
+        return self._label.version.number
+
+    @property
+    def lineage(self) -> int:
+        """A number that changes when the run rolls back or is resumed. The run then uses some version numbers again."""
+        return self._label.version.lineage
+
+    @property
+    def finished(self) -> bool:
+        """True when the run is finished, and no further version will arrive."""
+        missed = bool(self._shared.head(MISSED))
+        return self._label.final or (missed and not self._has_news(self._stream(None)))
+
+    @property
+    def trouble(self) -> str:
+        """Why new versions cannot arrive now, or why the run's result is missing; '' if all is well."""
+        if self._label.final:
+            return ""
+        if self._shared.head(MISSED):
+            return "the run ended before its result had arrived; copy model.safetensors from the run's folder"
+        return self._shared.head(TROUBLE).decode(errors="replace")
+
+    def update(self, committed: bool | None = None) -> bool:
+        """Copy the newest version that has arrived into the models, in place. Return whether there was a new one.
+
+        Call it between two steps. Other threads must use the models inside `pinned`.
+        `committed`: take the newest version that is on the run's disk; None: as given to `follow`. Only the first call
+        with another value waits for the network. Raises ModelMismatch before it changes anything.
+        """
+        self._gate.check_outside()
+        stream = self._stream(committed)
+        with self._updating:
+            while self._label != self._arrived(stream):
+                with contextlib.suppress(FileNotFoundError):  # the downloader has just replaced the frozen parameters
+                    self._load(*self._shared.read(stream))
+                    return True
+        return False
+
+    def wait(self, timeout_s: float | None = None, committed: bool | None = None) -> bool:
+        """Wait until `update` has a new version. Return False after `timeout_s` seconds, or if the run is finished."""
+        stream = self._stream(committed)
+        _wait_until(lambda: self._has_news(stream) or self.finished, timeout_s, self._reason)
+        return self._has_news(stream) and not self._label.final
+
+    @contextlib.contextmanager
+    def pinned(self) -> Iterator[int]:
+        """Keep the models at one version during a `with` block, and yield its number. Other threads' updates wait."""
+        with self._gate.step():
+            yield self.version
+
+    def log(self, **values: Any) -> bool:
+        """Show numbers that were measured with the current version in the run's report. They never influence the run.
+
+        If the run does not take them, print them with the reason, and return False.
+        """
+        logged = LoggedValues()
+        for name, value in values.items():
+            logged.add(name, value)
+        try:
+            if self._run.folder is not None:
+                follower_values.add(self._run.folder, self.version, logged.newest)
+                return True
+            to = self._run.synchronizer()
+            with contextlib.closing(blocking.connect(to.host, to.port, to.token, m.ROLE, to.tls, kind="bulk")) as link:
+                link.sock.settimeout(RECEIPT_S)
+                link.send(m.encode(m.FollowerReport(self.version, logged.newest)))
+                link.receive_frame(memoryview(bytearray()))
+        except (OSError, WireError, AccessRefused) as error:
+            why = "the run has ended" if self._label.final else error
+            _say(f"the report of {self._run.name} lacks {logged.newest} of version {self.version}: {why}")
+            return False
+        return True
+
+    def files(self) -> dict[str, bytes]:
+        """Return the current version as model.safetensors, config.json and so on. Only for a follower without models."""
+        if self._models:
+            raise UserError("files() needs a follower without a model; call plesio.follow(run), or save your model")
+        return model_files(self._tensors)
+
+    def close(self) -> None:
+        """Stop following. The models keep their weights. The end of a `with` block or of the program does this, too."""
+        self._close()
+
+    def __enter__(self) -> Follower:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Iterator[int]:
+        self.update()
+        yield self.version
+        while self.wait():
+            self.update()
+            yield self.version
+        if self.trouble:
+            _say(self.trouble)
+
+    def _stream(self, committed: bool | None) -> m.Stream:
+        self._check()
+        stream: m.Stream = "committed" if (self._committed if committed is None else committed) else "newest"
+        self._shared.want(stream)
+        return stream
+
+    def _check(self) -> None:
+        if not self._close.alive or self._pid != os.getpid():
+            raise UserError("this follower is closed, or belongs to the parent process; call plesio.follow again")
+        if self._downloader.error is not None:
+            raise self._downloader.error
+
+    def _has_news(self, stream: m.Stream) -> bool:
+        self._check()
+        return self._shared.label(stream) not in (None, self._label)
+
+    def _arrived(self, stream: m.Stream) -> m.WeightsLabel:
+        """Return the label of a stream's weights. If the machine has none yet, wait for them."""
+
+        def is_decided() -> bool:
+            self._check()
+            return bool(self._shared.head(stream) or self._shared.head(MISSED))
+
+        _wait_until(is_decided, self._timeout_s, self._reason)
+        if (label := self._shared.label(stream)) is None:
+            why = self.trouble or "it has no version yet, or the link is slow"
+            raise UserError(f"no weights of {self._run.name} arrived: {why}; check the run, or raise timeout_s")
+        return label
+
+    def _reason(self) -> str:
+        return f"waiting for a version of {self._run.name}" + (f": {why}" if (why := self.trouble) else "")
+
+    def _load(self, label: m.WeightsLabel, memory: memoryview) -> None:
+        image, frozen = WeightsImage(memory), self._frozen
+        if image.frozen != frozen[0]:
+            frozen = image.frozen, load_file(self._shared.folder / (FROZEN + image.frozen))
+        tensors = image.tensors() | frozen[1]
+        tensors |= {name: tensors[first] for name, first in image.layout.aliases.items()}
+        pairs = loading.match(self._models, {name: x for name, x in tensors.items() if not name.startswith(FILE)})
+        loaded = set(map(id, self._frozen[1].values()))
+        pairs = [pair for pair in pairs if id(pair[1]) not in loaded]
+
+        def switch() -> None:
+            loading.copy(pairs)
+            self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors
+
+        with self._gate.update():
+            try:
+                switch()
+            except BaseException:  # Ctrl-C or a cancelled task must not leave half a version in the model
+                switch()
+                raise
+
+
+def _stop(downloader: Downloader, pid: int) -> None:
+    if pid == os.getpid():
+        downloader.stopping.set()
+        if downloader.is_alive() and downloader is not threading.current_thread():
+            downloader.join()
+        downloader.shared.close()
+
+
+def _say(text: str) -> None:
+    print(f"plesio: {text}", file=sys.stderr, flush=True)
+
+
+def _wait_until(done: Callable[[], object], timeout_s: float | None, reason: Callable[[], str]) -> None:
+    """Return when `done` returns true, or after the timeout. After SAY_S, print the reason whenever it changes."""
+    began_s, said = time.monotonic(), ""
+    while not done() and (waited_s := time.monotonic() - began_s) < (math.inf if timeout_s is None else timeout_s):
+        if waited_s > SAY_S and said != (text := reason()):
+            _say(said := text)
+        time.sleep(min(0.05, 0.001 + waited_s / 8))
+
+
+def follow(
+    run: str | os.PathLike[str], *models: torch.nn.Module, token: str = "", token_file: str | Path | None = None,
+    tls: str | None = None, committed: bool = False, timeout_s: float | None = 600.0,
+) -> Follower:  # fmt: skip
+    """Load the newest version of a run into a model, and return a Follower that keeps the model up to date.
+
+    `run`: the run's folder, or its HOST:PORT. `models`: in the order of `run.prepare`; on any device, with any float type.
+    HOST:PORT needs `token_file`, a copy of follow-token from the run's folder, or `token`; see `Run.follow_token`.
+    `tls`: CERT,KEY,CA if the run uses TLS. `committed`: take only versions that are on the run's disk.
+    `timeout_s`: how long to wait for the run, and for its first version; None: no limit.
+    Raises ModelMismatch if the run trains another model, and UserError if no version arrives in time.
+    """
+    for model in models:
+        if not isinstance(model, torch.nn.Module):
+            raise UserError(f"plesio.follow needs models, but got a {type(model).__name__}; pass a token as token=")
+    followed = FollowedRun(os.fspath(run), tokens.read(Path(token_file)) if token_file else token, tls)
+    _wait_until(followed.identity, timeout_s, lambda: f"waiting for a run to begin in the folder {followed.folder}")
+    if not (identity := followed.identity()):
+        raise UserError(f"{followed.folder} contains no run; name a run's folder or its HOST:PORT")
+    shared = SharedWeights(private_root(), identity)
+    downloader = Downloader(followed, identity, shared)
+    with contextlib.ExitStack() as stack:
+        follower = stack.enter_context(Follower(downloader, models, committed, timeout_s))
+        shared.open()
+        shared.want("committed" if committed else "newest")
+        downloader.start()
+        follower.update()
+        stack.pop_all()
+    return follower
