@@ -92,7 +92,9 @@ acceptance: setup
 	@failed=; $(BIN)/python benchmarks/bench_scripts.py --missing --out build/acceptance/scripts.json || failed=" scripts"; \
 	for scenario in runs tasks messages locks all wire packets; do \
 	  $(CHAOS) $$scenario --seeds $(or $(SEEDS),10) --out build/acceptance/$$scenario.json || failed="$$failed $$scenario"; \
-	done; test -z "$$failed" || { echo "failed:$$failed; see build/acceptance"; exit 1; }
+	done; \
+	$(CHAOS) followers --seeds $(or $(SEEDS),20) --out build/acceptance/followers.json || failed="$$failed followers"; \
+	test -z "$$failed" || { echo "failed:$$failed; see build/acceptance"; exit 1; }
 
 # machines made of network namespaces; two or three minutes; needs `ip` and `tc`
 test-network: setup
@@ -115,6 +117,7 @@ bench: setup
 	$(BIN)/python benchmarks/bench_stability.py
 	rm -f $(RESULTS)/equal_tokens.json && $(BIN)/python benchmarks/bench_equal_tokens.py
 	$(BIN)/python benchmarks/bench_churn.py
+	$(BIN)/python benchmarks/bench_follow.py
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_tls.py
 	$(LINKS) --out $(RESULTS)/links_text
 	$(LINKS) --task images --out $(RESULTS)/links_images

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from chaos import all_together, driver, fuzz_packets, fuzz_wire, fuzzing, locks, messages, runs, tasks
+from chaos import all_together, driver, followers, fuzz_packets, fuzz_wire, fuzzing, locks, messages, runs, tasks
 from chaos.driver import Scenario, one_row
 
 POOL = f"{tasks.TASKS} tasks, or {messages.MESSAGES} messages, under seeded kills of real processes"
@@ -22,6 +22,9 @@ SCENARIOS = {
     ),
     "all": Scenario(
         help=all_together.__doc__, what="one pool that does everything at once, with kills", run=one_row(all_together.run)
+    ),
+    "followers": Scenario(
+        help=followers.__doc__, what="followers of a run under seeded kills", run=one_row(followers.run)
     ),
     "wire": Scenario(
         help=fuzz_wire.__doc__, what="changed messages for the code that reads the network",

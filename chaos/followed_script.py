@@ -32,15 +32,25 @@ def fingerprint(state: Mapping[str, Tensor]) -> str:
     return sha256(b"".join(parts)).hexdigest()[:16]
 
 
+def read_versions(path: Path) -> dict[tuple[int, int], str]:
+    """Return (lineage, number) -> fingerprint from the complete lines of a file such as `versions`."""
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return {(int(lineage), int(number)): mark for lineage, number, mark in map(str.split, reversed(lines))}
+
+
 def main() -> None:
     model = build()
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.05)
     run = plesio.join()
     learner = run.learner(model, optimizer)
+    engine = run._joined("version")
     Path("access").write_text(f"{run.address} {run.follow_token}")
     with Path("versions").open("a", buffering=1) as versions:
         while True:
-            versions.write(f"{run.version} {fingerprint(model.state_dict())}\n")
+            engine.replica.show_base()  # without the encoding errors that the learner has not pushed yet
+            assert engine.push_log.base is not None
+            versions.write(f"{engine.push_log.base.lineage} {run.version} {fingerprint(model.state_dict())}\n")
+            engine.replica.hide_base()
             if Path("end").exists():
                 return
             time.sleep(float(sys.argv[1]))

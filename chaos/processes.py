@@ -71,6 +71,16 @@ def log_file(pid: int) -> Path:
     return Path()
 
 
+def connections_to(pid: int, port: int) -> int:
+    """Return how many established IPv4 connections a process has to this port."""
+    own = set()
+    for path in (PROC / str(pid) / "fd").glob("*"):
+        with contextlib.suppress(OSError):
+            own.add(os.readlink(path))
+    rows = [line.split() for line in (PROC / "net/tcp").read_text().splitlines()[1:]]
+    return len(own & {f"socket:[{row[9]}]" for row in rows if row[2].endswith(f":{port:04X}") and row[3] == "01"})
+
+
 def with_environment(variable: str) -> list[int]:
     """Return the processes, except this one, that have an environment variable beginning with this text, e.g. 'NAME=val'."""
     found, wanted = [], variable.encode()

@@ -26,6 +26,7 @@ HERE = Path(__file__).parent
 NOTE = "<!-- Written by generate.py. Change the code, not this page. -->"
 SECTIONS: dict[str, tuple[Any, ...]] = {
     "Training": (plesio.join, plesio.training.Run, plesio.training.Learner, plesio.training.Unit, plesio.training.ddp_hook),
+    "Followers": (plesio.follow, plesio.training.Follower),
     "Data": (plesio.data.open_source, plesio.data.batches, plesio.batch.map_records),
     "Tasks": (
         plesio.connect, plesio.attach, plesio.task, plesio.progress, plesio.pool.client.Client, plesio.pool.client.Future,

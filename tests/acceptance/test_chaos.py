@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos import all_together, locks, messages, runs, tasks, training_script
+from chaos import all_together, followers, locks, messages, runs, tasks, training_script
 from chaos.schedules import KINDS, schedule
 
 RUNS = range(4)
@@ -52,6 +52,12 @@ def test_every_acknowledged_message_arrives_in_order(seed: int, tmp_path: Path) 
 def test_the_histories_of_locks_counters_events_and_barriers_are_linearizable(seed: int, tmp_path: Path) -> None:
     row = locks.run(seed, tmp_path)
     assert row["troubles"] == [] and min(row["operations"].values()) >= locks.LEAST, row
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_followers_go_on_and_catch_up_whatever_dies(seed: int, tmp_path: Path) -> None:
+    assert followers.run(seed, tmp_path)["problems"] == []
 
 
 @pytest.mark.slow

@@ -61,6 +61,10 @@ def enter(settings: SlotSettings, tls: Tls | None, status: SlotStatus) -> None:
     """Record that this process is the slot with these settings."""
     global _slot, _tls, _status
     _slot, _tls, _status = settings, tls, status
+    if tls is not None:
+        from plesio.wire.tls import VARIABLE as TLS_VARIABLE
+
+        os.environ[TLS_VARIABLE] = tls.text  # tasks follow runs with these certificates
 
 
 def in_slot() -> bool:

@@ -13,7 +13,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.reports.files import replace
 from plesio.training.viewer import Target
 from plesio.wire import token_file as tokens
-from plesio.wire.tls import load
+from plesio.wire.tls import from_environment, load
 
 TOKEN_FILE, ADDRESS_FILE = "follow-token", "follow.json"
 TOKEN_VARIABLE = "PLESIO_FOLLOW_TOKEN"  # noqa: S105  only the variable's name
@@ -41,7 +41,7 @@ def announce(run_dir: Path, host: str, port: int, token: str, tls: str) -> None:
 
 
 class FollowedRun:
-    """The run that a user has named: by its folder, or by HOST:PORT and a token. `tls`: None for the run's own files."""
+    """The run that a user has named: by its folder, or by HOST:PORT and a token. `tls`: see `follow`."""
 
     def __init__(self, name: str, token: str, tls: str | None) -> None:
         host, _, port = name.rpartition(":")
@@ -70,7 +70,8 @@ class FollowedRun:
         """Return how to reach the synchronizer now: a resumed run can have a new address. Raises OSError, UserError."""
         if self.folder is None:
             host, _, port = self.name.rpartition(":")
-            return Target(host.strip("[]"), int(port) + 1, self._token, load(self._tls) if self._tls else None)
+            own = from_environment() if self._tls is None else load(self._tls) if self._tls else None
+            return Target(host.strip("[]"), int(port) + 1, self._token, own)
         at = msgspec.json.decode((self.folder / ADDRESS_FILE).read_bytes(), type=RunAddress)
         elsewhere = at.host in LOOPBACK and at.machine != socket.gethostname()
         host = at.machine if elsewhere else LOOPBACK.get(at.host, at.host)

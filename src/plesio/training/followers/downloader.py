@@ -31,6 +31,10 @@ PUBLISH_S = 0.1  # while a downloader catches up, it publishes a version only th
 TROUBLE, MISSED, FROZEN = "trouble", "missed", "frozen-"
 
 
+def _has_command(folder: Path) -> bool:
+    return (folder / run_lock.FILE).exists() and not run_lock.is_abandoned(folder)
+
+
 class Downloader(threading.Thread):
     """Keeps the shared folder up to date whenever no other follower does. `error`: why this thread has given up."""
 
@@ -73,9 +77,9 @@ class Downloader(threading.Thread):
         while not shared.head(MISSED) and not self._share_result(wanted):
             if self.followed.identity() not in ("", self.identity):
                 raise UserError(f"{folder} now contains another run; call plesio.follow again to follow that run")
-            if folder is not None and (self._over or run_lock.is_abandoned(folder)):
+            if folder is not None and (self._over or not _has_command(folder)):
                 self._read_folder(folder, wanted)
-                self._say(f"the run is stopped; continue it with `plesio resume {self.followed.name}`")
+                self._say(f"the run is not running; `plesio resume {self.followed.name}` continues a stopped run")
             elif self._over:
                 shared.write(MISSED, b"yes")
             else:

@@ -27,6 +27,7 @@ from plesio.training.followers.images import WeightsImage
 from plesio.training.followers.shared import SharedWeights, private_root
 from plesio.training.learner.meter import LoggedValues
 from plesio.training.reports import follower_values
+from plesio.training.reports.report import write_results
 from plesio.training.tensors.models import FILE, model_files
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
@@ -120,6 +121,8 @@ class Follower:
         try:
             if self._run.folder is not None:
                 follower_values.add(self._run.folder, self.version, logged.newest)
+                if self._label.final:  # the run may have written its report already
+                    write_results(self._run.folder)
                 return True
             to = self._run.synchronizer()
             with contextlib.closing(blocking.connect(to.host, to.port, to.token, m.ROLE, to.tls, kind="bulk")) as link:
@@ -240,7 +243,8 @@ def follow(
 
     `run`: the run's folder, or its HOST:PORT. `models`: in the order of `run.prepare`; on any device, with any float type.
     HOST:PORT needs `token_file`, a copy of follow-token from the run's folder, or `token`; see `Run.follow_token`.
-    `tls`: CERT,KEY,CA if the run uses TLS. `committed`: take only versions that are on the run's disk.
+    `tls`: CERT,KEY,CA if the run uses TLS; by default, a task or a learner uses its own files.
+    `committed`: take only versions that are on the run's disk.
     `timeout_s`: how long to wait for the run, and for its first version; None: no limit.
     Raises ModelMismatch if the run trains another model, and UserError if no version arrives in time.
     """

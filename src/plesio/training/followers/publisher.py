@@ -56,12 +56,17 @@ class ImageMaker:
         data = save({name.removeprefix(buffers.FROZEN): tensor for name, tensor in self._frozen.items()})
         return data, snapshots.digest(data)
 
-    def make(self, label: WeightsLabel, layout: Layout, flat: Tensor, others: Mapping[str, Tensor]) -> CapturedImage:
-        """`others`: the buffers, the frozen parameters and the files."""
-        frozen = buffers.frozen(others)
-        if any(tensor is not self._frozen.get(name) for name, tensor in frozen.items()):
+    def lacks(self, frozen: dict[str, Tensor]) -> bool:
+        return any(tensor is not self._frozen.get(name) for name, tensor in frozen.items())
+
+    def pack_frozen(self, frozen: dict[str, Tensor]) -> None:
+        if self.lacks(frozen):
             self._frozen = frozen
             self._file = self._packed()
+
+    def make(self, label: WeightsLabel, layout: Layout, flat: Tensor, others: Mapping[str, Tensor]) -> CapturedImage:
+        """`others`: the buffers, the frozen parameters and the files."""
+        self.pack_frozen(buffers.frozen(others))
         return CapturedImage(label, images.pack(layout, flat, others, self._file[1]), *self._file)
 
     def read(self, run_dir: Path, source: WeightsSource, frozen: dict[str, Tensor]) -> CapturedImage | None:
@@ -111,6 +116,8 @@ class WeightsPublisher:
 
     async def capture(self, source: WeightsSource) -> CapturedImage | None:
         """Make the image of these weights, or of newer ones; None if they are gone. One call at a time."""
+        if self._maker.lacks(frozen := buffers.frozen(self.outer().buffers)):  # slow, so merges must not wait for it
+            await asyncio.to_thread(self._maker.pack_frozen, frozen)
         async with self.changing:
             outer = self.outer()
             others = outer.buffers | outer.files

@@ -202,12 +202,15 @@ class FollowerService:
     async def _replace_image(self, stream: m.Stream, source: WeightsSource) -> None:
         history = self.histories[stream]
         old, new = history.captured, await self.publisher.capture(source)
+        if new is None:
+            return
         layout = self.publisher.outer().layout
-        if old is not None and new is not None and layout is not None and new.label.id not in history.changes:
+        if old is not None and layout is not None and new.label.id not in history.changes:
             payload = await self.publisher.in_thread(images.difference, old.image, new.image, layout.dtype.itemsize)
             if payload is not None:
                 self._keep(m.NewWeights(stream, new.label, "difference", old.label.id), payload)
-        history.captured = new or old
+        history.captured = new
+        self.wake()
 
     def _is_full(self, image_bytes: int) -> bool:
         sent = {id(link.sending) for link in self.links.values() if len(link.sending) == image_bytes}

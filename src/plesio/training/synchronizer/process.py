@@ -182,12 +182,15 @@ class Synchronizer:
 
     async def _obey(self) -> None:
         while True:
-            order = await self.orders.get()
-            async with self.publisher.changing:
-                await self._carry_out(order)
-            self.followers.wake()
+            await self.carry_out(await self.orders.get())
 
-    async def _carry_out(self, order: Any) -> None:
+    async def carry_out(self, order: Any) -> None:
+        """Carry out a slow order. Followers see the model only between two orders."""
+        async with self.publisher.changing:
+            await self._dispatch(order)
+        self.followers.wake()
+
+    async def _dispatch(self, order: Any) -> None:
         if isinstance(order, e.LoadState):
             await self._load(order)
         elif isinstance(order, e.CloseRound):

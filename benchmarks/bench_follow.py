@@ -1,0 +1,130 @@
+"""Measure what 50 followers cost a run, and how far a follower is behind over a link of 20 Mbit/s.
+
+One learner trains a model of 3.3M float32 parameters. Periods without followers and with 50 follower processes take turns.
+The slow link is a relay that pauses after each piece, so its real speed is a little lower. The lag is sampled after the
+follower's first download and SETTLE further versions. Writes benchmarks/results/follow.json.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import statistics
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import plesio
+from chaos.followers import forker
+from chaos.processes import connections_to
+from chaos.results import provenance, write_results
+from chaos.run_processes import Command, EventWatcher
+from chaos.tcp_relay import Relay
+from chaos.waiting import free_port, wait_for
+
+ROOT = Path(__file__).parents[1]
+WIDTH, STEP_S = 97_000, 0.35
+FOLLOWERS, TURNS, VERSIONS, SETTLE = 50, 2, 6, 5
+BYTES_PER_S = 20e6 / 8
+
+
+def build() -> nn.Module:
+    return nn.Sequential(nn.Linear(32, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
+
+
+def follow(run_dir: Path, versions: Any, index: int) -> None:
+    torch.set_num_threads(1)
+    os.nice(19)  # real followers have other machines, and do not take the run's cores
+    for version in plesio.follow(run_dir, build()):
+        versions[index] = version
+
+
+def newest(events: EventWatcher) -> int:
+    return max((event["version"][1] for event in events.of("VersionMerged")), default=0)
+
+
+def period(command: Command, events: EventWatcher) -> list[dict[str, float]]:
+    """Return, for each of the next versions, its wall time and the CPU seconds of each process."""
+    names = ("synchronizer", "coordinator", "learner-0")
+    clocks = {f"{name}_cpu_s": ~command.wait_for_process(name) << 3 | 2 for name in names}  # clock_getcpuclockid
+    clocks["wall_s"], marks, first = time.CLOCK_MONOTONIC, [], newest(events) + 1
+    for number in range(first, first + VERSIONS + 1):
+        wait_for(lambda number=number: newest(events) >= number, "the next version")
+        time.sleep(2 * STEP_S)  # between two versions, the synchronizer is idle
+        marks.append({name: time.clock_gettime(clock) for name, clock in clocks.items()})
+    return [
+        {name: after[name] - before[name] for name in clocks} for before, after in zip(marks, marks[1:], strict=False)
+    ]
+
+
+def cost(command: Command, events: EventWatcher, run_dir: Path, port: int) -> dict[str, Any]:
+    rows: dict[str, list[dict[str, float]]] = {"alone": [], "followed": []}
+    connections = []
+    for _ in range(TURNS):
+        rows["alone"] += period(command, events)
+        versions = forker().RawArray("q", FOLLOWERS)
+        processes = [
+            forker().Process(target=follow, args=(run_dir, versions, i), daemon=True) for i in range(FOLLOWERS)
+        ]
+        for process in processes:
+            process.start()
+        wait_for(lambda versions=versions: min(versions), "all followers have weights")
+        rows["followed"] += period(command, events)
+        assert min(versions) >= newest(events) - 1, "a follower is behind"
+        connections.append(sum(connections_to(process.pid, port) for process in processes))
+        for process in processes:
+            process.kill()
+    spread = {"least": min, "median": statistics.median, "mean": statistics.mean, "most": max}
+    per_version = {
+        case: {name: {k: round(f([row[name] for row in found]), 4) for k, f in spread.items()} for name in found[0]}
+        for case, found in rows.items()
+    }
+    return {"followers": FOLLOWERS, "connections": max(connections), "per_version": per_version}
+
+
+def lag(events: EventWatcher, run_dir: Path, port: int) -> dict[str, Any]:
+    with contextlib.closing(Relay(("127.0.0.1", port))) as relay:
+        relay.down_bps, began_s = BYTES_PER_S, time.monotonic()
+        address = f"127.0.0.1:{int(relay.address.rpartition(':')[2]) - 1}"
+        with plesio.follow(address, build(), token_file=run_dir / "follow-token") as weights:
+            first_s, start, behind = time.monotonic() - began_s, newest(events) + SETTLE, []
+            while (number := newest(events)) < start + 2 * VERSIONS:
+                weights.update()
+                behind += [number - weights.version] * (number >= start)
+                time.sleep(0.02)
+    return {
+        "first_download_s": round(first_s, 1),
+        "most_behind": max(behind),
+        "mean_behind": round(statistics.mean(behind), 2),
+    }
+
+
+def measure(codec: str) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as folder:
+        port, run_dir = free_port(), Path(folder, "runs/r")
+        words = (
+            f"run --name r --learners 1 --every 4 --start-rounds 0 --codec {codec} --listen 127.0.0.1:{port}".split()
+        )
+        script = [str(ROOT / "tests/scripts/paced.py"), str(STEP_S), str(WIDTH)]
+        command, events = Command(f"bench-{port}", words + script, Path(folder), {}), EventWatcher(run_dir)
+        try:
+            wait_for(lambda: newest(events), "the first round")
+            return {**cost(command, events, run_dir, port + 1), "at_20_mbit": lag(events, run_dir, port + 1)}
+        finally:
+            command.kill_all()
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    result = {"what": __doc__.partition("\n")[0], "codecs": {c: measure(c) for c in ("int4", "none")}, **provenance()}
+    write_results(ROOT / "benchmarks/results/follow.json", result)
+    print(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main()
