@@ -1,8 +1,8 @@
 """Measure what 50 followers cost a run, and how far a follower is behind over a link of 20 Mbit/s.
 
 One learner trains a model of 3.3M float32 parameters. Periods without followers and with 50 follower processes take turns.
-The slow link is a relay that pauses after each piece, so its real speed is a little lower. The lag is sampled after the
-follower's first download and SETTLE further versions. Writes benchmarks/results/follow.json.
+The slow link is a relay that pauses after each piece, so its real speed is a little lower. The lag is sampled from the end
+of the follower's first download. Name `cost` or `lag` to measure only this part. Writes benchmarks/results/follow.json.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import statistics
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -29,7 +30,7 @@ from chaos.waiting import free_port, wait_for
 
 ROOT = Path(__file__).parents[1]
 WIDTH, STEP_S = 97_000, 0.35
-FOLLOWERS, TURNS, VERSIONS, SETTLE = 50, 2, 6, 5
+FOLLOWERS, TURNS, VERSIONS, LAG_VERSIONS = 50, 2, 6, 22
 BYTES_PER_S = 20e6 / 8
 
 
@@ -92,19 +93,16 @@ def lag(events: EventWatcher, run_dir: Path, port: int) -> dict[str, Any]:
         relay.down_bps, began_s = BYTES_PER_S, time.monotonic()
         address = f"127.0.0.1:{int(relay.address.rpartition(':')[2]) - 1}"
         with plesio.follow(address, build(), token_file=run_dir / "follow-token") as weights:
-            first_s, start, behind = time.monotonic() - began_s, newest(events) + SETTLE, []
-            while (number := newest(events)) < start + 2 * VERSIONS:
+            first_s, start = time.monotonic() - began_s, newest(events)
+            behind = [0] * LAG_VERSIONS
+            while (number := newest(events)) < start + LAG_VERSIONS:
                 weights.update()
-                behind += [number - weights.version] * (number >= start)
+                behind[number - start] = max(behind[number - start], number - weights.version)
                 time.sleep(0.02)
-    return {
-        "first_download_s": round(first_s, 1),
-        "most_behind": max(behind),
-        "mean_behind": round(statistics.mean(behind), 2),
-    }
+    return {"first_download_s": round(first_s, 1), "most_behind_during_each_version": behind}
 
 
-def measure(codec: str) -> dict[str, Any]:
+def measure(part: str, codec: str) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         port, run_dir = free_port(), Path(folder, "runs/r")
         words = (
@@ -114,15 +112,18 @@ def measure(codec: str) -> dict[str, Any]:
         command, events = Command(f"bench-{port}", words + script, Path(folder), {}), EventWatcher(run_dir)
         try:
             wait_for(lambda: newest(events), "the first round")
-            return {**cost(command, events, run_dir, port + 1), "at_20_mbit": lag(events, run_dir, port + 1)}
+            return cost(command, events, run_dir, port + 1) if part == "cost" else lag(events, run_dir, port + 1)
         finally:
             command.kill_all()
 
 
 def main() -> None:
     torch.set_num_threads(1)
-    result = {"what": __doc__.partition("\n")[0], "codecs": {c: measure(c) for c in ("int4", "none")}, **provenance()}
-    write_results(ROOT / "benchmarks/results/follow.json", result)
+    path = ROOT / "benchmarks/results/follow.json"
+    result = {**(json.loads(path.read_text()) if path.exists() else {}), "what": __doc__.partition("\n")[0]}
+    for part in sys.argv[1:] or ("cost", "lag"):
+        result[part] = {**{codec: measure(part, codec) for codec in ("int4", "none")}, **provenance()}
+    write_results(path, result)
     print(json.dumps(result))
 
 
