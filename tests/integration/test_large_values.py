@@ -63,6 +63,15 @@ def test_a_value_over_64_mib_goes_to_a_joined_worker_and_back(client: Client, po
     assert client.submit(SAME, 1).result(WAIT_S) == 1
 
 
+def test_many_tasks_share_one_copy_of_a_value(client: Client, pool: PoolProcesses) -> None:
+    shared = client.put(DATA)
+    assert client.gather([client.submit("builtins:len", shared) for _ in range(3)], WAIT_S) == [len(DATA)] * 3
+    waiting = [client.submit("builtins:len", shared, delay_s=3600) for _ in range(5)]
+    client.flush()
+    wait_for(lambda: len(files(pool.folder)) == 1, "one copy is left", WAIT_S)
+    assert all(future.cancel() and future.exception(WAIT_S) for future in waiting)
+
+
 def test_no_kind_of_large_value_enters_the_journal(client: Client, pool: PoolProcesses) -> None:
     array = np.frombuffer(DATA, np.uint8)
     values = [

@@ -5,6 +5,11 @@ Simulated runs train real models with the shipped learners and synchronizer. ben
 
 from __future__ import annotations
 
+from copy import deepcopy
+from dataclasses import replace
+from statistics import mean
+from typing import Any
+
 import pytest
 import torch
 
@@ -38,6 +43,27 @@ def test_a_run_with_faults_learns_each_step_once_and_ends_better_than_it_started
     cluster.run()  # checks that the model contains each step once
     assert sum(cluster.faults.counts.values()) == 15
     assert cluster.held_out() < start / 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("every", "speeds", "steps"), [(None, (0.1, 0.1, 0.3), 200), (32, (0.1, 0.1), 150)])
+def test_the_last_rounds_do_not_spoil_what_the_learners_have_learned(
+    every: int | None, speeds: tuple[float, ...], steps: int
+) -> None:
+    """The script has no `evaluate`, so the run saves its last version. Decision 17 explains the tolerance."""
+    script, own = tasks.tiny_gpt2(0), {}
+
+    def train(models: list[torch.nn.Module], *rest: Any) -> float:
+        loss = script.train(models, *rest)
+        own[id(models[0])] = deepcopy(models[0]).eval()
+        return loss
+
+    watched = replace(script, train=train, evaluates=False)
+    cluster = TensorCluster(watched, 0, parse("decoupled", every, 0), speeds, steps, delay_s=0.05)
+    cluster.run()
+    losses = [script.held_out(model) for model in own.values()]
+    assert len(losses) == len(speeds)
+    assert cluster.held_out() <= min(mean(losses), 1.005 * min(losses)), losses
 
 
 @pytest.mark.parametrize("name", FAST)
