@@ -167,6 +167,8 @@ def test_a_follower_says_so_if_the_result_did_not_arrive(start: Start, monkeypat
     run = start(zeros(128))
     with relayed(run) as (relay, port):
         weights = run.follow(port=port, committed=True)
+        (link,) = run.server.followers.links.values()
+        wait_for(lambda: link.taken.is_set() and link.wake._waiters, "the run has nothing more to send")
         relay.to, relay.cut = ("127.0.0.1", 1), Cut("down", 0.5)
         wake = run.server.followers.wake  # no version is sent before the run's end, so the cut hits the result
         monkeypatch.setattr(run.server.followers, "wake", lambda: run.server.publisher.finished and wake())
@@ -349,7 +351,7 @@ def test_from_pretrained_reads_the_folder_of_plesio_follow(start: Start, tmp_pat
 def test_hostile_reports_neither_fill_the_disk_nor_break_the_page(tmp_path: Path) -> None:
     for version in range(800):
         follower_values.add(tmp_path, version, {f"{n:064}": 1.7e308 * (-1) ** version for n in range(32)})
-    follower_values.add(tmp_path, 1 << 53, {"nan": float("nan"), "huge": 9e29, "tiny": 5e-324})
+    follower_values.add(tmp_path, 1 << 53, {"nan": float("nan"), "huge": 9e29, "tiny": 5e-324, "small": 5e-323})
     assert (tmp_path / follower_values.FILE).stat().st_size <= follower_values.THIN_BYTES
     assert "huge" in follower_values.section(tmp_path)
 

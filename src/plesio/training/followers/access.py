@@ -35,9 +35,12 @@ def follow_token(token: str, spec: RunSpec) -> str:
 
 
 def announce(run_dir: Path, host: str, port: int, token: str, tls: str) -> None:
-    """Write the files with which followers find a run. `token`: the follow token. Raises OSError."""
-    tokens.write(run_dir / TOKEN_FILE, token)
-    replace(run_dir / ADDRESS_FILE, msgspec.json.encode(RunAddress(host, port, socket.gethostname(), tls)))
+    """Write the files with which followers find a run. `token`: the follow token. Raises UserError."""
+    try:
+        tokens.write(run_dir / TOKEN_FILE, token)
+        replace(run_dir / ADDRESS_FILE, msgspec.json.encode(RunAddress(host, port, socket.gethostname(), tls)))
+    except OSError as error:
+        raise UserError(f"cannot write to {run_dir}: {error.strerror}; check its disk and its permissions") from error
 
 
 class FollowedRun:

@@ -19,9 +19,10 @@ from plesio.training.reports import follower_values
 from plesio.wire import channel as wire
 from plesio.wire.frames import Limits
 from plesio.wire.resumable import OutgoingMessage, PartialMessage
+from plesio.wire.server import MAX_SILENT
 
 LIMITS = Limits(16 << 10, 0)
-CONNECTIONS = 256  # the limit for followers' connections, so that file descriptors are left for the learners
+CONNECTIONS = MAX_SILENT // 2  # the limit for followers' connections, so that room is left for learners' handshakes
 IMAGES, IMAGES_BYTES = 4, 64 << 20  # no new image is made while this many images with this total size are being sent
 CAPTURE_SHARE = 20.0  # making images takes at most 1/20 of one core
 PART_S = 60.0  # a follower that needs longer for one part of a message is disconnected

@@ -204,7 +204,7 @@ def _axes(xs: Point, ys: Point, x_unit: str, y_unit: str) -> str:
 
 
 def _widened(low: float, high: float) -> Point:
-    room = (high - low) * 0.04 or abs(high) * 0.1 or 1.0
+    room = max(1e-300, (high - low) * 0.04 or abs(high) * 0.1 or 1.0)  # `ticks` would round a smaller range to 0
     return (low if low == 0 else low - room, high + room)
 
 
