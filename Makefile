@@ -118,6 +118,7 @@ bench: setup
 	$(BIN)/python benchmarks/bench_stability.py
 	rm -f $(RESULTS)/equal_tokens.json && $(BIN)/python benchmarks/bench_equal_tokens.py
 	$(BIN)/python benchmarks/bench_churn.py
+	$(BIN)/python benchmarks/bench_rl.py
 	$(BIN)/python benchmarks/bench_follow.py
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_tls.py
 	$(LINKS) --out $(RESULTS)/links_text

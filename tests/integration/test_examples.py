@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import bench_rl
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
@@ -46,3 +48,9 @@ def test_the_whole_flow_says_what_readme_says(tmp_path: Path) -> None:
         "360 records, 0 dead, 3 parts", "of 360 digits are right", "7. journaled: True",
     ):  # fmt: skip
         assert words in ran.stdout, ran.stdout
+
+
+@pytest.mark.slow
+def test_a_policy_learns_from_rollouts_of_bounded_age_although_a_worker_is_killed() -> None:
+    found = bench_rl.train("--workers", "2", "--staleness", "2", "--seconds", "0.01")
+    assert found["reward"] > 0.9 and found["oldest"] <= 2
