@@ -39,7 +39,7 @@ def strong(x):
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.2), nn.Linear(128, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, nesterov=True, weight_decay=1e-3)
 run = plesio.join()
-model, optimizer, labeled, unlabeled = run.prepare(model, optimizer, labeled, unlabeled)
+model, optimizer, unlabeled, labeled = run.prepare(model, optimizer, unlabeled, labeled)
 
 for epoch in range(args.epochs):
     model.train()

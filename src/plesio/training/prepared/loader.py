@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import sys
 from collections import deque
@@ -11,6 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
+from plesio.errors import UserError
 from plesio.records import Dataset
 from plesio.training.core.units import UnitId
 from plesio.training.prepared.batches import tokens_in
@@ -111,6 +113,7 @@ class DealtLoader(PreparedLoader):
         self._drawn = Drawn()
         self._inner: DataLoader[Any] | None = None
         self._check: int | None = None  # see Dataset.check
+        self._zipped = False  # whether the script has used this loader and another one at the same time
 
     @property
     def last(self) -> bool:
@@ -167,9 +170,23 @@ class DealtLoader(PreparedLoader):
                     engine.participant.units.begin(begun)
                     self._count(self._size(begun), batch)
                     yield batch
+                    if script.passes > 1 and not self._zipped:
+                        self._refuse_repeated()
                     if len(seen) >= UNUSED and unused():
                         return
             unit = None
+
+    def _refuse_repeated(self) -> None:
+        """Raise UserError for `zip(cycle(self), other)`: the learners' loops would end at different steps."""
+        self._zipped = True
+        sources = gc.get_referents(*(found for found in gc.get_objects() if type(found) is itertools.cycle))
+        owners = [source.gi_frame.f_locals.get("self") for source in sources if getattr(source, "gi_frame", None)]
+        repeated = [owner for owner in owners if isinstance(owner, PreparedLoader)]
+        if self in repeated and len(repeated) < self._script.passes:
+            raise UserError(
+                "the script repeats its first loader with `cycle`, so the learners' epochs would drift apart; give "
+                "run.prepare the other loader first, and let it shuffle, or leave the repeated loader out of run.prepare"
+            )
 
     def _drawing(self, dataset: Dataset, first: UnitId) -> Callable[[], Any]:
         """Return a function for `Drawn.draw`. The function draws the unit `first`, and then further free units."""

@@ -123,7 +123,7 @@ class PreparedScript:
         self._first_step = engine.arrivals.steps
         self._step: tuple[int, int] | None = None  # (the last result of `step`, `own_steps` at that time)
         self._samples = 0  # number of samples (for texts: tokens) since the last optimizer step
-        self._passes = 0  # how many loops over training data are under way: several, if the script zips loaders
+        self.passes = 0  # how many loops over training data are under way: several, if the script zips loaders
         self._activity_before = 0  # `activity` when the script got its last batch
         self._stepped: list[Optimizer] = []  # the optimizers that have stepped in this iteration of the script's loop
         self._steps_per_iteration = len(optimizers)  # only the last of these optimizer steps is counted
@@ -196,16 +196,16 @@ class PreparedScript:
         """Record that the script loops over its training data within this block."""
         while self._made:  # add new optimizers now, because other learners may already have stepped theirs
             self._hooked.adopt(self._made.pop(0))
-        if not self._passes:
+        if not self.passes:
             self._samples = 0
-        self._passes += 1
+        self.passes += 1
         self.between_passes = False
         self.engine.meter.phase = "training"
         try:
             yield
         finally:
-            self._passes -= 1
-            if not self._passes:
+            self.passes -= 1
+            if not self.passes:
                 self.between_passes = True
                 self.engine.meter.phase = "between epochs"
 
@@ -273,12 +273,12 @@ class PreparedScript:
         """Count a step, and let the learner push and wait as the run's strategy requires."""
         self.activity += 1
         if self.originals:
-            if not (self._passes or self.between_passes):  # the script has not used a prepared loader yet
+            if not (self.passes or self.between_passes):  # the script has not used a prepared loader yet
                 refuse_undivided(self.originals)
             self.originals = []
         if len(self._stepped) >= LONGEST_ITERATION:  # the script trains on one batch many times
             self._batches_end_iterations = False
-        if not (self._passes and self._batches_end_iterations) and any(optimizer is o for o in self._stepped):
+        if not (self.passes and self._batches_end_iterations) and any(optimizer is o for o in self._stepped):
             self._end_iteration()
         self._stepped.append(optimizer)
         if closure_loss is not None:
