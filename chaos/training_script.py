@@ -30,7 +30,7 @@ STEP_S, SLOW_STEP_S = 0.012, 0.25  # pause after each step: normally, and while 
 # But it must fall slowly. Otherwise a fault that adds a learner raises it too much, as rounds are fewer and larger.
 SETTINGS = {
     "decoupled": (12, 4e-5),
-    "diloco": (14, 2e-5),
+    "diloco": (12, 2e-5),
     "localsgd": (12, 1.4e-4),
     "sync": (7, 3e-4),  # few epochs, because every step waits for the other learners
 }

@@ -24,7 +24,7 @@ from plesio.pool.policies.rate_aware import RateAware
 from plesio.pool.policies.speculation import Speculation
 from plesio.pool.policies.stealing import Stealing
 
-UNKNOWN_HOLD_S = 3600.0  # how long a client may hold messages if the pool does not know what is usual
+UNKNOWN_HOLD_S = 3600.0  # how long a client may hold messages if the pool has no measurement for their queue
 MESSAGE_BYTES = 16 << 20  # one message carries at most this many bytes of values, unless a single value is larger
 
 

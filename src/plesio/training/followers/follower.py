@@ -32,7 +32,7 @@ from plesio.training.tensors.models import FILE, model_files
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
-SAY_S = 5.0  # a wait that takes longer says what it waits for
+SAY_S = 5.0  # after waiting this long, a follower prints the reason
 RECEIPT_S = 5.0
 
 

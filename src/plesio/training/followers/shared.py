@@ -1,7 +1,8 @@
 """The private folder through which one user's followers on one machine share the weights of a run.
 
 One follower downloads, and replaces the file of a stream by renaming. So a reader always maps one complete version.
-File locks say who uses the folder, who wants which stream, and who downloads. The system releases a dead process's locks.
+File locks mark the followers that use the folder, want a stream, or download.
+The system releases a dead process's locks.
 """
 
 from __future__ import annotations
