@@ -1,9 +1,10 @@
-.PHONY: setup demo test test-latest test-stalled test-slow test-network test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
+.PHONY: setup demo test test-latest test-stalled test-slow test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
 PYTHON ?= python3
 BIN = .venv/bin
 
+packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('purelib'))")
 # lets an environment import chaos, benchmarks and tests from any folder
-checkout = echo "$(CURDIR)" > $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('purelib'))")/plesio-checkout.pth
+checkout = echo "$(CURDIR)" > $(call packages,$(1))/plesio-checkout.pth
 
 # tests start thousands of processes; where PYTHONDONTWRITEBYTECODE is set, each of them would compile plesio again
 setup: .venv/ready
@@ -15,6 +16,14 @@ setup: .venv/ready
 	$(BIN)/pip install -q -c constraints.txt --no-build-isolation -e ".[dev]"
 	$(call checkout,.venv)
 	touch .venv/ready
+
+# Ray, TRL and an S3 server are large, and limit other packages' versions; this environment adds them to those of .venv
+.venv-engines/ready: .venv/ready constraints-engines.txt
+	$(PYTHON) -m venv --clear --without-pip .venv-engines
+	echo "$(call packages,.venv)" > $(call packages,.venv-engines)/shared-packages.pth
+	.venv-engines/bin/python -m pip install -q -c constraints-engines.txt --no-build-isolation -e ".[dev-engines]"
+	$(call checkout,.venv-engines)
+	touch .venv-engines/ready
 
 # about four minutes: three learners, one of them slow, three processes killed
 demo: setup
@@ -29,10 +38,10 @@ lint: setup
 	$(BIN)/lint-imports
 
 # tests run side by side, so torch's idle threads must sleep; by default, they keep a core busy
-test test-latest test-stalled test-slow: export OMP_WAIT_POLICY = PASSIVE
+test test-latest test-stalled test-slow test-engines: export OMP_WAIT_POLICY = PASSIVE
 
 test: lint
-	$(BIN)/pytest -m "not slow and not gpu and not network" -n 4 --dist worksteal -rf --durations 12
+	$(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --durations 12
 
 # with the newest releases of everything but torch, as users without constraints.txt have them
 test-latest:
@@ -40,13 +49,13 @@ test-latest:
 	.venv-latest/bin/pip install -q "torch==2.13.0" setuptools
 	.venv-latest/bin/pip install -q --upgrade --upgrade-strategy eager "torch==2.13.0" -e ".[dev]"
 	$(call checkout,.venv-latest)
-	.venv-latest/bin/pytest -m "not slow and not gpu and not network and not pinned" -n 4 --dist worksteal -rf
+	.venv-latest/bin/pytest -m "not slow and not gpu and not network and not engines and not pinned" -n 4 --dist worksteal -rf
 
 # the tests with real processes, which are suspended for a moment again and again; a test that relies on the usual order of
 # events fails
 STALLED ?= tests/integration
 test-stalled: setup
-	PYTHONPATH=$(CURDIR)/tests/stalls $(BIN)/pytest -m "not slow and not gpu and not network" -n 4 --dist worksteal -rf --timeout 600 $(STALLED)
+	PYTHONPATH=$(CURDIR)/tests/stalls $(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --timeout 600 $(STALLED)
 
 test-slow: setup
 	$(BIN)/pytest -m "slow" --timeout 900 -n 3 --dist worksteal -rf --durations 12
@@ -98,6 +107,10 @@ acceptance: setup
 # machines made of network namespaces; two or three minutes; needs `ip` and `tc`
 test-network: setup
 	.ci/with-namespaces $(BIN)/pytest -m network -n 2 -p no:cacheprovider --timeout 600
+
+# with real PostgreSQL, RabbitMQ, sshd, Ray, TRL and an S3 server; `.ci/run` shows which Debian packages it needs
+test-engines: setup .venv-engines/ready
+	.venv-engines/bin/python -m pytest -m engines -n 2 --dist worksteal --timeout 900 -rf --durations 12
 
 # several hours; the last four need what test-network needs
 METHODS = default,ddp:fp16,ddp:powersgd4,script:averaging30,script:diloco30,default@0,ddp@0
