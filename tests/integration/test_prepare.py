@@ -15,7 +15,7 @@ from plesio.records import PushId, Span
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.units import ids_in
 from plesio.training.launch.supervisor import Plan, Supervisor
-from plesio.training.prepared.loader import DealtLoader
+from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.reports.events import read_events
 from plesio.training.strategies.text import parse
 

@@ -177,3 +177,4 @@ class EpochLoader:
             for _ in self._pass:  # waits for the other learners; yields a batch only if one of them has died
                 self._again = True
                 self._pass.close()
+                self._divided.keep_epoch()

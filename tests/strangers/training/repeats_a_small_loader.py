@@ -1,6 +1,6 @@
 # run: plesio run --learners 2 --name r FILE
-# exit: 2
-# prints: ...repeats its first loader with `cycle`...give run.prepare the other loader first...
+# prints: ...trains with several DataLoaders in one loop, so all learners take equally many steps...
+# prints: ...steps [32, 32, 32, 32]...
 from itertools import cycle
 
 import torch
@@ -18,9 +18,12 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 run = plesio.join()
 few = DataLoader(TensorDataset(x[:96], y[:96]), batch_size=8, shuffle=True)
 model, optimizer, few, loader = run.prepare(model, optimizer, few, loader)
-for _ in range(4):
+steps = [0] * 4
+for epoch in range(4):
     for (x1, y1), (x2, y2) in zip(cycle(few), loader):
         inputs, targets = torch.cat([x1, x2]), torch.cat([y1, y2])
         optimizer.zero_grad()
         nn.functional.mse_loss(model(inputs), targets).backward()
         optimizer.step()
+        steps[epoch] += 1
+print("steps", steps)

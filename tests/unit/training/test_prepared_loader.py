@@ -7,7 +7,7 @@ import io
 import itertools
 import random
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,7 +34,9 @@ class Dealer:
         self.free: dict[int, deque[int]] = {}
         self.done: list[tuple[int, int]] = []
 
-    def take(self, epoch: int, units: int) -> tuple[int, int] | None:
+    def take(self, epoch: int | None, units: int) -> tuple[int, int] | None:
+        if epoch is None:
+            return next(unit for number in itertools.count() if (unit := self.take(number, units)))
         left = self.free.setdefault(epoch, deque(range(units)))
         return (epoch, left.popleft()) if left else None
 
@@ -45,7 +47,7 @@ class Engine:
     def __init__(self, dealer: Dealer, base: int) -> None:
         self.dealer = dealer
         self.meter = SimpleNamespace(phase="", backwards=0)
-        self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0)
+        self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=True)
         self.participant.units.seed = 5
         self.push_log = SimpleNamespace(
             base=SimpleNamespace(number=base), unsent=SimpleNamespace(steps=0), in_flight={}
@@ -147,6 +149,89 @@ def test_two_loaders_of_equal_size_are_both_divided() -> None:
             if len(seen[0]) % (SAMPLES // 2) == 0:
                 break
     assert all(sorted(found) == list(range(SAMPLES)) for found in seen)
+
+
+def again_and_again(loader: Any) -> Iterator[Any]:
+    while True:
+        yield from loader
+
+
+def counted(loader: Any) -> Iterator[Any]:
+    batches = iter(loader)
+    for _ in range(len(loader)):
+        yield (next(batches),)
+
+
+# a script's loop over loaders of 22 and 14 batches -> each learner's steps in one pass
+LOOPS = {
+    "zip(large, small)": 7,
+    "zip(small, large)": 7,
+    "zip(cycle(small), large)": 11,
+    "zip(large, cycle(small))": 11,
+    "zip(large, again_and_again(small))": 11,
+    "zip(again_and_again(large), small)": 7,
+    "islice(zip(large), 8)": 8,
+    "counted(large)": 11,
+    "((next(iter(large)),) for _ in range(9))": 9,
+}
+
+
+def loop_of(learner: Learner, loop: str, passes: int) -> Iterator[tuple[int, list[int]]]:
+    """Train with one of the LOOPS. Yield the pass and the samples of each step that counts."""
+    small, large = sorted(learner.loaders, key=lambda loader: len(loader.sampler))
+    for number in range(passes):
+        for batches in eval(loop, {**globals(), **vars(itertools), "small": small, "large": large}):
+            counts = not learner.script.ignores_steps
+            learner.train()
+            if counts:
+                yield number, values(batches)
+
+
+def two_loaders(dealt: str) -> list[DataLoader[Any]]:
+    both = [DataLoader(TensorDataset(torch.arange(*span)), 1, shuffle=True) for span in ((0, 22), (100, 114))]
+    return both if dealt == "large" else both[::-1]
+
+
+@pytest.mark.parametrize("dealt", ["large", "small"])
+@pytest.mark.parametrize("loop", LOOPS)
+def test_every_pass_has_its_steps_and_new_samples_whatever_ends_the_loop(loop: str, dealt: str) -> None:
+    both = learners(lambda: two_loaders(dealt))
+    steps = list(zip(*(loop_of(learner, loop, 8) for learner in both), strict=True))
+    for own in zip(*steps, strict=True):
+        assert Counter(number for number, _ in own) == dict.fromkeys(range(8), LOOPS[loop])
+    assert {sample for pair in steps for _, samples in pair for sample in samples} >= set(range(22))
+    done = both[0].script.engine.dealer.done  # type: ignore[attr-defined]
+    assert len(done) == len(set(done))
+    for loader in both[0].loaders:  # a loop that only reads still gets each sample once
+        assert sorted(values(loader)) == loader.dataset.tensors[0].tolist()
+
+
+@pytest.mark.parametrize("dealt", ["large", "small"])
+@pytest.mark.parametrize("loop", list(LOOPS)[:4])
+def test_a_learner_that_comes_back_takes_the_remaining_steps_of_zipped_loaders(loop: str, dealt: str) -> None:
+    dealer, share = Dealer(), LOOPS[loop]
+    earlier = [loop_of(Learner(dealer, index, *two_loaders(dealt)), loop, 3) for index in range(LEARNERS)]
+    list(zip(*earlier, strict=True))
+    steps = list(loop_of(Learner(dealer, 1, *two_loaders(dealt), base=3 * share), loop, 5))
+    takes_over = "cycle" in loop and dealt == "large"  # the other learner is gone
+    assert Counter(number for number, _ in steps) == dict.fromkeys((3, 4), share * (1 + takes_over))
+    assert len({max(samples) for number, samples in steps if number == 3}) > 4, "`cycle` repeats too few batches"
+
+
+def test_one_step_to_warm_up_leaves_the_rest_of_the_epoch_to_the_next_loop() -> None:
+    learner = learners(lambda: [DataLoader(numbers(), BATCH, shuffle=True)])[0]
+    first = list(itertools.islice(trained(learner), BATCH))
+    assert sorted([*first, *trained(learner)]) == list(range(SAMPLES))
+
+
+def test_a_script_that_asks_for_too_many_batches_is_told_why_there_are_none() -> None:
+    fast, slow = learners(lambda: [DataLoader(numbers(), BATCH, shuffle=True)])
+    list(trained(fast))
+    batches = iter(slow.loaders[0])
+    with pytest.raises(StopIteration, match="fewer batches than len"):
+        for _ in range(len(slow.loaders[0])):
+            next(batches)
+            slow.train()
 
 
 def test_the_loader_that_shuffles_is_dealt_and_others_are_split() -> None:

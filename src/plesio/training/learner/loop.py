@@ -116,7 +116,7 @@ class LearnerEngine:
         self.meter.leave()
         return found
 
-    def unit_in_advance(self, dataset: Dataset, until_epoch: int) -> UnitId | None:
+    def unit_in_advance(self, dataset: Dataset, until_epoch: int | None) -> UnitId | None:
         """Take the next unit early, so that its data can be prepared. Return None if there is none within ANSWER_S."""
         participant, units = self.participant, self.participant.units
         participant.handle_arrived()
@@ -131,7 +131,7 @@ class LearnerEngine:
         self._request_ahead(dataset, 1, until_epoch)  # again, because the wait may have ended the former request
         return units.waiting.popleft()
 
-    def has_next(self, dataset: Dataset, until_epoch: int) -> bool:
+    def has_next(self, dataset: Dataset, until_epoch: int | None) -> bool:
         """Return whether this learner has a further unit. Wait for the answer, even while the coordinator restarts."""
         units = self.participant.units
         while (unit := self.unit_in_advance(dataset, until_epoch)) is None:

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from plesio.errors import UserError
-from plesio.training.prepared.loader import DealtLoader, PreparedLoader
+from plesio.training.prepared.dealt import DealtLoader
+from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.script import PreparedScript
 
 _END = object()

@@ -12,7 +12,8 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Sequenti
 
 from plesio.errors import UserError
 from plesio.training.prepared.accelerated import AcceleratedLoader
-from plesio.training.prepared.loader import DealtLoader, SplitLoader
+from plesio.training.prepared.dealt import DealtLoader
+from plesio.training.prepared.loader import SplitLoader
 from plesio.training.prepared.schedules import unwrap
 from plesio.training.prepared.script import PreparedScript
 
@@ -50,13 +51,14 @@ def prepare_loaders(loaders: Sequence[DataLoader[Any]], script: PreparedScript) 
     One loader becomes a DealtLoader: the first that shuffles, or else the first. The others become SplitLoaders.
     """
     made: list[Any] = []
-    dealt = None if script.deals else next(iter(sorted(filter(_can_be_dealt, loaders), key=_in_order)), None)
-    script.deals = script.deals or dealt is not None
+    dealt = None if script.dealt is not None else next(iter(sorted(filter(_can_be_dealt, loaders), key=_in_order)), None)
     for loader in loaders:
         script.loaders += 1
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
         part = DealtLoader(own, script) if loader is dealt else SplitLoader(own, script, script.loaders)
+        if loader is dealt:
+            script.dealt = part
         made.append(part if own is loader else AcceleratedLoader(loader, part, script))
     return made
 

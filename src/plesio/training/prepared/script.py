@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -66,6 +66,12 @@ def refuse_undivided(loaders: list[DataLoader[Any]]) -> None:
         )
 
 
+class BatchSource(Protocol):
+    """What a script needs to know about a loader; see PreparedLoader."""
+
+    def is_cycled(self) -> bool: ...
+
+
 class LossFinder:
     """A forward hook that counts the samples or tokens in the model's inputs, and finds the loss in its output.
 
@@ -109,7 +115,10 @@ class PreparedScript:
         self.loads = loads  # whether the script has a prepared loader
         self.loaders = 0  # how many loaders were prepared
         self.originals: list[DataLoader[Any]] = []  # the loaders given to `run.prepare` since the last optimizer step
-        self.deals = False  # whether the coordinator assigns the batches of one loader
+        self.dealt: BatchSource | None = None  # the loader whose batches the coordinator assigns
+        self.sources: set[BatchSource] = set()  # the loaders that are in a pass, and gave a batch since the last step
+        self.zips: bool | None = None  # whether another loader can end a loop over `dealt`; None: not known yet
+        self.equal_parts = False  # see DealtLoader
         self.optimizers_made = 0  # how many optimizers for the run's models the script has made since it joined
         self._trained = {id(p) for p in engine.replica.parameters}
         self._made: list[Optimizer] = []  # new optimizers; the next loop over training data adds them to the run
@@ -117,7 +126,7 @@ class PreparedScript:
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = False
         self.handles_end = False  # whether the script itself checks that the run is over
-        self._ignoring = False
+        self._ignoring = 0  # how many blocks of `ignoring_steps` are open; each loader can have one
         self._known_steps = 0
         # The number of steps that all learners had taken when this learner joined.
         self._first_step = engine.arrivals.steps
@@ -209,6 +218,24 @@ class PreparedScript:
                 self.between_passes = True
                 self.engine.meter.phase = "between epochs"
 
+    def use_equal_parts(self, reason: str) -> None:
+        """Give this learner `len(loader)` batches in each pass from now on, and tell the user."""
+        if not self.equal_parts and self.engine.participant.first and self.learners > 1:
+            print(
+                f"plesio: the script {reason}, so all learners take equally many steps; a fast learner does not take over "
+                "the steps of a slow or dead one",
+                file=sys.stderr,
+            )
+        self.equal_parts = True
+
+    def _check_sources(self) -> None:
+        """Find out whether the script trains with the dealt loader and with another one that has an end."""
+        sources, self.sources = self.sources, set()
+        if self.zips is None and len(sources) > 1 and self.dealt in sources:
+            self.zips = any(source.is_cycled() == (source is self.dealt) for source in sources)
+            if self.zips:
+                self.use_equal_parts("trains with several DataLoaders in one loop")
+
     def count(self, samples: int) -> None:
         """Count the samples (for texts: the tokens) that the script uses for its next step."""
         self._samples += samples
@@ -223,29 +250,30 @@ class PreparedScript:
         if self._stepped:
             self._steps_per_iteration, self._stepped, self._iteration_known = len(self._stepped), [], True
 
-    def put_back(self, units: list[UnitId], *, untrained: bool = False) -> None:
+    def put_back(self, units: list[UnitId], *, untrained: bool = False, holds: bool = False) -> None:
         """Keep units for the script's next loop over its data.
 
         `units`: the units whose batches the script did not get in this loop. The unit of the script's last batch is kept,
         too, if the script has not trained on that batch. `untrained`: whether the script has trained on no batch of this
-        loop. Then the units of all its batches are kept.
+        loop. Then the units of all its batches are kept. `holds`: the script may still train on its last batch.
         """
         leased = self.engine.participant.units
         if untrained:
             units, leased.working = [*leased.working, *units], []
-        elif leased.working and self.activity == self._activity_before:
+        elif leased.working and self.activity == self._activity_before and not holds:
             units = [leased.working.pop(), *units]
         leased.waiting.extendleft(reversed(units))
 
     @contextmanager
     def ignoring_steps(self) -> Iterator[None]:
         """Ignore all optimizer steps within this block."""
-        self._hooked.skipping = self._ignoring = True
+        self._hooked.skipping = True
+        self._ignoring += 1
         try:
             yield
         finally:
-            self._ignoring = False
-            self._hooked.skipping = self.engine.arrivals.run_over
+            self._ignoring -= 1
+            self._hooked.skipping = self._ignoring > 0 or self.engine.arrivals.run_over
             self.engine.replica.drop_gradients()
 
     def log(self, values: dict[str, Any]) -> None:
@@ -272,6 +300,7 @@ class PreparedScript:
     def _after_step(self, optimizer: Optimizer, closure_loss: Any) -> None:
         """Count a step, and let the learner push and wait as the run's strategy requires."""
         self.activity += 1
+        self._check_sources()
         if self.originals:
             if not (self.passes or self.between_passes):  # the script has not used a prepared loader yet
                 refuse_undivided(self.originals)
@@ -288,6 +317,8 @@ class PreparedScript:
             self.own_steps += 1
             self._samples, self._weight = 0, weight
         if self._hooked.skipping:
+            if self.zips:  # another loader skips this step, so the dealt batch must come again
+                self.put_back([], untrained=True)
             if self.late and counts and self._iteration_known:
                 if self._steps_per_iteration > 1:
                     self.engine.await_iteration()

@@ -1,0 +1,250 @@
+"""The DataLoader whose batches the coordinator assigns to the learners."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader
+
+from plesio.records import Dataset
+from plesio.training.core.units import UnitId
+from plesio.training.prepared.loader import PreparedLoader
+from plesio.training.prepared.order import BatchOrder, load
+from plesio.training.prepared.script import PreparedScript
+
+MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
+UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume that it only reads the data
+TRIAL = 0.1  # a script may leave one loop after this part of its batches, e.g. to warm up; the next loop gets the rest
+
+
+class DealtLoader(PreparedLoader):
+    """A DataLoader whose batches the coordinator assigns: in each epoch, each batch to one learner.
+
+    A pass over the loader is one epoch. The pass ends when the learner's model contains all batches of the epoch, no matter
+    which learner trained them.
+    If no batch is free at first, the script gets a batch that does not count: see `_untrained_batches`.
+
+    This works only if the loader ends the script's loop. Otherwise, passes have equal parts: each learner gets `len(loader)`
+    batches, and the next pass continues in the data where this one has ended. See docs/decisions/0016-ordinary-scripts.md.
+    """
+
+    def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
+        super().__init__(loader, script)
+        self._order = BatchOrder(loader)
+        self._drawn = Drawn()
+        self._inner: DataLoader[Any] | None = None
+        self._check: int | None = None  # see Dataset.check
+        self._activity: int | None = None  # the script's activity when the last pass began
+        self._left_after = 0  # how many batches the last pass had when the script left it; 0: the pass was complete
+        self._had_trial = False  # see TRIAL
+        self._trained_passes = 0
+        self._holds = False  # whether the script has left the last pass with a batch that it may still train on
+
+    @property
+    def _share(self) -> int:
+        return -(-len(self._loader) // self._script.learners)
+
+    @property
+    def _until(self) -> int | None:
+        """The last epoch from which this pass takes batches; None: any epoch."""
+        return None if self._script.equal_parts else self._epoch
+
+    def _has_share(self) -> bool:
+        """Return whether a pass with equal parts is complete. A late learner's passes lack the batches that it missed."""
+        missed = max(0, self._missed - self._trained_passes * self._share) if self._script.zips else 0
+        return self._script.equal_parts and self._got[0] >= self._share - missed
+
+    def keep_epoch(self) -> None:
+        """Let the next pass get only the rest of the epoch that the script has just left."""
+        self._left_after = 0
+
+    @property
+    def last(self) -> bool:
+        """Whether this learner has no further batch for now, after the one that the loader has yielded.
+
+        The pass can still go on: if another learner dies, its batches are free again.
+        """
+        if self._divided and self._has_share():
+            return True
+        if not self._divided or self._drawn.units:
+            return False
+        return not self._script.engine.has_next(self._dataset(), self._until)
+
+    def _part(self) -> Generator[Any, None, None]:
+        self._review_last_pass()
+        if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
+            self._script.equal_parts, self._missed = True, 0
+        with closing(self._pass()) as batches:
+            for batch in batches:
+                self._left_after += 1
+                yield batch
+        self._left_after = 0
+
+    def _review_last_pass(self) -> None:
+        """If the script has trained with a pass and left it early, keep this pass from being only the rest of an epoch."""
+        script, batches = self._script, self._left_after
+        trained = self._activity not in (None, script.activity)
+        if self._holds and not trained:
+            script.put_back([], untrained=True)
+        self._activity, self._left_after, self._holds = script.activity, 0, False
+        self._trained_passes += trained
+        if not (trained and batches):
+            return
+        if batches >= len(self._loader):
+            self._epoch += 1
+        elif self._had_trial or batches > max(1, TRIAL * self._share):
+            script.use_equal_parts("leaves its loop before the DataLoader ends")
+        else:
+            self._had_trial = True
+
+    def _pass(self) -> Generator[Any, None, None]:
+        script, before = self._script, self._script.activity
+        goes_on = True
+        while goes_on:
+            seen: set[int] = set()  # the batches that the script has got
+            yield from self._deal(seen, lambda: script.activity == before and not self.trains)
+            if script.activity != before or self.trains:
+                self._epoch += 1
+                return
+            script.put_back([], untrained=True)
+            rest = [samples for index, samples in enumerate(self._batches(self._epoch)) if index not in seen]
+            for batch in load(self._loader, rest):
+                yield batch
+                if script.activity != before:  # the script trains after all: it had only skipped some batches
+                    break
+            goes_on = script.activity != before
+
+    def _deal(self, seen: set[int], unused: Callable[[], bool]) -> Iterator[Any]:
+        """Yield the epoch's batches for this learner. End early if the script does not train with them."""
+        script, engine, dataset = self._script, self._script.engine, self._dataset()
+        if script.late and script.checkpoints.ignored:  # the script resumes a checkpoint: begin with the run's epoch
+            unit = engine.next_unit(dataset, 1)
+            if unit is not None:
+                self._epoch = unit[0]
+                engine.participant.units.waiting.appendleft(unit)
+        unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle
+        if script.late or self._has_share():  # the run had begun before this learner joined
+            if unit is not None:
+                engine.participant.units.waiting.appendleft(unit)
+                unit = None
+            yield from self._untrained_batches(MAX_UNTRAINED, seen)
+        elif unit is None and not script.equal_parts:
+            yield from self._untrained_batches(1, seen)
+        while unit is not None or not (self._has_share() or (seen and unused())):
+            unit = unit or self._wait_for_unit(dataset)
+            if unit is None:
+                break
+            for batch in self._load(self._drawing(dataset, unit)):
+                begun, rejoins = self._drawn.units[0]
+                if script.equal_parts and begun[0] != self._epoch:
+                    if seen and unused():  # a script that only reads must get the batches of one epoch
+                        return
+                    self._epoch = begun[0]
+                self._drawn.units.popleft()
+                if rejoins == script.rejoins:  # otherwise the learner has joined again, and lost the unit
+                    seen.add(begun[1])
+                    engine.participant.units.begin(begun)
+                    self._count(self._size(begun), batch)
+                    yield batch
+                    if self._has_share() or (len(seen) >= UNUSED and unused()):
+                        return
+            unit = None
+        if not seen:  # the run is over
+            yield from self._untrained_batches(1, seen)
+
+    def _wait_for_unit(self, dataset: Dataset) -> UnitId | None:
+        """Return the next unit; None at the end of the pass or of the run."""
+        engine = self._script.engine
+        unit = engine.next_unit(dataset, 1, self._until)
+        if unit is None and self._script.equal_parts:  # this was the answer to an earlier request for only one epoch
+            unit = engine.next_unit(dataset, 1, None)
+        return unit
+
+    def _drawing(self, dataset: Dataset, first: UnitId) -> Callable[[], Any]:
+        """Return a function for `Drawn.draw`. The function draws the unit `first`, and then further free units."""
+        units = [first]
+
+        def draw() -> Any:
+            unit = units.pop() if units else self._script.engine.unit_in_advance(dataset, self._until)
+            return None if unit is None else ((unit, self._script.rejoins), self._samples_of(unit))
+
+        return draw
+
+    def _load(self, draw: Any) -> Iterator[Any]:
+        """Yield the batches that `draw` returns, as the user's DataLoader would load them."""
+        if self._inner is None:
+            self._inner = load(self._loader, self._drawn)
+        self._drawn.draw = draw
+        self._drawn.units.clear()
+        finished = False
+        try:
+            yield from self._inner
+            finished = True
+        finally:
+            if not finished:  # the script has left its loop
+                script = self._script
+                self._holds = script.equal_parts and script.activity == self._activity  # as with next(iter(loader))
+                ahead = [unit for unit, rejoins in self._drawn.units if rejoins == script.rejoins]
+                script.put_back(ahead, holds=self._holds)
+
+    def _untrained_batches(self, batches: int, seen: set[int]) -> Iterator[Any]:
+        """Yield a batch, and ignore optimizer steps on it. For a late learner, yield more until the script tries a step.
+
+        `batches`: the largest number of such batches. A learner that joins late still begins with the first epoch. In
+        each epoch that is over, it gets only such batches. So the script's variables and schedules are right, and code
+        after its loop finds a last batch.
+        """
+        order = self._batches(self._epoch)
+        with self._script.ignoring_steps():
+            for index, samples in enumerate(order[:batches]):
+                seen.add(index)
+                self._got = self._got[0] + 1, self._got[1] + self._size((self._epoch, index))
+                yield from load(self._loader, [samples])
+                if not self._script.late:
+                    break
+
+    def _dataset(self) -> Dataset:
+        loader = self._loader
+        plain = type(loader.batch_sampler) is BatchSampler and loader.batch_size
+        size = int(loader.batch_size or 1) if plain else 1
+        samples = len(loader.sampler) if plain and not loader.drop_last else len(loader) * size  # type: ignore[arg-type]
+        if self._check is None:
+            self._check = self._order.checksum()
+        return Dataset(samples, size, self._script.epochs, torch.initial_seed() % 2**31, self._check)
+
+    def _size(self, unit: UnitId) -> int:
+        samples = self._samples_of(unit)
+        return len(samples) if isinstance(samples, (list, tuple)) else 1
+
+    def _batches(self, epoch: int) -> list[Any]:
+        return self._order.batches(self._script.engine.participant.units.seed, epoch)
+
+    def _samples_of(self, unit: UnitId) -> Any:
+        return self.samples(unit, self._script.engine.participant.units.seed)
+
+    def samples(self, unit: UnitId, seed: int) -> Any:
+        """Return the samples of a unit. They are the same on all learners that use this seed."""
+        found = self._order.batches(seed, unit[0])
+        return found[unit[1] % len(found)]
+
+
+class Drawn:
+    """The sampler of DealtLoader's inner DataLoader. `units`: the drawn units whose batches were not yielded yet."""
+
+    def __init__(self) -> None:
+        self.units: deque[tuple[UnitId, int]] = deque()  # (unit, `rejoins` when it was drawn)
+        self.draw: Any = None  # a function that returns the next (unit, its samples), or None if there is none for now
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        found = self.draw()
+        if found is None:
+            raise StopIteration
+        self.units.append(found[0])
+        return found[1]
