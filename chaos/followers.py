@@ -1,7 +1,8 @@
 """Three processes follow a run. The coordinator, the synchronizer, the follower that downloads and another follower are
-killed in a seeded order. Some seeds also kill the whole run, and resume it at another address.
+killed in a seeded order. Some seeds also kill the whole run, and resume it at another address. In between,
+one process is suspended for a while, and the script of the follower that downloads hangs for ever.
 
-No follower may fail. After each kill, all must catch up over one connection. Each version that they load must equal the
+No follower may fail. After each fault, all must catch up over one connection. Each version that they load must equal the
 learner's in every bit, and they must end with the run's result.
 """
 
@@ -22,6 +23,7 @@ from safetensors.torch import load_file
 import plesio
 from chaos.driver import Row
 from chaos.followed_script import WIDTH, build, fingerprint, read_versions
+from chaos.hanging import ask_to_hang, hang_if_asked, wait_for_hang
 from chaos.processes import connections_to
 from chaos.run_processes import Command
 from chaos.waiting import wait_for
@@ -45,7 +47,9 @@ def follow(source: str, token: str, log: Path, lossless: bool) -> None:
     model = build().eval()
     with plesio.follow(source, model, token=token) as weights, log.open("a", buffering=1) as file:
         while not weights.finished:
-            assert model(torch.ones(1, WIDTH)).isfinite().all()
+            with weights.pinned():
+                assert model(torch.ones(1, WIDTH)).isfinite().all()
+                hang_if_asked(log.with_suffix(".hang"))
             weights.wait(0.1)
             if weights.update() and (lossless or "snapshot" not in weights._label.id):  # snapshots lack a codec's error
                 file.write(f"{weights.lineage} {weights.version} {fingerprint(model.state_dict())}\n")
@@ -81,14 +85,24 @@ class FollowerGroup:
         self.catch_up()  # without the help of a new process
         self.start(log)
 
-    def catch_up(self, lineage: int = 0) -> int:
+    def hang_downloader(self, seed: int) -> None:
+        """Let the script of the follower that downloads hang. The others must get new versions before it is replaced."""
+        [log] = self.connected()
+        ask_to_hang(log.with_suffix(".hang"), seed)
+        wait_for_hang(log.with_suffix(".hang"))
+        self.catch_up(hung=log)
+        self.processes.pop(log).kill()
+        self.start(log)
+
+    def catch_up(self, lineage: int = 0, hung: Path | None = None) -> int:
         """Wait until all followers have a version that is not made yet, in `lineage` or later. Return its lineage."""
         wait_for(lambda: max(read_versions(self.folder / "versions"))[0] >= lineage, "the learner goes on")
         lineage, number = max(read_versions(self.folder / "versions"))
 
         def arrived() -> bool:
             assert all(process.is_alive() for process in self.processes.values()), "a follower has ended"
-            return all(max(read_versions(log), default=(0, 0)) > (lineage, number + 3) for log in self.processes)
+            newest = (max(read_versions(log), default=(0, 0)) for log in self.processes if log != hung)
+            return min(newest) > (lineage, number + 3)
 
         wait_for(arrived, f"all followers pass version {number} of lineage {lineage}")
         wait_for(lambda: len(self.connected()) == 1, "the followers have exactly one connection", 10.0)
@@ -101,8 +115,8 @@ class FollowerGroup:
 
 def run(seed: int, folder: Path) -> Row:
     chance, (strategy, codec), resumes = random.Random(seed), SETTINGS[seed % len(SETTINGS)], seed % 4 == 0
-    kills = ["coordinator", "synchronizer", "downloader", "follower", *["run"] * resumes]
-    chance.shuffle(kills)
+    faults = ["coordinator", "synchronizer", "downloader", "follower", "hang", "suspend", *["run"] * resumes]
+    chance.shuffle(faults)
     group, mark, seconds = FollowerGroup(folder, seed % 2 == 0, codec == "none"), f"followed-{os.getpid()}-{seed}", []
     words = ["run", "--name", "r", "--learners", "1", "--strategy", strategy, "--codec", codec]
     command = Command(mark, [*words, "-m", "chaos.followed_script", "0.04"], folder, {})
@@ -113,12 +127,21 @@ def run(seed: int, folder: Path) -> Row:
         for number in range(FOLLOWERS):
             group.start(folder / f"follower-{number}")
         lineage = group.catch_up()
-        for victim in kills:
+        for victim in faults:
             time.sleep(chance.uniform(0.0, 0.4))
             began_s = time.monotonic()
             if victim == "run":
                 command.kill_all()
                 command = Command(mark, ["resume", "runs/r"], folder, {})
+            elif victim == "hang":
+                group.hang_downloader(seed)
+            elif victim == "suspend":
+                downloader = group.processes[group.connected()[0]].pid
+                assert downloader is not None
+                pid = chance.choice([downloader, *map(command.wait_for_process, ("coordinator", "synchronizer"))])
+                os.kill(pid, signal.SIGSTOP)
+                time.sleep(chance.uniform(1.0, 3.0))
+                os.kill(pid, signal.SIGCONT)
             elif victim in ("downloader", "follower"):
                 group.replace(victim == "downloader")
             else:
@@ -128,7 +151,7 @@ def run(seed: int, folder: Path) -> Row:
         (folder / "end").touch()
         assert command.end() == 0, command.errors.read_text()
         wait_for(lambda: all(p.exitcode == 0 for p in group.processes.values()), "all followers end well", 30.0)
-    return {"strategy": strategy, "codec": codec, "kills": kills, "caught_up_s": seconds, **_verdict(group)}
+    return {"strategy": strategy, "codec": codec, "faults": faults, "caught_up_s": seconds, **_verdict(group)}
 
 
 def _verdict(group: FollowerGroup) -> Row:

@@ -40,7 +40,7 @@ class InjectionRecord(msgspec.Struct, kw_only=True):
 class RunUnderTest:
     """A training run with the learners that join it. Owns the commands, the relays and the event watcher."""
 
-    def __init__(self, folder: Path, mark: str, port: int, strategy: str) -> None:
+    def __init__(self, folder: Path, mark: str, port: int, strategy: str, learners: int = LEARNERS) -> None:
         self.folder = folder
         self.mark = mark
         self.port = port
@@ -54,7 +54,7 @@ class RunUnderTest:
         self.tokens = training_script.SAMPLES * training_script.SETTINGS[strategy][0]
         self.script = [training_script.__file__, strategy]
         settings = ["--strategy", strategy, "--codec", "int8", "--every", "10", "--start-rounds", "30"]
-        self.main = self._start_main("run", ["--name", "r", "--learners", str(LEARNERS), *settings, *self.script])
+        self.main = self._start_main("run", ["--name", "r", "--learners", str(learners), *settings, *self.script])
 
     def _start_main(self, verb: str, words: list[str]) -> Command:
         address = ["--json", "--listen", f"127.0.0.1:{self.port}", "--token-file", str(self.folder / "secret")]

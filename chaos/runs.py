@@ -7,7 +7,7 @@ state; newcomer that restarts twice; stale generation comes back (a suspended le
 Seeds 0 to 3 inject each once; so do 4 to 7, ... Near the end of every run, one learner's script also hangs for ever.
 
 Afterwards every unit of data must be applied exactly once, no version may be committed twice, and no process may still
-run. The held-out loss must be within 5 % of the loss of a run without faults.
+run. The held-out loss must be within 5 % of the loss of a run without faults that has as many learners.
 """
 
 from __future__ import annotations
@@ -32,18 +32,15 @@ ATTEMPTS = 3  # if a fault comes too late, repeat the schedule, but run it at mo
 
 
 def run(seed: int, folder: Path, earlier: list[Row]) -> Iterator[Row]:
-    """Run the schedule of a seed. First train without faults, if `earlier` has no run without faults for this strategy."""
+    """Run the schedule of a seed. First train its twin without faults, unless `earlier` has this twin."""
     plan = schedule(seed)
-    undisturbed = [row for row in earlier if row["seed"] == UNDISTURBED and row.get("strategy") == plan.strategy]
+    twin = FaultSchedule(UNDISTURBED, plan.strategy, (), plan.learners + plan.newcomers)
+    key = twin.seed, twin.strategy, twin.learners
+    undisturbed = [row for row in earlier if (row["seed"], row.get("strategy"), row.get("learners")) == key]
     if not undisturbed:
-        undisturbed = [run_undisturbed(plan.strategy, folder)]
+        undisturbed = [perform(twin, None, folder)]
         yield undisturbed[0]
     yield perform(plan, undisturbed[0]["loss"], folder)
-
-
-def run_undisturbed(strategy: str, folder: Path) -> Row:
-    """Train without faults, and return the row for the result file."""
-    return perform(FaultSchedule(UNDISTURBED, strategy, ()), None, folder)
 
 
 def perform(plan: FaultSchedule, undisturbed_loss: float | None, folder: Path) -> Row:
@@ -67,7 +64,7 @@ def perform(plan: FaultSchedule, undisturbed_loss: float | None, folder: Path) -
 def attempt_once(plan: FaultSchedule, undisturbed_loss: float | None, folder: Path) -> tuple[Row, str]:
     """Run a schedule once. Return its row, and a message about the fault that came too late; '' if none did."""
     mark = f"chaos-{folder.name}-{time.time_ns()}"
-    target = RunUnderTest(folder, mark, free_port(), plan.strategy)
+    target = RunUnderTest(folder, mark, free_port(), plan.strategy, plan.learners)
     injected: list[InjectionRecord] = []
     problems: list[str] = []
     missed_fault = ""
@@ -96,8 +93,8 @@ def attempt_once(plan: FaultSchedule, undisturbed_loss: float | None, folder: Pa
     elif undisturbed_loss is not None and abs(loss / undisturbed_loss - 1) > TOLERANCE:
         problems.append(f"the held-out loss {loss:.4f} is not within 5 % of {undisturbed_loss:.4f}, without faults")
     faults = [{"kind": x.kind, "what": x.what, "recovery_s": run_verdict.recovery_s(events, x)} for x in injected]
-    row = {"seed": plan.seed, "strategy": plan.strategy, "faults": faults, "problems": problems}
-    return {**row, "loss": loss, "undisturbed_loss": undisturbed_loss}, missed_fault
+    row = {"seed": plan.seed, "strategy": plan.strategy, "learners": plan.learners + plan.newcomers, "faults": faults}
+    return {**row, "problems": problems, "loss": loss, "undisturbed_loss": undisturbed_loss}, missed_fault
 
 
 def wrong_exits(target: RunUnderTest) -> list[str]:

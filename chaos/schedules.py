@@ -53,6 +53,12 @@ class FaultSchedule(msgspec.Struct, frozen=True):
     seed: int
     strategy: str
     faults: tuple[PlannedFault, ...]
+    learners: int = LEARNERS  # at the start
+
+    @property
+    def newcomers(self) -> int:
+        """How many learners join early in the run, and stay. With more learners, the same data make fewer rounds."""
+        return sum(fault.kind.startswith("newcomer") or fault.way in ("process", "replaced") for fault in self.faults)
 
 
 def schedule(seed: int) -> FaultSchedule:

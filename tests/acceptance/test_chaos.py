@@ -7,19 +7,16 @@ from pathlib import Path
 import pytest
 
 from chaos import all_together, followers, locks, messages, runs, tasks, training_script
+from chaos.driver import Row
 from chaos.schedules import KINDS, schedule
 
 RUNS = range(4)
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> float:
-    """The held-out loss of a run without faults."""
-    row = runs.run_undisturbed("decoupled", tmp_path_factory.mktemp("undisturbed"))
-    assert row["outcome"] == "passed", row
-    loss: float = row["loss"]
-    assert loss < 0.5 * training_script.loss_of(None), "the model does not learn"
-    return loss
+def rows() -> list[Row]:
+    """The results of this process's runs so far, so that schedules share their twins without faults."""
+    return []
 
 
 def test_the_schedules_hold_every_kind_of_fault() -> None:
@@ -28,11 +25,11 @@ def test_the_schedules_hold_every_kind_of_fault() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", RUNS)
-def test_a_run_loses_and_repeats_nothing_whatever_dies(seed: int, undisturbed: float, tmp_path: Path) -> None:
-    plan = schedule(seed)
-    assert plan.strategy == "decoupled", "the undisturbed run has this strategy"
-    row = runs.perform(plan, undisturbed, tmp_path)
-    assert row["outcome"] == "passed", row
+def test_a_run_loses_and_repeats_nothing_whatever_dies(seed: int, rows: list[Row], tmp_path: Path) -> None:
+    for row in runs.run(seed, tmp_path, rows):
+        assert row["outcome"] == "passed", row
+        assert row["loss"] < 0.5 * training_script.loss_of(None), "the model does not learn"
+        rows.append(row)
 
 
 @pytest.mark.slow

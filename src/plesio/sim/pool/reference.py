@@ -57,7 +57,7 @@ class PoolReference:
         self.order = 0
         self.now_s = self.latest_s = 0.0
         self.fold = DurablePool()
-        self.copies = 0
+        self.copies: set[int] = set()  # the tasks that had a second copy after the last stimulus
         self.counted: Counter[str] = Counter()  # how many facts of each class were committed
 
     def committed(self, now_s: float, facts: list[f.AnyFact]) -> None:
@@ -102,11 +102,17 @@ class PoolReference:
             able = [slot for slot in idle if slot.offers(ready.requires) and slot.node not in failed]
             able = [slot for slot in able if self._has_resources(slot.name, head.recipe)]
             assert not able, f"task {head.id} waits while {able[0].name} is idle"
-        hung = {id for slot in volatile.slots.values() if volatile.ticked_s - slot.progress_s >= 30 for id in slot.tasks}
-        copies_now = len(volatile.copies.keys() - hung)  # the share does not limit the copies of hung tasks
-        most = int(len(volatile.slots) * state.policies.speculation.share)
-        assert copies_now <= max(most, self.copies), f"{copies_now} second copies on {len(volatile.slots)} slots"
-        self.copies = len(volatile.copies)
+        self._check_copies(state)
+
+    def _check_copies(self, state: PoolState) -> None:
+        """Check new second copies. Beyond the allowed share, only the one task in which a slot hangs may get a copy."""
+        volatile = state.volatile
+        stalled = (slot for slot in volatile.slots.values() if volatile.ticked_s - slot.progress_s >= 30)
+        new = volatile.copies.keys() - self.copies
+        of_hung = new & {next(iter(slot.tasks), None) for slot in stalled}
+        count, most = len(volatile.copies) - len(of_hung), int(len(volatile.slots) * state.policies.speculation.share)
+        assert new == of_hung or count <= most, f"{count} second copies on {len(volatile.slots)} slots"
+        self.copies = set(volatile.copies)
 
     def compare(self, state: DurablePool) -> None:
         """Check that the committed facts, applied in order, give this state."""
