@@ -1,6 +1,7 @@
-"""Measure what 50 followers cost a run, and how far a follower is behind over a link of 20 Mbit/s.
+"""Measure what 1 and 50 followers cost a run, and how far a follower is behind over a link of 20 Mbit/s.
 
-One learner trains a model of 3.3M float32 parameters. Periods without followers and with 50 follower processes take turns.
+One learner trains a model of 3.3M float32 parameters. Periods with 0, 1 and 50 follower processes take turns. The run has one
+core, and the followers have the others, because real followers have other machines.
 The slow link is a relay that pauses after each piece, so its real speed is a little lower. The lag is sampled from the end
 of the follower's first download. Name `cost` or `lag` to measure only this part. Writes benchmarks/results/follow.json.
 """
@@ -30,8 +31,11 @@ from chaos.waiting import free_port, wait_for
 
 ROOT = Path(__file__).parents[1]
 WIDTH, STEP_S = 97_000, 0.35
-FOLLOWERS, TURNS, VERSIONS, LAG_VERSIONS = 50, 2, 6, 22
+FOLLOWERS, TURNS, VERSIONS, LAG_VERSIONS = 50, 3, 6, 22
 BYTES_PER_S = 20e6 / 8
+# (codec, steps in a version). Without a codec, a version has 13 MB: 4 steps are too short for the link, and 24 are not.
+CASES = {"cost": [("int4", 4), ("none", 4)], "lag": [("int4", 4), ("none", 4), ("none", 24)]}
+CORES = sorted(os.sched_getaffinity(0))
 
 
 def build() -> nn.Module:
@@ -40,7 +44,6 @@ def build() -> nn.Module:
 
 def follow(run_dir: Path, versions: Any, index: int) -> None:
     torch.set_num_threads(1)
-    os.nice(19)  # real followers have other machines, and do not take the run's cores
     for version in plesio.follow(run_dir, build()):
         versions[index] = version
 
@@ -64,19 +67,17 @@ def period(command: Command, events: EventWatcher) -> list[dict[str, float]]:
 
 
 def cost(command: Command, events: EventWatcher, run_dir: Path, port: int) -> dict[str, Any]:
-    rows: dict[str, list[dict[str, float]]] = {"alone": [], "followed": []}
+    counts = {"alone": 0, "one follower": 1, f"{FOLLOWERS} followers": FOLLOWERS}
+    rows: dict[str, list[dict[str, float]]] = {case: [] for case in counts}
     connections = []
-    for _ in range(TURNS):
-        rows["alone"] += period(command, events)
-        versions = forker().RawArray("q", FOLLOWERS)
-        processes = [
-            forker().Process(target=follow, args=(run_dir, versions, i), daemon=True) for i in range(FOLLOWERS)
-        ]
+    for case, count in list(counts.items()) * TURNS:
+        versions = forker().RawArray("q", count)
+        processes = [forker().Process(target=follow, args=(run_dir, versions, i), daemon=True) for i in range(count)]
         for process in processes:
             process.start()
-        wait_for(lambda versions=versions: min(versions), "all followers have weights")
-        rows["followed"] += period(command, events)
-        assert min(versions) >= newest(events) - 1, "a follower is behind"
+        wait_for(lambda versions=versions: all(versions), "all followers have weights")
+        rows[case] += period(command, events)
+        assert all(version >= newest(events) - 1 for version in versions), "a follower is behind"
         connections.append(sum(connections_to(process.pid, port) for process in processes))
         for process in processes:
             process.kill()
@@ -102,14 +103,14 @@ def lag(events: EventWatcher, run_dir: Path, port: int) -> dict[str, Any]:
     return {"first_download_s": round(first_s, 1), "most_behind_during_each_version": behind}
 
 
-def measure(part: str, codec: str) -> dict[str, Any]:
+def measure(part: str, codec: str, every: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         port, run_dir = free_port(), Path(folder, "runs/r")
-        words = (
-            f"run --name r --learners 1 --every 4 --start-rounds 0 --codec {codec} --listen 127.0.0.1:{port}".split()
-        )
+        words = f"run --name r --learners 1 --every {every} --start-rounds 0 --codec {codec} --listen 127.0.0.1:{port}"
         script = [str(ROOT / "tests/scripts/paced.py"), str(STEP_S), str(WIDTH)]
-        command, events = Command(f"bench-{port}", words + script, Path(folder), {}), EventWatcher(run_dir)
+        os.sched_setaffinity(0, CORES[:1])  # child processes inherit their cores
+        command, events = Command(f"bench-{port}", words.split() + script, Path(folder), {}), EventWatcher(run_dir)
+        os.sched_setaffinity(0, CORES[1:])
         try:
             wait_for(lambda: newest(events), "the first round")
             return cost(command, events, run_dir, port + 1) if part == "cost" else lag(events, run_dir, port + 1)
@@ -122,7 +123,9 @@ def main() -> None:
     path = ROOT / "benchmarks/results/follow.json"
     result = {**(json.loads(path.read_text()) if path.exists() else {}), "what": __doc__.partition("\n")[0]}
     for part in sys.argv[1:] or ("cost", "lag"):
-        result[part] = {**{codec: measure(part, codec) for codec in ("int4", "none")}, **provenance()}
+        cases = {f"{codec}, every {every}": measure(part, codec, every) for codec, every in CASES[part]}
+        os.sched_setaffinity(0, CORES)
+        result[part] = cases | provenance()
     write_results(path, result)
     print(json.dumps(result))
 
