@@ -1,7 +1,7 @@
 """Measure what 1 and 50 followers cost a run, and how far a follower is behind over a link of 20 Mbit/s.
 
-One learner trains a model of 3.3M float32 parameters. Periods with 0, 1 and 50 follower processes take turns. The run has one
-core, and the followers have the others, because real followers have other machines.
+One learner trains a model of 3.3M float32 parameters. Periods with 0, 1 and 50 follower processes take turns.
+The run has one core, and the followers have the others, because real followers have other machines.
 The slow link is a relay that pauses after each piece, so its real speed is a little lower. The lag is sampled from the end
 of the follower's first download. Name `cost` or `lag` to measure only this part. Writes benchmarks/results/follow.json.
 """

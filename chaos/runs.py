@@ -8,6 +8,7 @@ Seeds 0 to 3 inject each once; so do 4 to 7, ... Near the end of every run, one 
 
 Afterwards every unit of data must be applied exactly once, no version may be committed twice, and no process may still
 run. The held-out loss must be within 5 % of the loss of a run without faults that has as many learners.
+If a learner joins, this loss is interpolated between two such runs, by the mean number of learners in a round.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
+
 from chaos import run_verdict, training_script
 from chaos.driver import Row
 from chaos.injector import FaultMissed, InjectionRecord, RunUnderTest
@@ -25,6 +28,8 @@ from chaos.run_processes import MARK
 from chaos.schedules import FaultSchedule, schedule
 from chaos.waiting import Hung, free_port, wait_for
 from plesio.training.reports.events import read_events
+from plesio.training.reports.history import fold
+from plesio.training.reports.summary import summarise
 
 UNDISTURBED = -1  # in the result file, a run without faults has this number as its seed
 TOLERANCE = 0.05  # allowed relative difference between the held-out losses with and without faults
@@ -32,27 +37,33 @@ ATTEMPTS = 3  # if a fault comes too late, repeat the schedule, but run it at mo
 
 
 def run(seed: int, folder: Path, earlier: list[Row]) -> Iterator[Row]:
-    """Run the schedule of a seed. First train its twin without faults, unless `earlier` has this twin."""
-    plan = schedule(seed)
-    twin = FaultSchedule(UNDISTURBED, plan.strategy, (), plan.learners + plan.newcomers)
-    key = twin.seed, twin.strategy, twin.learners
-    undisturbed = [row for row in earlier if (row["seed"], row.get("strategy"), row.get("learners")) == key]
-    if not undisturbed:
-        undisturbed = [perform(twin, None, folder)]
-        yield undisturbed[0]
-    yield perform(plan, undisturbed[0]["loss"], folder)
+    """Run the schedule of a seed. First train its twins without faults, unless `earlier` has them."""
+    plan, twins = schedule(seed), []
+    for learners in sorted({plan.learners, plan.learners + plan.newcomers}):
+        key = UNDISTURBED, plan.strategy, learners
+        twin = next((row for row in earlier if (row["seed"], row.get("strategy"), row.get("learners")) == key), None)
+        if twin is None:
+            yield (twin := perform(FaultSchedule(UNDISTURBED, plan.strategy, (), learners), [], folder / str(learners)))
+        twins.append(twin)
+    yield perform(plan, twins, folder)
 
 
-def perform(plan: FaultSchedule, undisturbed_loss: float | None, folder: Path) -> Row:
+def expected_loss(twins: list[Row], participants: float) -> float:
+    """Return the loss of a run without faults that has this mean number of learners in a round. Never extrapolates."""
+    points = np.array(sorted((twin["participants"], twin["loss"]) for twin in twins))
+    return float(np.interp(participants, points[:, 0], points[:, 1]))
+
+
+def perform(plan: FaultSchedule, twins: list[Row], folder: Path) -> Row:
     """Run a schedule, and repeat it when a fault came too late. Return its row for the result file.
 
-    `undisturbed_loss`: the loss to compare with; None for the undisturbed run itself.
+    `twins`: the rows of the runs without faults to compare with; none for such a run itself.
     """
     missed: list[str] = []
     for attempt in range(ATTEMPTS):
         attempt_folder = folder / f"run-{plan.seed}-{attempt}"
         attempt_folder.mkdir(parents=True)
-        row, missed_fault = attempt_once(plan, undisturbed_loss, attempt_folder)
+        row, missed_fault = attempt_once(plan, twins, attempt_folder)
         if row["problems"] or not missed_fault:
             break  # a run that has shown a problem is not repeated, because the new result would hide it
         missed.append(missed_fault)
@@ -61,7 +72,7 @@ def perform(plan: FaultSchedule, undisturbed_loss: float | None, folder: Path) -
     return {**row, "outcome": "failed" if row["problems"] else "passed", "missed": missed}
 
 
-def attempt_once(plan: FaultSchedule, undisturbed_loss: float | None, folder: Path) -> tuple[Row, str]:
+def attempt_once(plan: FaultSchedule, twins: list[Row], folder: Path) -> tuple[Row, str]:
     """Run a schedule once. Return its row, and a message about the fault that came too late; '' if none did."""
     mark = f"chaos-{folder.name}-{time.time_ns()}"
     target = RunUnderTest(folder, mark, free_port(), plan.strategy, plan.learners)
@@ -88,13 +99,15 @@ def attempt_once(plan: FaultSchedule, undisturbed_loss: float | None, folder: Pa
     problems += run_verdict.problems(target.run_dir) + run_verdict.unrecorded_deaths(events, injected)
     model = target.run_dir / "model.safetensors"
     loss = training_script.loss_of(model) if model.exists() else None
+    participants = summarise(fold(events), [])["effective_participants"]["mean"]
+    undisturbed_loss = expected_loss(twins, participants) if twins and loss is not None else None
     if loss is None:
         problems.append("the run left no model")
     elif undisturbed_loss is not None and abs(loss / undisturbed_loss - 1) > TOLERANCE:
         problems.append(f"the held-out loss {loss:.4f} is not within 5 % of {undisturbed_loss:.4f}, without faults")
     faults = [{"kind": x.kind, "what": x.what, "recovery_s": run_verdict.recovery_s(events, x)} for x in injected]
-    row = {"seed": plan.seed, "strategy": plan.strategy, "learners": plan.learners + plan.newcomers, "faults": faults}
-    return {**row, "problems": problems, "loss": loss, "undisturbed_loss": undisturbed_loss}, missed_fault
+    row = {"seed": plan.seed, "strategy": plan.strategy, "learners": plan.learners, "participants": participants}
+    return {**row, "faults": faults, "problems": problems, "loss": loss, "undisturbed_loss": undisturbed_loss}, missed_fault
 
 
 def wrong_exits(target: RunUnderTest) -> list[str]:
