@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -74,6 +75,19 @@ def test_lightning_validates_one_model_and_saves_it_once(tmp_path: Path) -> None
     first, second = train(tmp_path, "real/lightning_digits.py", "--max-epochs", "2", strategy="sync")
     assert first.splitlines()[-1] == second.splitlines()[-1] and "val_acc" in first
     assert len(list(tmp_path.glob("lightning_logs/*/checkpoints/*.ckpt"))) == 1
+
+
+@pytest.mark.slow
+def test_lightning_divides_a_limit_of_batches_so_that_its_schedule_ends_with_the_run(tmp_path: Path) -> None:
+    outputs = train(tmp_path, "counted_lightning.py", "limit", strategy="sync")
+    assert all("steps [6, 6, 6, 6], validations 4" in output for output in outputs), outputs
+    assert 36 < max(map(int, re.findall(r"schedule at (\d+)", "".join(outputs)))) <= 48  # in the last epoch of 12 batches
+
+
+@pytest.mark.slow
+def test_lightning_validates_with_several_loaders_and_a_restarted_learner_skips_past_epochs(tmp_path: Path) -> None:
+    first, second = train(tmp_path, "counted_lightning.py", "dict", "kill", strategy="localsgd(every=1)")
+    assert "steps [6, 6, 6, 6], validations 4" in first and "steps [0, 0, " in second
 
 
 @pytest.mark.slow

@@ -5,10 +5,13 @@ from __future__ import annotations
 import importlib
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from operator import length_hint
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
 from plesio.training.prepared.schedules import set_scale
@@ -42,6 +45,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._set_rank()
         self._loaders: list[EpochLoader] = []
+        self._missed_steps = 0  # how many steps each learner had taken when this one joined
+        self._ignoring = ExitStack()
 
     def _set_rank(self) -> None:
         """Tell Lightning which process this is. Its process 0 saves and logs; see Run.first."""
@@ -71,6 +76,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             raise UserError("trainer.fit() was called twice, but a learner can train only once in a run")
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
+        self._missed_steps = self.run.step
         for config in self.lr_scheduler_configs:
             if config.interval == "epoch":
                 set_scale(config.scheduler, None)
@@ -89,8 +95,23 @@ class PlesioStrategy(SingleDeviceStrategy):
         assert self.lightning_module is not None
         if self.run.alone or not self.lightning_module.trainer.training:
             return dataloader
-        self._loaders.append(EpochLoader(dataloader, self.run))
+        self._loaders.append(EpochLoader(dataloader, self.run, self._equal_part))
         return self._loaders[-1]
+
+    def _equal_part(self) -> int | None:
+        """Return how many batches this learner trains in this epoch; None if its only loader decides that.
+
+        With several loaders, a stream or `limit_train_batches`, Lightning counts batches. Then learners take equal parts.
+        """
+        trainer, script, loader = self.lightning_module.trainer, self.run.script, self._loaders[0]
+        batches, accumulated = trainer.num_training_batches, trainer.accumulate_grad_batches
+        if script is None or not 0 < batches < math.inf:
+            return None
+        if len(self._loaders) == 1 and not isinstance(loader.dataset, IterableDataset) and batches == length_hint(loader):
+            return None
+        share = -(-batches // script.learners)
+        steps_left = (trainer.current_epoch + 1) * -(-share // accumulated) - self._missed_steps
+        return int(max(0, min(share, steps_left * accumulated)))
 
     def pre_backward(self, closure_loss: Any) -> None:
         if not self.lightning_module.automatic_optimization:  # else the run gets the loss from the optimizer's closure
@@ -106,7 +127,10 @@ class PlesioStrategy(SingleDeviceStrategy):
             return
         self._set_rank()
         trainer = self.lightning_module.trainer
-        if all(loader.at_end() for loader in self._loaders):
+        self._ignoring.close()
+        if (batches := self._equal_part()) == 0:  # the epoch was over before this learner joined
+            self._ignoring.enter_context(script.ignoring_steps())
+        if all(loader.at_end() for loader in self._loaders) if batches is None else batch_idx + 1 >= batches:
             trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
         if isinstance(trainer.val_check_interval, float) and trainer.val_check_batch is not None:
             share = trainer.num_training_batches / script.learners
@@ -125,6 +149,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             self.run.script.engine.participant.report_loss(float(loss), 0.0)
 
     def on_train_end(self) -> None:
+        self._ignoring.close()
         self._complete_epoch()
         if self.run.script is not None:
             self.run.script.engine.settle()
@@ -140,8 +165,9 @@ class EpochLoader:
     Lightning ends an epoch after this learner's last batch. So `complete` then waits for the batches of the others.
     """
 
-    def __init__(self, loader: Any, run: Run) -> None:
+    def __init__(self, loader: Any, run: Run, equal_part: Callable[[], int | None]) -> None:
         self._loader = loader
+        self._equal_part = equal_part
         self._run = run
         self._divided: Any = None
         self._pass: Any = None  # the iterator over the batches of the epoch under way
@@ -155,8 +181,14 @@ class EpochLoader:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
+        batches, script = self._equal_part(), self._run.script
+        if batches == 0:
+            yield from self._loader
+            return
         if self._divided is None:
             self._divided = self._run.prepare(self._loader)
+        if batches is not None and script is not None:
+            script.use_equal_parts("lets Lightning count its batches", skips_missed=True)
         self.complete()
         for _ in range(1 + self._again):
             self._again = False

@@ -1,6 +1,6 @@
 # run: plesio run --learners 2 --name r FILE
 # exit: 2
-# prints: ...run.log(error=...) needs a number, but got a Tensor...
+# prints: ...log(error=...) needs a number, but got a Tensor...
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset

@@ -24,7 +24,7 @@ def to_number(name: str, value: Any) -> float:
     try:
         return float(value.detach() if hasattr(value, "detach") else value)
     except (TypeError, ValueError, RuntimeError) as error:
-        raise UserError(f"run.log({name}=...) needs a number, but got a {type(value).__name__}: {error}") from error
+        raise UserError(f"log({name}=...) needs a number, but got a {type(value).__name__}: {error}") from error
 
 
 class LoggedValues:

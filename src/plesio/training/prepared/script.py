@@ -218,12 +218,16 @@ class PreparedScript:
                 self.between_passes = True
                 self.engine.meter.phase = "between epochs"
 
-    def use_equal_parts(self, reason: str) -> None:
-        """Give this learner `len(loader)` batches in each pass from now on, and tell the user."""
+    def use_equal_parts(self, reason: str, *, skips_missed: bool = False) -> None:
+        """Give this learner `len(loader)` batches in each pass from now on, and tell the user.
+
+        `skips_missed`: whether a late learner is sure to skip the steps that the run has passed.
+        """
         if not self.equal_parts and self.engine.participant.first and self.learners > 1:
+            counters = "" if skips_missed else ". A restarted learner repeats steps that you count yourself; see `run.step`"
             print(
                 f"plesio: the script {reason}, so all learners take equally many steps; a fast learner does not take over "
-                "the steps of a slow or dead one",
+                f"the steps of a slow or dead one{counters}",
                 file=sys.stderr,
             )
         self.equal_parts = True

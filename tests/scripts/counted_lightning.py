@@ -1,0 +1,56 @@
+"""Train with Lightning, which counts 12 batches in each epoch. Argument: `dict` for two loaders, or `limit`.
+
+With `kill`, the second learner kills itself in the third epoch. The first one waits before its last step until it is back.
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import lightning
+import torch
+from torch.utils.data import DataLoader
+
+from chaos.waiting import wait_for
+from plesio.integrations.lightning import PlesioStrategy
+
+strategy = PlesioStrategy()
+run = strategy.run
+
+
+def loader(batches):
+    return DataLoader(torch.linspace(0, 1, batches).view(-1, 1), shuffle=True)
+
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+        self.steps, self.validations = [0] * 4, 0
+
+    def training_step(self, batch, index):
+        if "kill" in sys.argv and run.index == 1 and (self.current_epoch, index) == (2, 2) and not Path("killed").exists():
+            Path("killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        if "kill" in sys.argv and run.index == 0 and (self.current_epoch, index) == (3, 5):
+            events = Path("runs/run/events.jsonl")
+            wait_for(lambda: events.read_text().count('"MemberJoined","name":"learner-1"') > 1, "the other learner", 120)
+        self.steps[self.current_epoch] += not run.script.ignores_steps
+        return self.layer(sum(batch.values()) if isinstance(batch, dict) else batch).square().sum()
+
+    def validation_step(self, batch, index):
+        self.validations += 1
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.01)
+        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+model, limited = Model(), "limit" in sys.argv
+lightning.Trainer(
+    max_epochs=4, strategy=strategy, limit_train_batches=12 if limited else None, logger=False,
+    enable_checkpointing=False, enable_progress_bar=False, num_sanity_val_steps=0,
+).fit(model, loader(40) if limited else {"few": loader(5), "many": loader(12)}, loader(1))  # fmt: skip
+print(f"steps {model.steps}, validations {model.validations}, schedule at {model.lr_schedulers().last_epoch}")
