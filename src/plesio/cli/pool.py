@@ -8,6 +8,7 @@ from typing import Annotated, Optional
 
 import typer
 
+from plesio.cli import placers
 from plesio.cli.options import (
     POOL,
     AsJson,
@@ -27,7 +28,7 @@ from plesio.pool.core.options import DEFAULT_QUEUE
 
 LISTEN_HELP = (
     "HOST:PORT to listen on. With 0.0.0.0:7710, other machines can join. Default: 127.0.0.1:7710, or another port if "
-    "that is in use."
+    "that is in use. With --hosts or --ray, the default host is 0.0.0.0."
 )
 HTTP_HELP = (
     "[HOST:]PORT: also serve an HTTP and JSON interface, for programs in other languages. See docs/guides/http.md."
@@ -35,6 +36,7 @@ HTTP_HELP = (
 IMPORT_HELP = "A module to import once, before the worker joins; all its slots then have it. Repeat for more."
 NAME_HELP = "Name of this worker, unique in the pool. Default: made from the host's name."
 WORKERS_HELP = "How many tasks can run at once on this machine. Default: one per core."
+UP_WORKERS_HELP = f"{WORKERS_HELP} With --ray: none."
 TOKEN_HELP = "File with the pool's token; created if missing. Default: DIR/token."
 ORDER_HELP = "Which task runs next: aging (by priority, which rises while a task waits), priority or fifo."
 PLACEMENT_HELP = "Which worker gets a task: rate-aware, least-loaded or power-of-two."
@@ -57,7 +59,7 @@ SyncOption = Annotated[Sync, typer.Option(help=SYNC_HELP)]
 def up(
     listen: Annotated[Optional[str], typer.Option(help=LISTEN_HELP)] = None,
     folder: Annotated[Path, typer.Option("--dir", help="Folder for the pool's journal, token and logs.")] = POOL,
-    workers: Annotated[Optional[int], typer.Option(help=WORKERS_HELP, min=0)] = None,
+    workers: Annotated[Optional[int], typer.Option(help=UP_WORKERS_HELP, min=0)] = None,
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Tls = None,
     sync: SyncOption = Sync.normal,
@@ -66,6 +68,12 @@ def up(
     order: Annotated[str, typer.Option(help=ORDER_HELP)] = "aging",
     placement: Annotated[str, typer.Option(help=PLACEMENT_HELP)] = "rate-aware",
     http: Annotated[Optional[str], typer.Option(help=HTTP_HELP)] = None,
+    hosts: placers.Hosts = None,
+    ssh: placers.Ssh = None,
+    hosts_python: placers.HostsPython = None,
+    ray: placers.RayWorkers = None,
+    gpus_per_worker: placers.GpusPerWorker = 0.0,
+    worker_tls: placers.WorkerTls = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the pool's address as one JSON object.")] = False,
 ) -> None:
     """Start a pool that runs tasks, until Ctrl-C.
@@ -76,7 +84,8 @@ def up(
     """
     from plesio.cli.pool_processes import serve
 
-    serve(listen, folder, workers, token_file, tls, sync.value, memory_mb, tag, order, placement, http, as_json)
+    placing = placers.PlacerOptions(ray, gpus_per_worker, hosts, ssh, hosts_python, worker_tls)
+    serve(listen, folder, workers, token_file, tls, sync.value, memory_mb, tag, order, placement, http, as_json, placing)
 
 
 def worker(

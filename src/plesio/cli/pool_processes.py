@@ -16,6 +16,7 @@ from typing import Literal
 from plesio import extras, registry
 from plesio.cli.options import read_address, read_amounts, writing_to
 from plesio.cli.output import print_json, say
+from plesio.cli.placers import PlacerOptions
 from plesio.errors import PortInUse, UserError
 from plesio.pool.address import (
     HostSettings,
@@ -55,6 +56,7 @@ def serve(
     placement: str,
     http: str | None,
     as_json: bool,
+    placing: PlacerOptions,
 ) -> None:
     """Run a pool until Ctrl-C or SIGTERM. Raises UserError if an option is wrong or a pool already runs in the folder."""
     registry.ORDERS.check(order)
@@ -63,7 +65,8 @@ def serve(
     amounts = tuple(sorted(read_amounts(tags, "--tag").items()))
     http_address = None if http is None else _read_http(http)
     files = load(tls, serves=True).text if tls else ""
-    slots = usable_cores() if workers is None else workers
+    placer = placing.placer(address, bool(tls))
+    slots = (0 if placing.ray else usable_cores()) if workers is None else workers
     given_folder, folder = folder, folder.absolute()
     token_path = (token_file or folder / "token").absolute()
     with writing_to(given_folder, "choose another --dir"):
@@ -74,7 +77,7 @@ def serve(
             token = tokens.read_or_create(token_path)
             http_token = "" if http_address is None else tokens.read_or_create(folder / HTTP_TOKEN)
             web = None if http_address is None else _listen(http_address, "--http")
-            listener = _listen(address)
+            listener = _listen(address, public=placer is not None)
             host, port = listener.getsockname()[:2]
             record = RunningPool(
                 host=reachable_host(host), port=port, pid=os.getpid(), started=start_ticks(os.getpid()), embedded=False,
@@ -103,7 +106,7 @@ def serve(
     if as_json:
         print_json(address_record)
     try:
-        PoolHost(settings, say).run()
+        PoolHost(settings, say, placer and placing.process(placer, settings, host, port)).run()
     finally:
         withdraw(folder)
     say(f"the pool has ended; its waiting tasks are kept; start it again with `plesio up --dir {given_folder}`")
@@ -133,9 +136,12 @@ def _url(listener: socket.socket, with_tls: bool) -> str:
     return f"{'https' if with_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
 
 
-def _listen(address: tuple[str, int] | None, option: str = "--listen") -> socket.socket:
-    """Open a listening socket. If `address` is None, use the default port or, if that is in use, any free port."""
-    host, port = address or DEFAULT_ADDRESS
+def _listen(address: tuple[str, int] | None, option: str = "--listen", public: bool = False) -> socket.socket:
+    """Open a listening socket. If `address` is None, use the default port or, if that is in use, any free port.
+
+    `public`: whether other machines must reach this default address.
+    """
+    host, port = address or ("0.0.0.0" if public else DEFAULT_ADDRESS[0], DEFAULT_ADDRESS[1])
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         return socket.create_server((host, port), family=family, backlog=BACKLOG)

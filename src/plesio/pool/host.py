@@ -24,6 +24,7 @@ from plesio.pool.address import HostSettings, disk_problem, reachable_host, sock
 from plesio.pool.coordinator import PoolCoordinator
 from plesio.pool.core.transaction import Policies
 from plesio.pool.http_process import WebSettings, become_web_server
+from plesio.pool.placers.process import PlacerProcess
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.processes import logs
 from plesio.processes.forked import ForkedProcess
@@ -37,10 +38,13 @@ STOP_S = 5.0  # how long a child process may take to end after SIGTERM, before i
 class PoolHost:
     """The main process of a pool. It owns the coordinator's process, the HTTP process, and this machine's node.
 
-    `say`: a function that prints a message for the user.
+    `say`: a function that prints a message for the user. `placer`: starts workers on other machines.
     """
 
-    def __init__(self, settings: HostSettings, say: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self, settings: HostSettings, say: Callable[[str], None] | None = None, placer: PlacerProcess | None = None
+    ) -> None:
+        self.placer = placer
         self.settings = settings
         self.say = say or (lambda message: None)
         self.listener = socket.socket(fileno=settings.listener)
@@ -85,12 +89,18 @@ class PoolHost:
         self.coordinator.start()
         if self.web is not None:
             self.web.start()
+        if self.placer is not None:
+            self.placer.start(self._close_listeners)
         try:
             self.node.run()
         finally:
+            if self.placer is not None:
+                self.placer.stop(lambda: self.node.hurry)
             if self.web is not None:
                 self.web.stop(STOP_S)
             self.coordinator.stop(STOP_S)
+        if self.placer is not None and self.placer.refusal:
+            raise UserError(self.placer.refusal)
         if self.failed:
             raise UserError(_last_log_line(self.coordinator))
 
@@ -102,6 +112,8 @@ class PoolHost:
                 self.say(f"the HTTP process ended ({describe_exit(code)}) and restarts: {_last_log_line(self.web)}")
                 self.web.start()
             return False
+        if self.placer is not None and pid == self.placer.process.pid:
+            return self.placer.ended(code, self.node.leaving)
         if pid != self.coordinator.pid:
             return False
         self.coordinator.ended()

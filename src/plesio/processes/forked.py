@@ -47,14 +47,14 @@ class ForkedProcess:
         self.pid = 0
         self._pause_s = self.restarts.pause_s(time.monotonic() - self._started_s)
 
-    def stop(self, grace_s: float) -> None:
-        """Send SIGTERM, and SIGKILL if the child still runs after `grace_s` seconds. Returns when it is reaped."""
+    def stop(self, grace_s: float, hurry: Callable[[], bool] = lambda: False) -> None:
+        """Send SIGTERM, and SIGKILL after `grace_s` seconds or when `hurry()` is true. Returns when the child is reaped."""
         if not self.pid:
             return
         with contextlib.suppress(ProcessLookupError, ChildProcessError):
             os.kill(self.pid, signal.SIGTERM)
             until_s = time.monotonic() + grace_s
-            while time.monotonic() < until_s:
+            while time.monotonic() < until_s and not hurry():
                 if os.waitpid(self.pid, os.WNOHANG)[0]:
                     return
                 time.sleep(POLL_S)

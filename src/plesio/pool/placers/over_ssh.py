@@ -1,0 +1,63 @@
+"""`plesio up --hosts`: keep an SSH session to each host. The session runs ssh_session.py, which runs the worker."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from plesio.pool.placers import ssh_session
+from plesio.pool.placers.placed_worker import RestartedCommand, WorkerOrder
+from plesio.pool.placers.process import Messages
+
+# ssh must ask no questions, must not echo the token as a terminal does, and must notice a dead host.
+OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10", "-oServerAliveCountMax=3")
+ADVICE = {  # words in an error of ssh or of the host -> what the user can do
+    "Permission denied (": "`ssh {host}` must work without a password; run `ssh-copy-id {host}`",
+    "Host key verification failed": "run `ssh {host}` once, and check the host's key",
+    "No module named 'plesio": "install this version of plesio on {host}, or choose another Python with --hosts-python",
+    "no pool answers": "if this goes on, open the port, or give --listen an address that {host} can reach",
+    "exit code 127": "name the host's Python with --hosts-python",
+}
+
+
+class SshPlacer:
+    """A Placer that owns one `ssh` process for each host.
+
+    `slots`: host -> its number of slots; 0: one per core. `ssh`: the command and its options.
+    `python`: the hosts' Python; '': the path of this Python if a host has it, otherwise python3.
+    """
+
+    def __init__(self, slots: Mapping[str, int], ssh: Sequence[str], python: str) -> None:
+        self.slots = slots
+        self.ssh = ssh
+        self.python = python
+        self.sessions: dict[str, RestartedCommand] = {}
+
+    def open(self, order: WorkerOrder, say: Callable[[str], None]) -> None:
+        say(f"starting workers over SSH on {', '.join(self.slots)}")
+        self.sessions = {host: self._session(host, order) for host in self.slots}
+
+    def poll(self, leave: bool) -> tuple[Messages, bool]:
+        messages = []
+        for host, session in self.sessions.items():
+            for line in session.poll(restart=not leave):
+                advice = [text.format(host=host) for words, text in ADVICE.items() if words in line]
+                messages.append((host, "; ".join([line.rstrip("."), *advice])))
+            session.write(ssh_session.LEAVE if leave else ssh_session.HEARTBEAT)
+        return messages, leave and all(session.process is None for session in self.sessions.values())
+
+    def close(self) -> None:
+        """Do nothing, because the `ssh` processes die with this process."""
+
+    def _session(self, host: str, order: WorkerOrder) -> RestartedCommand:
+        name = re.sub(r"[^A-Za-z0-9]+", "-", host.rpartition("@")[2]).strip("-")[:50]
+        slots = ("--slots", str(self.slots[host])) if self.slots[host] else ()
+        line = msgspec.json.encode(msgspec.structs.replace(order, name=name, options=order.options + slots)) + b"\n"
+        python = self.python or f'"$(command -v {shlex.quote(sys.executable)} || echo python3)"'
+        script = f"exec {python} -P -m {ssh_session.__name__}"
+        words = [*self.ssh, *OPTIONS, "--", host, f"exec sh -c {shlex.quote(script)}"]  # the login shell may be csh
+        return RestartedCommand("ssh", words, lambda: self.sessions[host].write(line))

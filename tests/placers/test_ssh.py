@@ -1,0 +1,119 @@
+"""`plesio up --hosts` with a real sshd. The hosts gpu1 and gpu2 are two names of this machine."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from chaos.processes import children, command_line, descendants, is_running, log_file, parent
+from chaos.waiting import free_port, wait_for
+from tests.placers.pools import MARK, Site, open_site, printed
+
+pytestmark = pytest.mark.engines
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    """Start sshd. The command `ssh` is the real one, with a configuration that knows the hosts."""
+    keys, port = tmp_path / "ssh", free_port()
+    keys.mkdir()
+    for key in ("host", "user"):
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", keys / key], check=True)
+    if os.getuid() == 0:
+        Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)  # sshd needs this folder when root starts it
+    with open_site(tmp_path) as site:
+        (keys / "sshd").write_text(
+            f"ListenAddress 127.0.0.1:{port}\nHostKey {keys}/host\nAuthorizedKeysFile {keys}/user.pub\nStrictModes no\n"
+            f"PidFile none\nSetEnv {MARK}={site.mark('hosts')} PYTHONPATH={os.environ.get('PYTHONPATH', '')}\n"
+        )
+        (keys / "known").write_text("known " + (keys / "host.pub").read_text())
+        (keys / "config").write_text(
+            f"Host gpu?\nIdentityFile {keys}/user\nHost unknown\nHostKeyAlias unknown\n"
+            f"Host *\nHostName 127.0.0.1\nPort {port}\nHostKeyAlias known\nUserKnownHostsFile {keys}/known\n"
+        )
+        (keys / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {keys}/config "$@"\n')
+        (keys / "ssh").chmod(0o755)
+        site.environment["PATH"] = f"{keys}:{site.environment['PATH']}"
+        sshd = site.start(f"exec /usr/sbin/sshd -D -e -f {keys}/sshd", "sshd")
+        try:
+            printed(sshd, "Server listening")
+            yield site
+        finally:
+            sshd.process.kill()
+
+
+def wait_until_all_ended(site: Site) -> None:
+    wait_for(lambda: not site.processes("hosts") + site.processes("trainer"), "all processes of the pool end", 50)
+
+
+def test_a_reader_can_follow_the_guide(site: Site) -> None:
+    site.follow("ssh.md")
+    wait_until_all_ended(site)
+
+
+def test_a_worker_is_restarted_whichever_process_dies_and_ends_with_a_killed_command(site: Site) -> None:
+    up = site.up("--hosts gpu1=1 --workers 0 --listen 0.0.0.0:0")
+    with site.client() as client:
+        for victim in ("the worker", "the session", "ssh", "the placer"):
+            slot = client.submit("os:getpid").result(150)
+            assert slot in site.processes("hosts")
+            [placer] = [pid for pid in children(up.process.pid) if log_file(pid).name == "placer.log"]
+            pids = {"the worker": parent(slot), "the session": parent(parent(slot)), "ssh": children(placer)[0]}
+            os.kill(pids.get(victim, placer), signal.SIGKILL)
+            wait_for(lambda slot=slot: not is_running(slot), f"the slot ends after {victim}")
+        client.submit("jobs:hold")
+        wait_for(site.held, "the task runs")
+    up.process.kill()
+    wait_until_all_ended(site)
+
+
+@pytest.mark.parametrize("twice", [False, True])
+def test_ctrl_c_lets_a_running_task_finish_unless_it_is_pressed_twice(site: Site, twice: bool) -> None:
+    up = site.up("--hosts gpu1=1 --workers 0 --listen 0.0.0.0:0")
+    site.run("plesio submit jobs:hold")
+    wait_for(site.held, "the task runs")
+    up.signal(signal.SIGINT)
+    printed(up, "gpu1: waiting up to 30 s for running tasks (1)")
+    if twice:
+        wait_for(lambda: up.process.send_signal(signal.SIGINT) or not up.running(), "the command ends")
+        assert "has left the pool" not in up.text()
+    else:
+        (site.folder / "go").touch()
+        up.expect_end()
+    wait_until_all_ended(site)
+    site.up("--workers 0 --listen 127.0.0.1:0")
+    with site.client() as client:
+        counts = client.ask("counts")
+    assert (counts["waiting"] + counts["running"], counts.get("done", 0)) == ((1, 0) if twice else (0, 1))
+
+
+def test_workers_get_their_options_and_the_token_is_in_no_argument_environment_or_log(site: Site) -> None:
+    site.run("plesio cert c --host trainer --node gpu")
+    tls = "--tls c/trainer.pem,c/trainer-key.pem,c/ca.pem --worker-tls c/gpu.pem,c/gpu-key.pem,c/ca.pem"
+    up = site.up(f"--hosts gpu1=1,gpu2=2 --workers 0 --tag gpu=2 --listen 0.0.0.0:0 {tls}")
+    slots = site.wait_for_slots(3)
+    assert sorted(row["node"][:4] for row in slots) == ["gpu1", "gpu2", "gpu2"]
+    assert all(row["tags"] == {"gpu": 2} for row in slots)
+    token_file = site.folder / "runs/pool/token"
+    token = token_file.read_text().strip()
+    for pid in site.processes("hosts") + descendants(up.process.pid):
+        assert token not in command_line(pid) + Path(f"/proc/{pid}/environ").read_text(errors="replace")
+    files = [path for path in site.folder.rglob("*") if path.is_file()]
+    assert [path for path in files if token.encode() in path.read_bytes()] == [token_file]
+
+
+def test_each_host_that_fails_is_reported_once_with_advice(site: Site) -> None:
+    up = site.up("--hosts keyless,unknown,gpu1 --hosts-python /no/python --workers 0 --listen 0.0.0.0:0")
+    for advice in ("run `ssh-copy-id keyless`", "run `ssh unknown` once", "name the host's Python with --hosts-python"):
+        printed(up, advice)
+    log = site.folder / "runs/pool/logs/placer.log"
+    wait_for(lambda: log.read_text().count("ssh-copy-id") > 2, "the third attempt")
+    assert up.text().count("ssh-copy-id") == 1
+    up.signal(signal.SIGINT)
+    up.expect_end()
