@@ -14,6 +14,7 @@ PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").r
 TUTORIAL, CHINESE = ROOT / "docs/tutorial/two-machines.md", ROOT / "docs/zh/quickstart.md"
 UNREAD = {ROOT / "CONTRIBUTING.md", CHINESE}
 FAST = {ROOT / "README.md", TUTORIAL, ROOT / "docs/guides/port-a-script.md"}
+UNREAD |= {ROOT / "docs/guides/rabbitmq.md"}  # test_rabbitmq.py follows it
 RUN = [page for page in PAGES if steps(page) and page not in UNREAD and "decisions" not in page.parts]
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Optional
 import typer
 
 from plesio import extras
-from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, tasks
+from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, services, tasks
 from plesio.cli import runs as pool_runs
 from plesio.cli.options import TLS_HELP, check_folder, is_loopback, read_address
 from plesio.cli.scripts import ScriptCommand
@@ -276,11 +276,12 @@ def cert(
     make(folder, host or [], node or [], days)
 
 
-for command in (follow.follow, pool.up, pool.worker, pool.submit, map.map_, tasks.locks):
+for command in (follow.follow, pool.up, pool.worker, pool.submit, map.map_, tasks.locks, services.rabbitmq):
     app.command(name=command.__name__.rstrip("_"))(command)
 app.add_typer(tasks.app, name="tasks")
 app.add_typer(pool_runs.app, name="runs")
 app.add_typer(queue.app, name="queue")
+app.add_typer(services.metrics, name="metrics")
 app.add_typer(bench.app, name="bench")
 app.add_typer(codecs.app, name="codecs")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from msgspec import json
@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from plesio.errors import UserError
 from plesio.pool.core.hangs import explain_hung_tasks
 from plesio.pool.core.lock_table import BARRIER
-from plesio.pool.core.options import id_of, name_of
+from plesio.pool.core.options import DEFAULT_QUEUE, RESERVED, SPARE, QueueSettings, id_of, name_of
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.spares import explain_stall
 from plesio.pool.core.tasks import TaskRecord
@@ -110,6 +110,33 @@ def _counts(state: PoolState, _: str) -> dict[str, int]:
     return {"waiting": waiting, "running": sum(map(len, tasks.leases.values())), **ended}
 
 
+def _load(state: PoolState, _: str) -> dict[str, Any]:
+    """Return the figures for `plesio metrics`. They omit plesio's own slot, and always include the default queue."""
+    tasks = state.durable.tasks
+    ready: Counter[str] = Counter()
+    for queue in tasks.ready_queues.values():
+        if queue.for_slots and not _is_reserved(queue.requires) and queue.head() is not None:
+            ready[queue.queue] += len(queue)  # includes cancelled tasks until they reach the head
+    queues = _queues(state, "")
+    if DEFAULT_QUEUE not in tasks.queues:
+        queues.append({"name": DEFAULT_QUEUE, "waiting": 0, "running": 0, **asdict(QueueSettings())})
+    for row in queues:
+        row["ready"] = 0 if row["paused"] else min(ready[row["name"]], row["waiting"])
+    slots = [row for row in _workers(state, "") if row["connected"] and not _is_reserved(row["tags"].items())]
+    return {
+        "epoch": state.durable.epoch,
+        "queues": queues,
+        "counts": _counts(state, ""),
+        "workers": len({row["node"] for row in slots}),
+        "slots": len({row["slot"].rstrip(SPARE) for row in slots}),
+        "slots_busy": len({row["slot"].rstrip(SPARE) for row in slots if row["tasks"]}),
+    }
+
+
+def _is_reserved(tags: Iterable[tuple[str, float]]) -> bool:
+    return any(tag.startswith(RESERVED) for tag, _ in tags)
+
+
 def _unmet(state: PoolState, _: str) -> list[tuple[Any, str]]:
     """Return the requirements of tasks that hang or that no worker can start, each with a message for the user."""
     required = {ready.requires for ready in state.durable.tasks.ready_queues.values()}
@@ -167,5 +194,5 @@ def _holders(state: PoolState, argument: str) -> str:
 
 _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
-    "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress, "holders": _holders,
+    "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress, "holders": _holders, "load": _load,
 }  # fmt: skip

@@ -15,13 +15,13 @@ from starlette.convertors import PathConvertor, register_url_convertor
 
 from plesio.errors import PlesioError, UserError
 from plesio.pool.client.queues import ReceivedMessage
+from plesio.values.json_values import TooLarge, from_json, to_json
 from plesio.web import models as m
 from plesio.web.gateway import ANSWER_S, Gateway, gateway_of, refusal_of
 from plesio.web.guard import SIZE
 from plesio.web.models import QueueName, TaskId
 from plesio.web.problems import Refusal, busy, documented, unavailable
 from plesio.web.unacknowledged import MAX_MESSAGES
-from plesio.web.values import TooLarge, from_json, to_json
 
 
 class QueueNameConvertor(PathConvertor):

@@ -9,13 +9,14 @@ from fastapi import APIRouter, Query, Request
 from fastapi.responses import JSONResponse
 
 from plesio.errors import PlesioError, TaskFailed, UserError
+from plesio.pool import traces
 from plesio.pool.client import Future
 from plesio.pool.queries import MAX_ROWS
+from plesio.values.json_values import MAX_JSON_BYTES, TooLarge, from_json, to_json
 from plesio.web.gateway import ENDED, gateway_of, refusal_of
 from plesio.web.guard import SIZE
 from plesio.web.models import Call, Error, NotYet, Result, State, Submitted, Task, TaskId, Tasks, WaitS
 from plesio.web.problems import Refusal, documented
-from plesio.web.values import MAX_JSON_BYTES, TooLarge, from_json, to_json
 
 router = APIRouter(prefix="/v1/tasks", tags=["tasks"])
 
@@ -32,6 +33,7 @@ async def submit(call: Call, request: Request) -> JSONResponse:
         raise refusal_of(error) from error
     if not isinstance(kwargs, dict):
         raise Refusal(422, "invalid", "kwargs must be a JSON object: argument names and values", where="body.kwargs")
+    kwargs |= traces.from_headers(request.headers)
     submit = partial(gateway.client.submit, call.fn, *args, kwargs=kwargs, block=False, **options)
     future = await gateway.submit(request.scope[SIZE], lambda on_durable: submit(on_durable=on_durable))
     watched = gateway.watch(future)

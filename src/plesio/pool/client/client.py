@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from plesio.errors import CannotSend, PlesioError, UserError, WireError
+from plesio.pool import traces
 from plesio.pool.client.arguments import RECIPE_OPTIONS, check_keywords, with_references
 from plesio.pool.client.connection import CLOSED, PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
@@ -175,6 +176,8 @@ class Client(concurrent.futures.Executor):
                 f"the option key must be a text, not {key!r}; give the function a key with kwargs={{'key': ...}}"
             )
         recipe = self._recipe(fn, options, plain and type(fn).__hash__ is not None)
+        if traces.LIBRARY in sys.modules:
+            traces.record_submission(recipe, keywords)
         inputs: list[Future] = []
         data, needs = self._encode(args, keywords, inputs)
         future = self._submitter.submit(recipe, data, needs, key, float(delay_s), block, on_durable, inputs)

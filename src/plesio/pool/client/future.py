@@ -171,6 +171,10 @@ class Future(concurrent.futures.Future[Any]):
             for waiter in self._waiters:
                 (waiter.add_result if self._error is None or self.cancelled() else waiter.add_exception)(self)
 
+    def drop_result(self) -> None:
+        # Frees the memory of a future that only exists so that the pool keeps its task's key.
+        self._data, self._value, self._error = None, _MISSING, PlesioError("the result was dropped")
+
     def has_waiters(self) -> bool:
         return bool(self.callbacks or self._waiters)
 

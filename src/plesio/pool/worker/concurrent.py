@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from plesio.errors import CannotSend, TransferFailed, WireError
+from plesio.pool import traces
 from plesio.pool.core import failures
 from plesio.pool.worker import context
 from plesio.pool.worker.functions import describe_error
@@ -105,6 +106,8 @@ class ConcurrentTasks:
         context.concurrent_task.set((item.id, item.depth))
         try:
             args, kwargs = decode_call(item.args, slot.shares, slot.inputs_of(item))
+            if traces.KEYWORD in kwargs:
+                function = traces.traced(function, kwargs.pop(traces.KEYWORD), item, slot.settings.slot)
             async with limit:
                 value = await self._result(function, args, kwargs)
             slot.add_result(item.id, encode(value, slot.shares, "result"))

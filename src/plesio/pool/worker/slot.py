@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import msgspec
 
 from plesio.errors import CannotSend, Stopped, TransferFailed
-from plesio.pool import exceptions
+from plesio.pool import exceptions, traces
 from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
@@ -170,6 +170,7 @@ class WorkerSlot:
             else:
                 self.run_item(item)
         self._leave()
+        traces.flush()
 
     def receive(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for messages, and handle them."""
@@ -237,6 +238,8 @@ class WorkerSlot:
         try:
             function = self.functions.get(item.fn)
             args, kwargs = decode_call(item.args, self.shares, self.inputs_of(item))
+            if traces.KEYWORD in kwargs:
+                function = traces.traced(function, kwargs.pop(traces.KEYWORD), item, self.settings.slot)
             if item.timeout_s > 0:
                 self.status.begin(id, time.monotonic() + item.timeout_s)
                 signal.setitimer(signal.ITIMER_REAL, item.timeout_s)

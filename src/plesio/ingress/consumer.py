@@ -1,0 +1,200 @@
+"""One connection to RabbitMQ: submit each message as a task, publish the outcome, and only then ack the message."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import pika
+
+from plesio.errors import CannotSend, PlesioError, QueueFull, TaskFailed, UserError
+from plesio.ingress.route import INVALID, AmqpMessage, IngressRoute, short_reason
+from plesio.pool import traces
+from plesio.pool.client import Client, Future
+from plesio.pool.core import failures
+
+TICK_S = 0.1
+RETRY_S = 1.0  # seconds until a message that the broker has refused is published again
+SETUP_FAILURES = (failures.NOT_FOUND, "refused")  # every other message would fail in the same way
+
+
+@dataclass
+class AmqpDelivery:
+    """A message that is not acked yet. `outgoing`: the messages that the broker must confirm first."""
+
+    tag: int
+    message: AmqpMessage
+    future: Future | None = None
+    outgoing: list[AmqpMessage] = field(default_factory=list)
+
+
+class AmqpConsumer:
+    """Owns one connection and its unacked messages. Only `_on_ended` runs outside of the connection's thread.
+
+    `kept`: gets the futures that this consumer no longer needs. The pool remembers a task's key while its future exists.
+    `note`: tells the user something; its arguments are a topic and the text.
+    """
+
+    def __init__(
+        self,
+        route: IngressRoute,
+        client: Client,
+        parameters: Any,
+        kept: deque[Future],
+        note: Callable[[str, str], None],
+    ) -> None:
+        self.route = route
+        self.client = client
+        self.parameters = parameters
+        self.kept = kept
+        self.note = note
+        self._loop: Any = None
+        self._connection: Any = None
+        self._channel: Any = None
+        self._unacked: dict[int, AmqpDelivery] = {}  # by delivery tag
+        self._unsubmitted: deque[AmqpDelivery] = deque()
+        self._unconfirmed: dict[int, AmqpDelivery] = {}  # by the number of the published message
+        self._published = 0
+        self._error: Exception | None = None
+
+    def run(self, stopping: Callable[[], bool]) -> Exception | None:
+        """Consume until `stopping()` is true or the connection ends. Return the reason for the end."""
+        self._connection = pika.SelectConnection(
+            self.parameters, lambda opened: opened.channel(on_open_callback=self._on_channel), self._on_closed,
+            self._on_closed,
+        )  # fmt: skip
+        self._loop = self._connection.ioloop
+        blocked = "waiting for the broker, which accepts no replies because it is short of memory or disk"
+        self._connection.add_on_connection_blocked_callback(lambda *_: self.note("blocked", blocked))
+        self._loop.call_later(TICK_S, partial(self._tick, stopping))
+        try:
+            self._loop.start()
+        finally:
+            self.kept.extend(delivery.future for delivery in self._unacked.values() if delivery.future is not None)
+            self._loop.close()
+        return self._error
+
+    def _tick(self, stopping: Callable[[], bool]) -> None:
+        if stopping():
+            self._close(PlesioError("the ingress was stopped"))
+        self._submit()
+        self._loop.call_later(TICK_S, partial(self._tick, stopping))
+
+    def _close(self, error: Exception) -> None:
+        """End the connection. The broker then requeues all unacked messages."""
+        self._error = self._error or error
+        with contextlib.suppress(pika.exceptions.ConnectionWrongStateError):
+            self._connection.close()
+
+    def _on_closed(self, _: Any, error: Exception) -> None:
+        self._error = self._error or error
+        self._loop.stop()
+
+    def _on_channel(self, channel: Any) -> None:
+        self._channel, route = channel, self.route
+        channel.add_on_close_callback(lambda _, error: self._close(error))
+        channel.add_on_cancel_callback(lambda _: self._close(PlesioError(f"queue {route.source!r} is gone")))
+        # The broker also confirms a message that has reached no queue, but it returns that message first.
+        channel.add_on_return_callback(lambda _, to, *__: self._close(PlesioError(f"queue {to.routing_key!r} is gone")))
+        channel.confirm_delivery(self._on_confirm)
+        channel.basic_qos(prefetch_count=route.window)
+        ready = f"consuming {route.source!r}; replies go to {route.replies!r}, and failed messages to {route.failed!r}"
+        channel.basic_consume(route.source, self._on_message, callback=lambda _: self.note("", ready))
+
+    def _on_message(self, _: Any, method: Any, properties: Any, body: bytes) -> None:
+        delivery = AmqpDelivery(method.delivery_tag, AmqpMessage(self.route.source, body, vars(properties)))
+        self._unacked[delivery.tag] = delivery
+        self._unsubmitted.append(delivery)
+        self._submit()
+
+    def _submit(self) -> None:
+        """Submit the received messages. Never wait for a full queue, because this thread must send heartbeats."""
+        while self._unsubmitted and self._error is None:
+            delivery, route = self._unsubmitted[0], self.route
+            message = delivery.message
+            try:
+                argument = route.argument(message)
+            except UserError as error:
+                self._fail(self._unsubmitted.popleft(), INVALID, str(error))
+                continue
+            key, trace = route.key(message, self.parameters.virtual_host), traces.from_headers(message.headers)
+            try:
+                delivery.future = self.client.submit(
+                    route.fn, argument, key=key, kwargs=trace, block=False, **route.options
+                )
+                delivery.future.add_done_callback(partial(self._on_ended, delivery))
+            except QueueFull:
+                self.note("full", "waiting for room in the pool's queue; see `plesio queue ls`")
+                return
+            except CannotSend as error:
+                self._fail(delivery, INVALID, str(error))
+            except PlesioError as error:
+                self._close(error)
+            self._unsubmitted.popleft()
+
+    def _on_ended(self, delivery: AmqpDelivery, future: Future) -> None:
+        if self._error is None:
+            self._loop.add_callback_threadsafe(partial(self._answer, delivery, future))
+
+    def _answer(self, delivery: AmqpDelivery, future: Future) -> None:
+        error = future.exception(0)
+        if isinstance(error, TaskFailed):
+            # The function's own exception can have the attributes `kind` and `message`, too.
+            raised = type(error) is not TaskFailed and not future.cancelled()
+            if raised:
+                self._fail(delivery, failures.RAISED, f"{type(error).__name__}: {error}")
+            elif error.kind in SETUP_FAILURES:
+                self._close(UserError(f"{error.message}; the messages stay in queue {self.route.source!r}"))
+            else:
+                self._fail(delivery, error.kind, error.message)
+        elif isinstance(error, UserError):  # the pool refuses this client
+            self._close(error)
+        else:
+            try:
+                delivery.outgoing = self.route.on_result(delivery.message, future.result(0))
+            except PlesioError as problem:
+                self._fail(delivery, failures.UNSENDABLE, str(problem))
+            else:
+                self._advance(delivery)
+
+    def _fail(self, delivery: AmqpDelivery, kind: str, text: str) -> None:
+        reason, task = short_reason(text), "" if delivery.future is None else f", task {delivery.future.name}"
+        self.note(kind, f"a message goes to queue {self.route.failed!r} ({kind}{task}): {reason!r}")
+        delivery.outgoing = self.route.on_failure(delivery.message, kind, reason)
+        self._advance(delivery)
+
+    def _advance(self, delivery: AmqpDelivery) -> None:
+        """Publish the next outgoing message of a delivery. If none is left, ack the delivery."""
+        if self._error is not None or not self._channel.is_open:
+            return
+        if delivery.outgoing:
+            message = delivery.outgoing[0]
+            self._published += 1
+            self._unconfirmed[self._published] = delivery
+            properties = pika.BasicProperties(**message.properties)
+            self._channel.basic_publish("", message.queue, message.body, properties, self._is_required(message))
+            return
+        self._channel.basic_ack(delivery.tag)
+        del self._unacked[delivery.tag]
+        if delivery.future is not None and delivery.message.properties.get("message_id"):
+            delivery.future.drop_result()
+            self.kept.append(delivery.future)
+
+    def _is_required(self, message: AmqpMessage) -> bool:
+        """Must the message reach its queue? A publisher's own queue may be gone or full, and must not stop the others."""
+        return message.queue in (self.route.replies, self.route.failed)
+
+    def _on_confirm(self, frame: Any) -> None:
+        last = frame.method.delivery_tag
+        for number in [n for n in self._unconfirmed if n <= last] if frame.method.multiple else [last]:
+            delivery = self._unconfirmed.pop(number)
+            if isinstance(frame.method, pika.spec.Basic.Nack) and self._is_required(delivery.outgoing[0]):
+                self.note("nack", f"waiting for room in queue {delivery.outgoing[0].queue!r}; consume its messages")
+                self._loop.call_later(RETRY_S, partial(self._advance, delivery))
+            else:
+                del delivery.outgoing[0]
+                self._advance(delivery)

@@ -1,0 +1,89 @@
+"""Keeps a consumer connected to RabbitMQ. The ingress stores nothing itself, so it may be killed at any time."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import pika
+from pika.adapters.utils.connection_workflow import AMQPConnectorException
+
+from plesio.errors import AccessRefused, UserError
+from plesio.ingress.consumer import AmqpConsumer
+from plesio.ingress.route import IngressRoute
+from plesio.pool.client import Client, Future
+
+KEPT = 20_000  # the pool remembers the keys of this many acked messages, because a broker that crashes can forget acks
+RECONNECT_S = 1.0
+NOTE_S = 30.0  # the least time between two notes on one topic
+REFUSED = re.compile("ACCESS_REFUSED|NOT_ALLOWED|CERTIFICATE_VERIFY_FAILED")
+NOT_FOUND = 404
+
+
+def read_url(url: str) -> Any:
+    """Return pika's parameters for a URL. Raises a UserError that shows no part of the URL, which contains a password."""
+    try:
+        if re.fullmatch(r"amqps?://([^/?#]*@)?[^@#]+", url):
+            return pika.URLParameters(url)
+    except (ValueError, TypeError, SyntaxError):
+        pass
+    raise UserError(
+        "the broker's URL is invalid; write amqp://USER:PASSWORD@HOST:5672/VHOST, with %XX for special characters"
+    )
+
+
+class RabbitIngress:
+    """Consumes one queue until `stopping` is set. It must outlive its client, or the pool would forget keys early."""
+
+    def __init__(self, route: IngressRoute, parameters: Any, say: Callable[[str], None]) -> None:
+        self.route = route
+        self.parameters = parameters
+        self.say = say
+        self.stopping = False
+        self._kept: deque[Future] = deque(maxlen=KEPT + route.window)
+        self._noted_s: dict[str, float] = {}
+
+    def run(self, client: Client) -> None:
+        """Consume, and reconnect after failures. Raises UserError if only the operator can mend the failure."""
+        assert logging.lastResort is not None
+        log = logging.getLogger("pika.channel")  # reports a message whose headers pika cannot read
+        log.setLevel(logging.ERROR)
+        log.addHandler(logging.lastResort)
+        broker = f"the broker at {self.parameters.host}:{self.parameters.port}"
+        while not self.stopping:
+            try:
+                self._declare_queues()
+                consumer = AmqpConsumer(self.route, client, self.parameters, self._kept, self._note)
+                error = consumer.run(lambda: self.stopping)
+            except (pika.exceptions.AMQPError, AMQPConnectorException, OSError) as raised:
+                error = raised
+            if isinstance(error, UserError):
+                raise error
+            reason = str(error) or "no connection"
+            if REFUSED.search(repr(error)):
+                raise AccessRefused(f"{broker} cannot be used: {reason}; check the URL and the user's permissions")
+            if not self.stopping:
+                self._note(type(error).__name__, f"waiting for {broker}: {reason}")
+                time.sleep(RECONNECT_S)
+
+    def _declare_queues(self) -> None:
+        """Check that the source exists, and create the other queues if they are missing."""
+        with pika.Connection(self.parameters) as connection:
+            connection.channel().queue_declare(self.route.source, passive=True)
+            for name in (self.route.replies, self.route.failed):
+                try:
+                    connection.channel().queue_declare(name, passive=True)
+                except pika.exceptions.ChannelClosedByBroker as error:
+                    if error.reply_code != NOT_FOUND:
+                        raise
+                    connection.channel().queue_declare(name, durable=True)
+
+    def _note(self, topic: str, text: str) -> None:
+        """Tell the user something, unless there was a recent note on this topic. A note without a topic is always shown."""
+        if not topic or time.monotonic() - self._noted_s.get(topic, -NOTE_S) >= NOTE_S:
+            self._noted_s[topic] = time.monotonic()
+            self.say(text)

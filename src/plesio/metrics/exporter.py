@@ -1,0 +1,118 @@
+"""Reads a pool or runs again and again, and serves the newest readings. A scrape never reaches a coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from prometheus_client import CollectorRegistry, Metric, start_http_server
+
+from plesio.errors import PlesioError, UserError
+from plesio.metrics.catalog import METRICS, PREFIX, Reading, of_pool, of_run
+from plesio.pool.client import Client
+from plesio.training.launch import run_lock
+from plesio.training.protocol import Status
+from plesio.training.reports.follow import RunFolder
+from plesio.training.viewer import Target, Viewer
+
+POLL_S = 1.0
+STALE_S = 15.0  # a pool or run that has been silent for this long counts as down
+
+
+class Exporter:
+    """Owns the newest readings. One thread updates them, and the threads of the HTTP server read them."""
+
+    def __init__(self, say: Callable[[str], None], now_s: Callable[[], float] = time.monotonic) -> None:
+        self.say = say
+        self._now_s = now_s
+        self._newest: tuple[float, list[Reading], list[Reading]] = (0.0, [], [])
+
+    def listen(self, host: str, port: int) -> None:
+        """Serve /metrics until this process ends. Raises UserError if the address cannot be used."""
+        registry = CollectorRegistry()
+        registry.register(self)
+        try:
+            server, _ = start_http_server(port, host, registry)
+        except OSError as error:
+            raise UserError(f"cannot listen on {host}:{port}: {error.strerror}; choose another --listen") from error
+        server.RequestHandlerClass.timeout = STALE_S  # type: ignore[attr-defined]  # closes silent connections
+        server.handle_error = lambda *_: None  # type: ignore[method-assign,assignment]  # strangers must not fill the log
+        self.say(f"metrics are at http://{f'[{host}]' if ':' in host else host}:{server.server_port}/metrics")
+
+    def update(self, readings: Iterable[Reading], when_stale: Iterable[Reading]) -> None:
+        """Serve these readings. If no update follows within STALE_S, serve `when_stale` instead."""
+        self._newest = (self._now_s(), list(readings), list(when_stale))
+
+    def collect(self) -> list[Metric]:
+        """Return the metrics for one scrape."""
+        updated_s, readings, when_stale = self._newest
+        found: dict[str, Metric] = {}
+        for name, labels, value in readings if self._now_s() - updated_s < STALE_S else when_stale:
+            if name not in found:
+                kind = "counter" if name.endswith("_total") else "gauge"
+                found[name] = Metric(PREFIX + name.removesuffix("_total"), METRICS[name], kind)
+            found[name].add_sample(PREFIX + name, labels, float(value))
+        return list(found.values())
+
+    def watch_pool(self, client: Client) -> None:
+        """Read a pool for ever. The client reconnects by itself."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                self.update(of_pool(client.ask("load")), of_pool(None))
+            time.sleep(POLL_S)
+
+    def watch_folder(self, folder: Path) -> None:
+        """Read the run in a folder, or all runs in its subfolders, for ever."""
+        runs = RunsOnDisk(folder, self.say)
+        if not any(runs.read(time.time())):
+            self.say(f"waiting for the first run in {runs.folder}")
+        while True:
+            self.update(runs.read(time.time()), ())
+            time.sleep(POLL_S)
+
+    def watch_run(self, name: str, target: Target) -> None:
+        """Read a run over the network for ever, also after it was stopped and resumed. Errors: see Viewer.run."""
+
+        def show(status: Status) -> None:
+            self.update(of_run(name, status, alive=True), of_run(name, status, alive=False))
+
+        for attempt in itertools.count():
+            viewer = Viewer(target, show, self.say)
+            viewer.seen = attempt > 0  # only the first viewer gives up if no run answers
+            asyncio.run(viewer.run())
+            time.sleep(POLL_S)
+
+
+class RunsOnDisk:
+    """Follows the files of all runs in a folder, while runs are started and deleted."""
+
+    def __init__(self, folder: Path, say: Callable[[str], None]) -> None:
+        self.folder = folder.resolve()
+        self.say = say
+        self._runs: dict[tuple[Path, int], RunFolder | None] = {}  # keys: see `_find`; None: the files are damaged
+
+    def read(self, unix_s: float) -> Iterator[Reading]:
+        """Yield the metrics of all runs. A run with damaged files counts as down, and does not hide the others."""
+        self._runs = {key: self._runs.get(key, RunFolder(key[0])) for key in self._find()}
+        for key, run in self._runs.items():
+            folder, status = key[0], None
+            abandoned = run_lock.is_abandoned(folder)  # first, because the run may finish while its files are read
+            try:
+                status = None if run is None else run.status(unix_s)
+            except OSError:
+                self._runs[key] = RunFolder(folder)
+            except PlesioError as error:
+                self.say(f"the run in {folder} counts as down: {error}")
+                self._runs[key] = None
+            alive = run is not None and not abandoned and unix_s - run.written_unix_s < STALE_S
+            yield from of_run(folder.name, status, alive)
+
+    def _find(self) -> Iterator[tuple[Path, int]]:
+        """Yield each run's folder and the time of its start, because a new run can get the name of a deleted one."""
+        for path in [*self.folder.glob("run.json")] or sorted(self.folder.glob("*/run.json")):
+            with contextlib.suppress(OSError):
+                yield path.parent, path.stat().st_mtime_ns
