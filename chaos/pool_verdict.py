@@ -9,7 +9,7 @@ from typing import Any
 
 from plesio.core.task_states import TaskState
 from plesio.journal.journal import Journal
-from plesio.journal.sqlite import SqliteStore
+from plesio.journal.urls import store_of
 from plesio.pool.core import facts as f
 from plesio.pool.core.state import POOL, DurablePool, apply
 from plesio.pool.core.tasks import TaskRecord
@@ -22,7 +22,7 @@ def read_facts(folder: Path) -> list[f.AnyFact]:
     """Return all facts of a journal that was never compacted, in order."""
 
     async def read() -> list[f.AnyFact]:
-        store = SqliteStore(folder / "journal.db")
+        store = store_of(folder)
         await store.open()
         try:
             assert await store.get_snapshot() is None, "the journal was compacted, so its first facts are gone"

@@ -11,7 +11,7 @@ from chaos.injector import InjectionRecord
 from plesio.core.shared_facts import Fact
 from plesio.errors import PlesioError
 from plesio.journal.journal import Journal
-from plesio.journal.sqlite import SqliteStore
+from plesio.journal.urls import store_of
 from plesio.sim.training.reference import RunReference
 from plesio.training.core import facts as f
 from plesio.training.core.state import RUN, DurableRun
@@ -71,7 +71,7 @@ def problems(run_dir: Path) -> list[str]:
 
 
 async def _folded(run_dir: Path) -> DurableRun:
-    store = SqliteStore(run_dir / "journal.db")
+    store = store_of(run_dir)
     await store.open()
     try:
         return (await Journal(store, RUN).load())[0]

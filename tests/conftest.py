@@ -34,6 +34,15 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
+@pytest.fixture(scope="session")
+def postgres() -> Iterator[Any]:
+    """Start a PostgreSQL server that tests with the marker `engines` share. Each test uses its own journal."""
+    from chaos.postgres import Postgres
+
+    with Postgres() as database:
+        yield database
+
+
 @pytest.fixture
 def typed_in(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Callable[..., Any]:
     """Return a function that runs `plesio WORDS` in a folder, in this process.

@@ -84,6 +84,8 @@ class StoreError(PlesioError):
 class Fenced(StoreError):
     """This coordinator may not write to the journal, because another coordinator is the leader."""
 
+    exit_code = 75  # the coordinator was displaced; its run or pool has not failed
+
 
 class TaskFailed(PlesioError):
     """A task failed, and is not tried again."""

@@ -111,7 +111,12 @@ STRATEGIES = Registry(
 )
 
 STORES = Registry(
-    "store", {"memory": "plesio.journal.memory:MemoryStore", "sqlite": "plesio.journal.sqlite:SqliteStore"}
+    "store",
+    {
+        "memory": "plesio.journal.memory:MemoryStore",
+        "sqlite": "plesio.journal.sqlite:SqliteStore",
+        "postgres": "plesio.journal.postgres:PostgresStore",
+    },
 )
 
 ORDERS = Registry(

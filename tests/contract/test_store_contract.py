@@ -11,7 +11,10 @@ from typing import Any
 import pytest
 
 from plesio.errors import Fenced, InternalError
+from plesio.journal.leadership import Head
+from plesio.journal.lease import Candidate, wait_to_lead
 from plesio.journal.store import Store
+from plesio.journal.urls import remember_store, split_name, url_of
 from plesio.registry import STORES
 
 Scenario = Callable[[Store], Awaitable[None]]
@@ -21,6 +24,7 @@ Run = Callable[[Scenario], None]
 def create(name: str, folder: Path) -> Store:
     """Create a registered store. A new store needs its constructor's arguments here."""
     arguments: dict[str, dict[str, Any]] = {"memory": {}, "sqlite": {"path": folder / "journal.sqlite"}}
+    arguments["postgres"] = {"url": split_name(url_of(folder))[0], "name": str(folder)}
     store: Store = STORES.load(name)(**arguments[name])
     return store
 
@@ -33,8 +37,10 @@ async def reopened(store: Any, name: str, folder: Path) -> Store:
     return successor  # type: ignore[no-any-return]
 
 
-@pytest.fixture(params=sorted(STORES))
-def name(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.engines] * (name == "postgres")) for name in sorted(STORES)])
+def name(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    if request.param == "postgres":
+        remember_store(tmp_path, request.getfixturevalue("postgres").url, "")
     return str(request.param)
 
 
@@ -226,5 +232,58 @@ def test_changing_a_buffer_after_its_append_does_not_change_the_blob(run: Run) -
         await store.append(epoch, 0, buffer)  # type: ignore[arg-type]
         buffer[:] = b"now!"
         assert await store.read(0) == [(1, b"then")]
+
+    run(scenario)
+
+
+def test_a_renewal_keeps_the_epoch_and_never_shortens_the_lease(run: Run) -> None:
+    async def scenario(store: Store) -> None:
+        epoch = await store.elect("a", 1, 0)  # this lease expired in 1970
+        await store.renew(epoch, 1000)
+        await store.renew(epoch, 1e-9)
+        with pytest.raises(Fenced, match="'a' is still the leader"):
+            await store.elect("b", 10)
+        assert await store.append(epoch, 0, b"1") == 1
+        await store.renew(epoch, 0)
+        assert await store.elect("b", 10) == epoch + 1
+        head = await store.head()
+        for ttl_s in (0, 1000):
+            with pytest.raises(Fenced, match="'b' leads"):
+                await store.renew(epoch, ttl_s)
+        assert await store.head() == head == Head(epoch + 1, "b", head.expires_s, 1, 0)
+
+    run(scenario)
+
+
+def test_a_standby_leads_only_after_another_leader_has_lost_its_lease(run: Run) -> None:
+    async def scenario(store: Store) -> None:
+        said: list[str] = []
+        epochs: list[int] = []
+
+        async def follow(head: Head) -> None:
+            epochs.append(head.epoch)
+            if len(epochs) == 1:
+                await store.elect("a", 1000)
+            elif len(epochs) == 3:
+                await store.renew(1, 0)
+                await store.renew(1, 0.01)
+
+        assert await wait_to_lead(store, Candidate("b", True, said.append), follow) == 2
+        assert epochs[:3] == [0, 1, 1] and "journal is empty" in said[0] and said[1:] == ["waiting as a standby: a leads"]
+
+    run(scenario)
+
+
+def test_only_the_leader_changes_notes_and_snapshots_keep_them(run: Run) -> None:
+    async def scenario(store: Store) -> None:
+        epoch = await filled(store, 1)
+        for key, blob in (("a/2", b"old"), ("a/2", b"new"), ("a/1", b""), ("a/3", b"x"), ("b", b"x"), *[("a/3", None)] * 2):
+            await store.put_note(epoch, key, blob)
+        await store.put_snapshot(await store.elect("b", 0), 1, b"as of 1")
+        for blob in (b"no", None):
+            with pytest.raises(Fenced):
+                await store.put_note(epoch, "a/2", blob)
+        assert await store.note_keys("a/") == ["a/1", "a/2"]
+        assert [await store.get_note(f"a/{n}") for n in (1, 2, 3)] == [b"", b"new", None]
 
     run(scenario)

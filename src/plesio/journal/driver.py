@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+import socket
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from plesio.core.failure_detector import Heartbeats, StallGuard
 from plesio.errors import InternalError
 from plesio.journal.journal import Batch, Journal
+from plesio.journal.lease import Candidate
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.005, 0.25  # the shortest and the longest time between two calls of `tick_due`
 
@@ -51,9 +54,17 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
         self._now_s = now_s
         self._stalls = StallGuard()
         self._tick_s: float | None = None
+        self._waits = 0  # how many `waiting` blocks are open
 
-    async def open(self, unix_s: float) -> list[Batch[Fact]]:
-        """Become the journal's leader and load the durable state. Return the batches of facts after the last snapshot."""
+    async def open(self, unix_s: float, candidate: Candidate | None = None) -> list[Batch[Fact]]:
+        """Become the journal's leader and load the durable state. Return the batches of facts after the last snapshot.
+
+        With a shared store, this waits as `candidate` while another coordinator leads.
+        """
+        if self.journal.store.shared:
+            candidate = candidate or Candidate(f"{socket.gethostname()}, pid {os.getpid()}")
+            self.state.durable = await self.journal.take_over(candidate)
+            return await self.journal.since((await self.journal.store.head()).snapshot_seq)
         self.state.durable, batches = await self.journal.open(f"pid-{os.getpid()}", unix_s)
         return batches
 
@@ -63,10 +74,23 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
         The caller then carries out the effects. If `handle` raises, the process must end, because its state contains facts
         that the journal lacks.
         """
+        if self.journal.lease is not None:
+            with self.waiting():
+                await self.journal.lease.confirm()  # a displaced leader must not answer from its old state
         facts, effects = self._handle(self.state, self.check_stall(), stimuli)
         if facts:
-            await self.journal.commit(unix_s, facts)
+            with self.waiting():
+                await self.journal.commit(unix_s, facts)
         return facts, effects
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Mark a wait for the store. The core gets no heartbeats meanwhile, so a long wait counts as a stall."""
+        self._waits += 1
+        try:
+            yield
+        finally:
+            self._waits -= 1
 
     def check_stall(self) -> float:
         """Return the current time. After a stall of this process, also postpone its peers' heartbeat deadlines."""
@@ -82,6 +106,8 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
 
     def tick_due(self) -> bool:
         """Return whether the core needs a Tick now."""
+        if self._waits:
+            return False
         now_s = self.check_stall()
         return self._tick_s is not None and now_s >= self._tick_s
 

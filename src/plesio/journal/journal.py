@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from plesio.errors import UserError
+from plesio.errors import StoreError, UserError
+from plesio.journal.leadership import Head
+from plesio.journal.lease import Candidate, LeaderLease, wait_for_store, wait_to_lead
 from plesio.journal.store import Store
 
 UNREADABLE = (
     "the journal was written by another version of plesio or by another program; "
     "finish its work with the version that wrote it, or start in a new folder"
 )
+PAGE = 1000  # how many batches a standby reads at a time
+BUSY_BYTES_PER_S = 10e6  # the leader extends its lease according to this rate before it works on its whole state
 
 Fact = TypeVar("Fact")
 State = TypeVar("State")
@@ -62,6 +67,7 @@ class Journal(Generic[Fact, State]):
         self.store = store
         self.epoch = 0
         self.seq = 0
+        self.lease: LeaderLease | None = None  # only the leader of a shared store has one
         self._fold = fold
         self._compaction = compaction or Compaction()
         self._snapshots = [0]  # for each of the newest snapshots: the number of the last batch that it contains
@@ -73,30 +79,87 @@ class Journal(Generic[Fact, State]):
         self.epoch = await self.store.elect(leader, 0.0, unix_s)
         return await self.load()
 
+    async def take_over(self, candidate: Candidate) -> State:
+        """Open a shared store, and fold its facts until this process is the leader. The caller then runs `keep_lease`."""
+        state, folded_epoch = self._fold.empty(), -1
+
+        async def follow(head: Head) -> None:
+            nonlocal state, folded_epoch
+            # After a database has lost its newest blobs, a new leader writes other blobs with the same numbers.
+            if head.epoch != folded_epoch or head.last_seq < self.seq:
+                state, folded_epoch = await self._load_snapshot(), head.epoch
+            while self.seq < head.last_seq:
+                if not await self._fold_next(state, PAGE):
+                    state, _ = await self.load()
+                    break
+            if head.snapshot_seq > self._snapshots[-1]:
+                self._snapshots, self._grown_bytes = [head.snapshot_seq], 0
+
+        await wait_for_store(self.store, candidate.say)
+        self.epoch = await wait_to_lead(self.store, candidate, follow)
+        self.lease = LeaderLease(self.store, self.epoch)
+        await self._extend_lease()
+        folded_epoch += 1  # this process has written nothing yet
+        await follow(await self.store.head())
+        return state
+
+    async def keep_lease(self) -> None:
+        """Stay the leader until cancelled. Raises Fenced when a standby has taken over."""
+        await (asyncio.Event().wait() if self.lease is None else self.lease.keep())
+
+    async def close(self) -> None:
+        """Release the lease, if there is one, and close the store."""
+        if self.lease is not None:
+            await self.lease.release()
+        await self.store.close()
+
     async def load(self) -> tuple[State, list[Batch[Fact]]]:
         """Return the current state and the batches after the last snapshot. Raises UserError if they cannot be decoded."""
-        snapshot, state = await self.store.get_snapshot(), self._fold.empty()
-        if snapshot is not None:
-            self.seq, blob = snapshot
-            self._snapshots, self._snapshot_bytes = [self.seq], len(blob)
-            try:
-                state = self._fold.thaw(self._fold.decode_state(blob))
-            except (msgspec.MsgspecError, ValueError, TypeError, LookupError) as error:
-                raise UserError(UNREADABLE) from error
-        batches = await self.since(self.seq)
-        for seq, _, facts in batches:
-            for fact in facts:
-                self._fold.apply(state, fact)
-            self.seq = seq
-        return state, batches
+        before = -1
+        while True:  # the leader may write a newer snapshot meanwhile
+            last_seq = await self.store.last_seq()
+            state = await self._load_snapshot()
+            batches = await self._fold_next(state)
+            if self.seq >= last_seq:
+                return state, batches
+            if before == (before := self.seq):
+                raise StoreError(f"the journal lacks batch {self.seq + 1}; restore it from a copy")
 
     async def since(self, seq: int, most: int = -1) -> list[Batch[Fact]]:
         """Return the batches with numbers above `seq` that the store still has. `most`: at most this many; -1: all."""
-        blobs = await self.store.read(seq, most)
+        return self._decode(await self.store.read(seq, most))
+
+    async def _load_snapshot(self) -> State:
+        snapshot = await self.store.get_snapshot()
+        self.seq, blob = snapshot or (0, b"")
+        self._snapshots, self._snapshot_bytes, self._grown_bytes = [self.seq], len(blob), 0
+        try:
+            return self._fold.thaw(self._fold.decode_state(blob)) if snapshot else self._fold.empty()
+        except (msgspec.MsgspecError, ValueError, TypeError, LookupError) as error:
+            raise UserError(UNREADABLE) from error
+
+    async def _fold_next(self, state: State, most: int = -1) -> list[Batch[Fact]]:
+        """Apply the batches after `seq`, and return them. Returns [] if a snapshot has replaced the first one."""
+        blobs = await self.store.read(self.seq, most)
+        if not blobs or blobs[0][0] != self.seq + 1:
+            return []
+        batches = self._decode(blobs)
+        for _, _, facts in batches:
+            for fact in facts:
+                self._fold.apply(state, fact)
+        self.seq = blobs[-1][0]
+        self._grown_bytes += sum(len(blob) for _, blob in blobs)
+        return batches
+
+    def _decode(self, blobs: list[tuple[int, bytes]]) -> list[Batch[Fact]]:
         try:
             return [(number, *self._fold.decode_facts(blob)) for number, blob in blobs]
         except msgspec.MsgspecError as error:
             raise UserError(UNREADABLE) from error
+
+    async def _extend_lease(self) -> None:
+        if self.lease is not None:
+            await self.lease.renew((self._snapshot_bytes + self._grown_bytes) / BUSY_BYTES_PER_S)
 
     async def commit(self, unix_s: float, facts: Sequence[Fact]) -> None:
         """Write the facts as one batch. If this raises, the process must end: its state has facts that the journal lacks."""
@@ -112,6 +175,7 @@ class Journal(Generic[Fact, State]):
         else:
             due = self._grown_bytes > max(rule.size_bytes, 2 * self._snapshot_bytes)
         if due:
+            await self._extend_lease()
             blob = _encode(self._fold.freeze(state))
             self._snapshots = [*self._snapshots, self.seq][-1 - rule.history :]
             await self.store.put_snapshot(self.epoch, self.seq, blob, self._snapshots[0] + 1)

@@ -6,6 +6,8 @@ from dataclasses import dataclass, replace
 
 from plesio.errors import Fenced, InternalError
 
+LEASE_S = 2.0  # a standby takes over when the leader of a shared journal has not renewed its lease for this long
+
 
 @dataclass(frozen=True)
 class Head:
@@ -24,9 +26,14 @@ class Head:
             raise Fenced(f"{self.holder!r} is still the leader for {left_s:.1f} s; start {holder!r} again after that")
         return replace(self, epoch=self.epoch + 1, holder=holder, expires_s=now_s + ttl_s)
 
+    def renewed(self, epoch: int, ttl_s: float, now_s: float) -> Head:
+        """Return the head after `Store.renew`. Raises Fenced unless `epoch` is the leader's."""
+        self.check_leads(epoch)
+        return replace(self, expires_s=max(self.expires_s, now_s + ttl_s) if ttl_s > 0 else 0.0)
+
     def check_append(self, epoch: int, expected_seq: int) -> None:
         """Raise Fenced unless `epoch` is the leader's and `expected_seq` is the number of the last blob."""
-        self._check_leads(epoch)
+        self.check_leads(epoch)
         if expected_seq != self.last_seq:
             raise Fenced(
                 f"the last blob of the journal is number {self.last_seq}, but the writer expected {expected_seq}: "
@@ -35,16 +42,17 @@ class Head:
 
     def check_snapshot(self, epoch: int, seq: int) -> None:
         """Raise Fenced unless `epoch` is the leader's. Raise InternalError unless snapshot_seq <= seq <= last_seq."""
-        self._check_leads(epoch)
+        self.check_leads(epoch)
         if not self.snapshot_seq <= seq <= self.last_seq:
             raise InternalError(
                 f"a snapshot cannot replace the blobs up to number {seq}: the last snapshot ends at {self.snapshot_seq}, "
                 f"and the last blob is {self.last_seq}; please report it"
             )
 
-    def _check_leads(self, epoch: int) -> None:
+    def check_leads(self, epoch: int) -> None:
+        """Raise Fenced unless `epoch` is the leader's."""
         if epoch != self.epoch or epoch == 0:
-            other = f"{self.holder!r} leads with epoch {self.epoch}; run only one coordinator"
+            other = f"{self.holder!r} leads with epoch {self.epoch}, so this coordinator ends"
             reason = other if self.epoch else "there is no leader yet; please report it"
             raise Fenced(f"the journal refused a write with epoch {epoch}: {reason}")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 
 from plesio.journal.leadership import Head, last_deleted
@@ -10,10 +11,13 @@ from plesio.journal.leadership import Head, last_deleted
 class MemoryStore:
     """A `plesio.journal.store.Store` whose contents are lost when the process ends."""
 
+    shared = False
+
     def __init__(self) -> None:
         self._head = Head()
         self._journal: list[tuple[int, bytes]] = []
         self._snapshot: tuple[int, bytes] | None = None
+        self._notes: dict[str, bytes] = {}
 
     @property
     def size_bytes(self) -> int:
@@ -23,9 +27,15 @@ class MemoryStore:
     async def open(self) -> None:
         """Do nothing: memory needs no connection."""
 
-    async def elect(self, holder: str, ttl_s: float, now_s: float) -> int:
-        self._head = self._head.elected(holder, ttl_s, now_s)
+    async def elect(self, holder: str, ttl_s: float, now_s: float | None = None) -> int:
+        self._head = self._head.elected(holder, ttl_s, time.time() if now_s is None else now_s)
         return self._head.epoch
+
+    async def head(self) -> Head:
+        return self._head
+
+    async def renew(self, epoch: int, ttl_s: float) -> None:
+        self._head = self._head.renewed(epoch, ttl_s, time.time())
 
     async def append(self, epoch: int, expected_seq: int, blob: bytes) -> int:
         self._head.check_append(epoch, expected_seq)
@@ -50,6 +60,22 @@ class MemoryStore:
 
     async def get_snapshot(self) -> tuple[int, bytes] | None:
         return self._snapshot
+
+    async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
+        self._head.check_leads(epoch)
+        if blob is None:
+            self._notes.pop(key, None)
+        else:
+            self._notes[key] = bytes(blob)
+
+    async def get_note(self, key: str) -> bytes | None:
+        return self._notes.get(key)
+
+    async def note_keys(self, prefix: str) -> list[str]:
+        return sorted(key for key in self._notes if key.startswith(prefix))
+
+    async def risk(self) -> str:
+        return ""
 
     async def close(self) -> None:
         """Keep the contents, so that the store can be opened again."""

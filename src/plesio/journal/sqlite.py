@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
@@ -31,6 +32,7 @@ SCHEMA = (
     "CREATE TABLE IF NOT EXISTS journal (seq INTEGER PRIMARY KEY, blob BLOB NOT NULL)",
     "CREATE TABLE IF NOT EXISTS snapshot (id INTEGER PRIMARY KEY CHECK (id = 1),"
     " seq INTEGER NOT NULL, blob BLOB NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, blob BLOB NOT NULL)",
     "INSERT OR IGNORE INTO head VALUES (1, 0, '', 0.0)",
     f"PRAGMA application_id = {APPLICATION_ID}",
     f"PRAGMA user_version = {LAYOUT}",
@@ -54,6 +56,8 @@ ADVICE = {
 
 class SqliteStore:
     """A `plesio.journal.store.Store` in one SQLite file."""
+
+    shared = False
 
     def __init__(self, path: str | Path, sync: Literal["normal", "full"] = "normal") -> None:
         self._path = Path(path)
@@ -82,16 +86,24 @@ class SqliteStore:
             await self.close()
             raise
 
-    async def elect(self, holder: str, ttl_s: float, now_s: float) -> int:
+    async def elect(self, holder: str, ttl_s: float, now_s: float | None = None) -> int:
         self._set_sync("full")  # The new epoch must survive a power cut, so that no later leader gets the same epoch.
         try:
             with self._transaction() as db:
-                head = self._head().elected(holder, ttl_s, now_s)
+                head = self._head().elected(holder, ttl_s, time.time() if now_s is None else now_s)
                 change = "UPDATE head SET epoch = ?, holder = ?, expires_s = ?"
                 db.execute(change, (head.epoch, head.holder, head.expires_s))
         finally:
             self._set_sync(self._sync)
         return head.epoch
+
+    async def head(self) -> Head:
+        with self._explained():
+            return self._head()
+
+    async def renew(self, epoch: int, ttl_s: float) -> None:
+        with self._transaction() as db:
+            db.execute("UPDATE head SET expires_s = ?", (self._head().renewed(epoch, ttl_s, time.time()).expires_s,))
 
     async def append(self, epoch: int, expected_seq: int, blob: bytes) -> int:
         seq = expected_seq + 1
@@ -119,6 +131,25 @@ class SqliteStore:
         with self._explained():
             row: tuple[int, bytes] | None = self._db.execute("SELECT seq, blob FROM snapshot").fetchone()
             return row
+
+    async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
+        with self._transaction() as db:
+            self._head().check_leads(epoch)
+            db.execute("DELETE FROM notes WHERE key = ?", (key,))
+            if blob is not None:
+                db.execute("INSERT INTO notes VALUES (?, ?)", (key, blob))
+
+    async def get_note(self, key: str) -> bytes | None:
+        with self._explained():
+            rows = self._db.execute("SELECT blob FROM notes WHERE key = ?", (key,)).fetchall()
+        return rows[0][0] if rows else None
+
+    async def note_keys(self, prefix: str) -> list[str]:
+        with self._explained():
+            return sorted(key for (key,) in self._db.execute("SELECT key FROM notes") if key.startswith(prefix))
+
+    async def risk(self) -> str:
+        return ""
 
     async def close(self) -> None:
         if self._connection is not None:

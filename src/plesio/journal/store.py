@@ -7,13 +7,17 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from plesio.journal.leadership import Head
+
 
 class Store(Protocol):
     """Keeps blobs that are numbered 1, 2, 3 and so on, without gaps. Number 0 means "before the first blob".
 
-    Only one asyncio task may use a store at a time. A write is atomic: if it raises, or if the process dies meanwhile, the
+    The tasks of one event loop may share a store. A write is atomic: if it raises, or if the process dies meanwhile, the
     store has written either everything or nothing. Every method raises StoreError if the storage itself fails.
     """
+
+    shared: bool  # whether coordinators on several machines can use the store; only then do its methods wait
 
     async def open(self) -> None:
         """Connect, and create an empty journal if there is none. Call this once, before any other method.
@@ -21,16 +25,25 @@ class Store(Protocol):
         Raises UserError, and changes nothing, if the storage holds other data or a journal of another plesio version.
         """
 
-    async def elect(self, holder: str, ttl_s: float, now_s: float) -> int:
+    async def head(self) -> Head:
+        """Return the leader, and how far the journal goes. Works without being the leader."""
+
+    async def elect(self, holder: str, ttl_s: float, now_s: float | None = None) -> int:
         """Make `holder` the leader. Return a new epoch, which is higher than all earlier ones; the first is 1.
 
         The store refuses writes with older epochs from now on. An epoch is never granted twice, not even after a power cut.
 
-        The leader's lease runs until `now_s + ttl_s`. All callers use the same clock, which must survive a restart.
+        The leader's lease runs until `now_s + ttl_s`. By default, `now_s` is the date on the store's own clock.
         Raises Fenced, and changes nothing, while the lease of another holder runs. A leader whose lease has expired still
-        leads until another one is elected. To renew its lease, the leader gets elected again, which gives a new epoch.
+        leads until another one is elected. `lease.wait_to_lead` repeats this call until it succeeds.
 
         `ttl_s=0` is for coordinators that all run on one machine: each call replaces the leader at once.
+        """
+
+    async def renew(self, epoch: int, ttl_s: float) -> None:
+        """Let the lease run for at least `ttl_s` from now, on the store's own clock. `ttl_s=0` ends the lease.
+
+        Raises Fenced, and changes nothing, unless `epoch` is the leader's. An expired lease can be renewed.
         """
 
     async def append(self, epoch: int, expected_seq: int, blob: bytes) -> int:
@@ -60,6 +73,21 @@ class Store(Protocol):
 
     async def get_snapshot(self) -> tuple[int, bytes] | None:
         """Return the (`seq`, `blob`) that the last `put_snapshot` wrote, or None. Works without being the leader."""
+
+    async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
+        """Write or replace a note: a named blob that snapshots do not delete. With `blob=None`, delete the note.
+
+        Idempotent. Raises Fenced, and changes nothing, unless `epoch` is the leader's.
+        """
+
+    async def get_note(self, key: str) -> bytes | None:
+        """Return a note, or None if there is none. Works without being the leader."""
+
+    async def note_keys(self, prefix: str) -> list[str]:
+        """Return the sorted keys of the notes that begin with `prefix`. Works without being the leader."""
+
+    async def risk(self) -> str:
+        """Return a warning if the server's settings can lose blobs when its machine fails; otherwise ''."""
 
     async def close(self) -> None:
         """Disconnect. Idempotent. The journal stays, and so does the leader's lease."""

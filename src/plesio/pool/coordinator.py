@@ -17,7 +17,7 @@ from plesio.clock import Clock, ContinuedClock
 from plesio.errors import WireError
 from plesio.journal.driver import CoreDriver, run_inline, run_until
 from plesio.journal.journal import Compaction, Journal
-from plesio.journal.sqlite import SqliteStore
+from plesio.journal.urls import store_of
 from plesio.pool import protocol as m
 from plesio.pool.core import coordinator as core
 from plesio.pool.core import effects as e
@@ -67,7 +67,7 @@ class PoolCoordinator:
         self.embedded = embedded
         self.clock = ContinuedClock(clock)
         self.state = PoolState(policies=policies)
-        self.journal = Journal(SqliteStore(folder / "journal.db", sync), POOL, COMPACTION)
+        self.journal = Journal(store_of(folder, sync), POOL, COMPACTION)
         self.driver: CoreDriver[DurablePool, s.Stimulus, f.AnyFact, e.Effect]
         self.driver = CoreDriver(core.handle, core.wake_s, self.state, self.journal, self.clock.now_s)
         self.peers: dict[str, dict[str, wire.Channel]] = {role: {} for role in LIMITS}  # by role, then by name

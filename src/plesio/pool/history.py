@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from plesio.core.shared_facts import LeaderElected, PeerRefused
 from plesio.errors import UserError
 from plesio.journal.journal import Batch, Journal
-from plesio.journal.sqlite import SqliteStore
+from plesio.journal.urls import store_of
 from plesio.pool.core import facts as f
 from plesio.pool.core.messages import CLIENT_PREFIX
 from plesio.pool.core.options import MESSAGE, id_of, name_of, task_id
@@ -36,7 +36,7 @@ def read_history(folder: Path, task: str | None = None, at: str | None = None) -
 
 
 async def _batches(folder: Path) -> list[Batch[Any]]:
-    store = SqliteStore(folder / "journal.db")
+    store = store_of(folder)
     await store.open()
     try:
         journal: Journal[Any, DurablePool] = Journal(store, POOL)

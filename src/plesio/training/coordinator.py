@@ -23,7 +23,7 @@ from plesio.core.shared_facts import Fact
 from plesio.errors import PlesioError, WireError
 from plesio.journal.driver import CoreDriver, run_until
 from plesio.journal.journal import Compaction, Journal
-from plesio.journal.sqlite import SqliteStore
+from plesio.journal.urls import store_of
 from plesio.processes.launcher import inherited_socket
 from plesio.training import protocol as m
 from plesio.training.core import coordinator as core
@@ -75,7 +75,7 @@ class RunCoordinator:
         self.tls = tls
         self.clock = clock
         self.state = RunState()
-        self.journal = Journal(SqliteStore(run_dir / "journal.db"), RUN, COMPACTION)
+        self.journal = Journal(store_of(run_dir), RUN, COMPACTION)
         self.driver: CoreDriver[DurableRun, s.Stimulus, Fact, e.Effect]
         self.driver = CoreDriver(core.handle_all, core.wake_s, self.state, self.journal, clock.now_s)
         self.events = EventLog(run_dir)

@@ -19,7 +19,8 @@ from fastapi import APIRouter, Header, Request
 from fastapi.responses import StreamingResponse
 
 from plesio.journal.journal import Journal
-from plesio.journal.sqlite import SqliteStore
+from plesio.journal.store import Store
+from plesio.journal.urls import store_of
 from plesio.pool.core import facts as f
 from plesio.pool.core.messages import CLIENT_PREFIX
 from plesio.pool.core.options import name_of
@@ -63,7 +64,7 @@ async def events(
 
 async def _listen(gateway: Gateway, folder: Path, since: tuple[int, ...] | None) -> AsyncIterator[str]:
     """Yield events until the listener disconnects."""
-    store = SqliteStore(folder / "journal.db")
+    store = store_of(folder)
     gateway.listeners += 1
     try:
         await store.open()
@@ -74,7 +75,7 @@ async def _listen(gateway: Gateway, folder: Path, since: tuple[int, ...] | None)
         await store.close()
 
 
-async def _follow(gateway: Gateway, store: SqliteStore, since: tuple[int, ...] | None) -> AsyncIterator[str]:
+async def _follow(gateway: Gateway, store: Store, since: tuple[int, ...] | None) -> AsyncIterator[str]:
     journal: Journal[Any, DurablePool] = Journal(store, POOL)
     next_seq, skip = since or (await store.last_seq() + 1, 0)
     if next_seq > await store.last_seq() + 1:

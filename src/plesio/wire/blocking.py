@@ -10,9 +10,11 @@ import select
 import socket
 import struct
 import threading
+import weakref
 from typing import TYPE_CHECKING
 
 from plesio.errors import PlesioError, WireError
+from plesio.wire.addresses import HostPort, LeaderSearch, is_list, split
 from plesio.wire.frames import BEFORE_AUTH, HEADER, Limits, lengths
 from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, ClientHandshake, set_options
 from plesio.wire.polling import AdaptivePoller
@@ -35,6 +37,7 @@ class BlockingChannel:
     def __init__(self, sock: socket.socket, limits: Limits = BEFORE_AUTH) -> None:
         self.sock = sock
         self.limits = limits
+        self.epoch = 0  # of the server
         self.recv_times_out = False  # does the system end a `recv` after RECEIVE_S?
         self._polls = False  # true after a short message: `wait` then polls first, because another may follow
         self._poller = AdaptivePoller()
@@ -176,10 +179,17 @@ def connect(
 ) -> BlockingChannel:  # fmt: skip
     """Connect and authenticate. Raises the same exceptions as `channel.connect`.
 
-    `host`: a name, an address, or the path of a Unix socket (then without TLS).
+    `host`: a name, an address, a list (see addresses.py), or the path of a Unix socket (then without TLS).
     `role`: what this client is, such as "slot". `answer_s`: how many seconds to wait for the server's reply.
     `kind`: "control", or "bulk" for a channel that is read with `receive_frame`.
     """
+    if is_list(host):
+        search = leader_search(host, port, token, role, kind, tls, answer_s)
+        leader = search.find()
+        channel = connect(*leader, token, role, tls, answer_s, kind)
+        link = weakref.ref(channel.sock)  # the owner may drop a channel without closing it
+        search.watch(leader, channel.epoch, lambda: (s := link()) is None or s.fileno() < 0, lambda: _interrupt(link()))
+        return channel
     local = host.startswith("/")
     where = host if local else f"{host}:{port}"
     sock = socket.socket(socket.AF_UNIX) if local else socket.create_connection((host, port), timeout=CONNECT_S)
@@ -197,7 +207,7 @@ def connect(
         while frame is not None:
             channel.send(frame)
             frame = handshake.answer(_next_message(channel, where, answer_s))
-        channel.limits = LIMITS
+        channel.limits, channel.epoch = LIMITS, handshake.epoch
         sock.settimeout(SEND_S)
         if kind == "control" and (tls is None or local):
             sock.settimeout(None)
@@ -208,6 +218,24 @@ def connect(
     except BaseException:
         sock.close()
         raise
+
+
+def leader_search(
+    host: str, port: int, token: str, role: str, kind: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S
+) -> LeaderSearch:
+    """Return a search for the leader in a list of addresses. The arguments are those of `connect`."""
+
+    def probe(address: HostPort) -> int:
+        with contextlib.closing(connect(*address, token, role, tls, answer_s, kind)) as channel:
+            return channel.epoch
+
+    return LeaderSearch(split(host, port), probe)
+
+
+def _interrupt(sock: socket.socket | None) -> None:
+    """Make every read and write of other threads fail. The method of a TLS socket would first switch encryption off."""
+    if sock is not None:
+        socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
 def _next_message(channel: BlockingChannel, where: str, timeout_s: float) -> bytes:

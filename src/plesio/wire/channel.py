@@ -17,6 +17,8 @@ from collections.abc import Callable
 from typing import Any
 
 from plesio.errors import PlesioError, TlsRefused, WireError
+from plesio.wire.addresses import is_list
+from plesio.wire.blocking import leader_search
 from plesio.wire.frames import BEFORE_AUTH, FrameReader, Limits, header
 from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROTOCOL_VERSION, ClientHandshake, set_options
 from plesio.wire.tls import Tls, explain
@@ -48,6 +50,7 @@ class Channel(IncomingConnection):
         self.after_read: Callable[[], None] | None = None  # called after each read, when its frames have been handled
         self.opening = None
         self.version = PROTOCOL_VERSION  # the protocol version that both sides agreed on
+        self.epoch = 0  # of the server
         self.role = ""
         self.kind = ""
         self.peer = ""
@@ -287,10 +290,19 @@ async def connect(
 ) -> Channel:  # fmt: skip
     """Connect and authenticate. `role`: what this client is, such as "learner". `kind`: one of KINDS.
 
-    `on_close` is called only if this function returned a channel.
+    `on_close` is called only if this function returned a channel. `host` may be a list, see addresses.py.
     Raises OSError, TokenRefused or ProtocolRefused. Raises WireError when the peer does not answer or is not plesio. Raises
     TlsRefused when one side does not trust the other's certificate, or when only one side uses TLS.
     """
+    if is_list(host):
+        search, loop = leader_search(host, port, token, role, kind, tls), asyncio.get_running_loop()
+        leader = await asyncio.to_thread(search.find)
+        made = await connect(*leader, token, role, kind, on_message, on_close, tls)
+        search.watch(
+            leader, made.epoch, lambda: made._closed.is_set() or loop.is_closed(),
+            lambda: loop.call_soon_threadsafe(made.abort),
+        )  # fmt: skip
+        return made
     server = f"{host}:{port}"
     handshake = ClientHandshake(token, role, kind, server, tls is not None)
     accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -304,7 +316,7 @@ async def connect(
             fail(error)
             channel.abort()
             return
-        channel.version = handshake.version
+        channel.version, channel.epoch = handshake.version, handshake.epoch
         channel.on_message, channel.on_close = on_message, on_close
         channel.accept_frames(Limits())
         if not accepted.done():

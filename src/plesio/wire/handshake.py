@@ -76,6 +76,7 @@ class GreetingReply(msgspec.Struct, frozen=True):
     v: int = PROTOCOL_VERSION
     challenge: bytes = b""
     proof: bytes = b""
+    epoch: int = 0  # the epoch of a coordinator, see addresses.py
 
 
 def proof(token: str, side: str, greeting: bytes, challenge: bytes, encrypted: bool) -> bytes:
@@ -95,6 +96,7 @@ class ClientHandshake:
     def __init__(self, token: str, role: str, kind: str, server: str, encrypted: bool) -> None:
         self.greeting = msgspec.msgpack.encode(Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind))
         self.version = PROTOCOL_VERSION
+        self.epoch = 0
         self._token = token
         self._server = server
         self._encrypted = encrypted
@@ -110,7 +112,7 @@ class ClientHandshake:
             raise TokenRefused(
                 f"{self._server} does not have the token, so it is not your run or pool; check the address"
             )
-        self.version = reply.v
+        self.version, self.epoch = reply.v, reply.epoch
         return None
 
 

@@ -40,6 +40,7 @@ class Server:
     ) -> None:  # fmt: skip
         self.token = token
         self.role_tokens: dict[str, str] = {}
+        self.epoch = 0
         self.on_channel = on_channel
         self.on_message = on_message
         self.on_close = on_close
@@ -109,7 +110,7 @@ class Server:
         channel.on_message, channel.on_close, channel.on_invalid = self._on_first_message, self._on_closed, None
         self.channels.add(channel)
         self.silent[channel] = None
-        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof)))
+        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof, epoch=self.epoch)))
         self.on_channel(channel)
 
     def _on_first_message(self, channel: Channel, body: bytes, payload: memoryview | None) -> None:
@@ -191,6 +192,7 @@ async def serve(
     auth_deadline_s: float = AUTH_DEADLINE_S,
     tls: Tls | None = None,
     role_tokens: dict[str, str] | None = None,
+    epoch: int = 0,
 ) -> Server:
     """Start a server on `where`: a bound socket, or (host, port). Port 0 means any free port, see `Server.address`.
 
@@ -198,11 +200,12 @@ async def serve(
     connections must use TLS. `on_refused(peer, reason)` is called when a client is refused, and when its connection
     ends with a WireError. The reason never contains the token.
     `role_tokens`: role -> the token that this role needs instead of `token`.
+    `epoch`: the epoch of a coordinator. Peers leave a coordinator with a lower epoch for this one.
 
     Raises PortInUse when the port is in use, and UserError for other problems with the address.
     """
     server = Server(token, on_channel, on_message, on_close, on_refused, max_connections, auth_deadline_s)
-    server.role_tokens = role_tokens or {}
+    server.role_tokens, server.epoch = role_tokens or {}, epoch
     loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
         server.listener = _tls_listener(where, server, tls) or await loop.create_server(server.accept, sock=where)
@@ -227,6 +230,7 @@ def _tls_listener(listener: socket.socket, server: Server, tls: Tls | None) -> T
     if tls is None:
         return None
     assert tls.server is not None, "`tls.load` needs serves=True for a server"
+    listener.listen()  # the socket of a standby does not listen yet
     tls_listener = TlsListener(listener, tls.server, server, server.auth_deadline_s, CLOSE_S)
     tls_listener.open()
     return tls_listener

@@ -1,0 +1,1 @@
+"""Scenarios in which a standby coordinator on another machine takes over."""

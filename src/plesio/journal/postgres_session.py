@@ -1,0 +1,126 @@
+"""A connection to the primary of a PostgreSQL database that is opened again when it breaks or hangs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import sys
+import time
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from plesio.errors import StoreError, UserError
+from plesio.journal.leadership import LEASE_S
+from plesio.journal.urls import redact
+
+PAUSE_S = 0.2  # between two attempts
+SAY_S = 3.0  # the user is told about a statement that has failed for this long
+SLOWEST_BYTES_PER_S = 5e6  # a large statement gets more time than the lease, according to this rate
+DEFAULTS = {"connect_timeout": 2, "application_name": "plesio", "keepalives_idle": 5, "keepalives_interval": 1}
+# Without `lock_timeout`, each abandoned attempt would keep a process of the server until the database works again.
+CONFIGURE = f"""
+SELECT set_config('lock_timeout', '{LEASE_S:g}s', false), set_config('client_min_messages', 'warning', false),
+  set_config('default_transaction_isolation', 'read committed', false),
+  CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', false) END
+"""
+REFUSALS = ("authentication failed", "does not exist", "no password supplied", "pg_hba.conf", "invalid ")
+TRANSIENT = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
+
+Rows = list[tuple[Any, ...]]
+
+
+class PostgresSession:
+    """Runs statements one at a time. Each is its own transaction, so that a stopped process holds no lock on the server."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._connection: psycopg.AsyncConnection[Any] | None = None
+        self._turn = asyncio.Lock()
+        self._warning = ""
+
+    async def open(self) -> None:
+        """Connect. Raises UserError if the URL is wrong, and StoreError if no primary answers."""
+        try:
+            await self._connect()
+        except psycopg.ProgrammingError:  # its message may contain the password
+            raise UserError("the URL of --store is malformed; write postgresql://USER@HOST:5432/DATABASE") from None
+        except psycopg.Error as error:
+            if any(part in str(error) for part in REFUSALS):
+                raise UserError(f"{self._problem(error)}; check the user, password and database of --store") from None
+            raise StoreError(f"{self._problem(error)}; check that its primary runs at this address") from None
+
+    async def run(self, statement: str, **values: Any) -> Rows:
+        """Run a statement and return its rows. Repeats it until the database answers, so it must be idempotent.
+
+        The statement can use the value `again`, which is true if an earlier attempt may have been committed.
+        """
+        limit_s = LEASE_S + len(values.get("blob", b"")) / SLOWEST_BYTES_PER_S
+        async with self._turn:
+            began_s, again, said = time.monotonic(), False, False
+            while True:
+                asked_s = float("inf")
+                try:
+                    connection = self._connection or await self._connect()
+                    asked_s = time.monotonic()
+                    return await self._attempt(connection, statement, values and values | {"again": again}, limit_s)
+                except psycopg.Error as error:
+                    if not isinstance(error, TRANSIENT) or isinstance(error, psycopg.errors.ProgramLimitExceeded):
+                        advice = "check that the user may create and change the tables plesio_*"
+                        raise StoreError(f"{self._problem(error)}; {advice}") from None
+                    if time.monotonic() - asked_s >= limit_s and error.sqlstate is None:
+                        limit_s *= 2  # the answer may be large, or the link slow
+                    if not said and time.monotonic() - began_s > SAY_S:
+                        said = True
+                        print(f"{self._problem(error)}; waiting for it", file=sys.stderr, flush=True)
+                again = True
+                await asyncio.sleep(PAUSE_S)
+
+    async def close(self) -> None:
+        """Disconnect. Idempotent."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            await connection.close()
+
+    async def _connect(self) -> psycopg.AsyncConnection[Any]:
+        options: dict[str, Any] = {**DEFAULTS, **conninfo_to_dict(self._url), "target_session_attrs": "read-write"}
+        connection = self._connection = await psycopg.AsyncConnection.connect(autocommit=True, **options)
+        connection.add_notice_handler(self._on_warning)
+        await self._attempt(connection, CONFIGURE, {}, 2 * LEASE_S)
+        return connection
+
+    def _on_warning(self, notice: psycopg.errors.Diagnostic) -> None:
+        # If somebody cancels a commit's wait for the synchronous standby, the commit succeeds with only a warning.
+        if notice.source_function == "SyncRepWaitForLSN":
+            self._warning = "the synchronous standby has not confirmed a commit"
+
+    async def _attempt(
+        self, connection: psycopg.AsyncConnection[Any], statement: str, values: dict[str, Any], limit_s: float
+    ) -> Rows:
+        self._warning = ""
+        timer = asyncio.get_running_loop().call_later(limit_s, _break, connection)
+        try:
+            cursor = await connection.execute(statement, values or None, binary=True)
+            if self._warning:
+                raise psycopg.OperationalError(self._warning)
+            return await cursor.fetchall() if cursor.rownumber is not None else []
+        except BaseException:
+            await self.close()
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise asyncio.CancelledError from None  # the driver may have replaced it by an error of the connection
+            raise
+        finally:
+            timer.cancel()
+
+    def _problem(self, error: psycopg.Error) -> str:
+        lines = str(error).splitlines() or [type(error).__name__]
+        line = next((line for line in lines if any(part in line for part in REFUSALS)), lines[0])
+        return f"cannot use the database {redact(self._url)}: {line.rpartition('failed: ')[2]}"
+
+
+def _break(connection: psycopg.AsyncConnection[Any]) -> None:
+    """Make the running statement fail. Cancelling it instead would need an answer from the server."""
+    with contextlib.suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(connection.fileno())) as link:
+        link.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,86 @@
+"""Finds the store of a journal: by its URL, or by the folder of its run or pool. A URL may contain a password."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Literal
+from urllib.parse import quote, unquote
+
+from plesio import extras, registry
+from plesio.errors import UserError
+from plesio.journal.store import Store
+from plesio.wire import token_file
+
+EMBEDDED = "journal.db"  # the journal in a folder that names no other store
+POINTER = "store"  # the file in a folder that contains the URL of its journal; only its owner can read it
+SCHEMES = ("postgresql://", "postgres://")
+
+
+def open_store(url: str | Path, name: str = "", sync: Literal["normal", "full"] = "normal") -> Store:
+    """Return the store at `url`, which the caller then opens. A path names an SQLite file; `sync` applies only to it.
+
+    A database holds many journals. `?journal=NAME` in the URL chooses one; the default is `name`.
+    """
+    store: Store
+    if "://" not in str(url):
+        store = registry.STORES.load("sqlite")(url, sync)
+    else:
+        check_url(str(url))
+        store = registry.STORES.load("postgres")(*split_name(str(url), name))
+    return store
+
+
+def check_url(url: str) -> None:
+    """Raise UserError unless `url` names a database whose driver is installed. The message does not repeat the URL."""
+    if not url.startswith(SCHEMES):
+        raise UserError("--store is not the URL of a PostgreSQL database; write postgresql://USER@HOST:5432/DATABASE")
+    if re.search(r"[@/].*@", url.partition("://")[2]):  # the driver would print a part of the password as the host
+        raise UserError("the URL of --store is ambiguous; in names and passwords, write %40 for @ and %2F for /")
+    extras.require("--store", "postgres", "psycopg")
+
+
+def split_name(url: str, default: str = "") -> tuple[str, str]:
+    """Return (the URL of the database, the name of the journal)."""
+    user, at, rest = url.rpartition("@")
+    database, _, query = rest.partition("?")
+    options = {key: value for key, _, value in (option.partition("=") for option in query.split("&")) if key}
+    name = unquote(options.pop("journal", "")) or default
+    query = "&".join(f"{key}={value}" for key, value in options.items())
+    return f"{user}{at}{database}{'?' * bool(query)}{query}", name
+
+
+def redact(url: str) -> str:
+    """Return the URL without its user, password and options, for messages."""
+    scheme, separator, rest = url.partition("://")
+    return scheme + separator + rest.rpartition("@")[2].partition("?")[0]
+
+
+def url_of(folder: Path) -> str:
+    """Return the URL that `remember_store` wrote into the folder; '' if the folder has its own journal."""
+    try:
+        return (folder / POINTER).read_text().strip()
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    except OSError as error:
+        raise UserError(f"cannot read {folder / POINTER}: {error.strerror}; run the command as its owner") from error
+
+
+def remember_store(folder: Path, url: str, name: str) -> None:
+    """Record that the folder's journal is at `url`. Raises UserError if the folder belongs to another journal.
+
+    The hosts and the password may differ from those that were recorded before.
+    """
+    check_url(url)
+    database, name = split_name(url, name)
+    if (folder / EMBEDDED).exists():
+        raise UserError(f"{folder} has its own journal, which --store would ignore; omit --store, or use a new folder")
+    if (before := split_name(url_of(folder), name)[1]) != name:
+        raise UserError(f"{folder} belongs to the journal {before!r}, not to {name!r}; use a new folder")
+    separator = "&" if "?" in database.rpartition("@")[2] else "?"
+    token_file.write(folder / POINTER, f"{database}{separator}journal={quote(name, safe='')}")
+
+
+def store_of(folder: Path, sync: Literal["normal", "full"] = "normal") -> Store:
+    """Return the store of the run or pool in this folder, which the caller then opens."""
+    return open_store(url_of(folder) or folder / EMBEDDED, sync=sync)
