@@ -128,7 +128,7 @@ class Sites:
         elif kind == "cut":
             self.machines.cut(letter, True)
         elif kind == "stop":
-            os.kill(pid, signal.SIGSTOP)
+            send_signal(pid, signal.SIGSTOP)
         else:
             self.database.kill_primary()
             self.database.promote()

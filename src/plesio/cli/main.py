@@ -193,7 +193,7 @@ def log(
 
     Example: plesio log runs/pool --task 3-17
     """
-    check_folder(folder, "a run's folder or a pool's", "journal.db")
+    check_folder(folder, "a run's folder or a pool's", "journal.db", "store")
     if (folder / "events.jsonl").exists():
         if task or at:
             raise typer.BadParameter("--task and --at only work for the folder of a pool")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Optional
 import typer
 
 from plesio.errors import UserError, WireError
+from plesio.wire.addresses import split
 
 if TYPE_CHECKING:
     from plesio.pool.client import Client
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 POOL = Path("runs/pool")
 TLS_HELP = "CERT,KEY,CA: encrypt and authenticate every connection. `plesio cert` makes the files."
 
-TO_HELP = "HOST:PORT of a pool on another machine. Needs --token-file."
+TO_HELP = "HOST:PORT of a pool on another machine; with a standby, HOST:PORT,HOST:PORT. Needs --token-file."
 To = Annotated[Optional[str], typer.Option("--to", help=TO_HELP)]
 TokenFile = Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --to.")]
 Tls = Annotated[Optional[str], typer.Option(help=TLS_HELP)]
@@ -34,6 +35,12 @@ Tags = Annotated[Optional[list[str]], typer.Option("--tag", help=TAG_HELP)]
 REQUIRE_HELP = "How much of a worker's tag each task uses, e.g. gpu=1. Repeat for more."
 Requires = Annotated[Optional[list[str]], typer.Option("--require", help=REQUIRE_HELP)]
 MemoryMb = Annotated[int, typer.Option(help="Kill a slot's process that uses more MiB than this. 0: no limit.", min=0)]
+STORE_HELP = (
+    "postgresql://USER@HOST:PORT/DATABASE: keep the journal in this database, so that a standby on another machine can "
+    "take over. See docs/guides/standby.md."
+)
+StoreUrl = Annotated[Optional[str], typer.Option("--store", envvar="PLESIO_STORE", help=STORE_HELP)]
+Standby = Annotated[bool, typer.Option("--standby", help="With --store: take over when the leading machine fails.")]
 
 
 def pool_command(command: Callable[..., None]) -> Callable[..., None]:
@@ -115,6 +122,8 @@ def read_address(text: str, what: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not host or not port.isdigit() or int(port) > 65534:
         raise UserError(f"{what} {text!r} is not HOST:PORT, e.g. trainer:7700")
+    if "," in host:
+        split(host, int(port))
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 

@@ -14,6 +14,8 @@ from plesio.cli.options import (
     Folder,
     MemoryMb,
     Requires,
+    Standby,
+    StoreUrl,
     Tags,
     Tls,
     To,
@@ -61,6 +63,8 @@ def up(
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Tls = None,
     sync: SyncOption = Sync.normal,
+    store: StoreUrl = None,
+    standby: Standby = False,
     memory_mb: MemoryMb = 0,
     tag: Tags = None,
     order: Annotated[str, typer.Option(help=ORDER_HELP)] = "aging",
@@ -76,11 +80,14 @@ def up(
     """
     from plesio.cli.pool_processes import serve
 
-    serve(listen, folder, workers, token_file, tls, sync.value, memory_mb, tag, order, placement, http, as_json)
+    serve(
+        listen, folder, workers, token_file, tls, sync.value, store, standby, memory_mb, tag, order, placement, http,
+        as_json,
+    )  # fmt: skip
 
 
 def worker(
-    address: Annotated[str, typer.Option("--join", help="HOST:PORT that the pool listens on.")],
+    address: Annotated[str, typer.Option("--join", help="HOST:PORT of the pool; with a standby, HOST:PORT,HOST:PORT.")],
     token_file: Annotated[Path, typer.Option(help="A copy of the pool's token file.")],
     slots: Annotated[Optional[int], typer.Option(help=WORKERS_HELP, min=1)] = None,
     tag: Tags = None,

@@ -17,6 +17,7 @@ from plesio import extras, registry
 from plesio.cli.options import read_address, read_amounts, writing_to
 from plesio.cli.output import print_json, say
 from plesio.errors import PortInUse, UserError
+from plesio.journal.urls import check_url, url_of
 from plesio.pool.address import (
     HostSettings,
     RunningPool,
@@ -31,6 +32,7 @@ from plesio.pool.address import (
     withdraw,
 )
 from plesio.pool.host import PoolHost
+from plesio.pool.standby import derived, prepare
 from plesio.pool.worker.modules import record_imports
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
@@ -49,6 +51,8 @@ def serve(
     token_file: Path | None,
     tls: str | None,
     sync: Literal["normal", "full"],
+    store: str | None,
+    standby: bool,
     memory_mb: int,
     tags: list[str] | None,
     order: str,
@@ -66,28 +70,33 @@ def serve(
     slots = usable_cores() if workers is None else workers
     given_folder, folder = folder, folder.absolute()
     token_path = (token_file or folder / "token").absolute()
+    url = _read_store(store, standby, folder)
     with writing_to(given_folder, "choose another --dir"):
         folder.mkdir(parents=True, exist_ok=True)
         with folder_lock(folder):
             _check_free(folder, given_folder)
             check_disk(folder)
+            if url:
+                prepare(folder, url, token_path, standby, say)
             token = tokens.read_or_create(token_path)
+            if url and http_address is not None:  # HTTP clients need the same token for all hosts of the pool
+                tokens.write(folder / HTTP_TOKEN, derived(token, HTTP_TOKEN))
             http_token = "" if http_address is None else tokens.read_or_create(folder / HTTP_TOKEN)
             web = None if http_address is None else _listen(http_address, "--http")
             listener = _listen(address)
             host, port = listener.getsockname()[:2]
             record = RunningPool(
                 host=reachable_host(host), port=port, pid=os.getpid(), started=start_ticks(os.getpid()), embedded=False,
-                token_file=str(token_path), tls=files, listens=host,
+                token_file=str(token_path), tls=files, listens=host, shared=bool(url),
             )  # fmt: skip
-            local = bind_socket(folder)
+            local = None if url else bind_socket(folder)
             announce(folder, record)
     _add_current_folder()
     settings = HostSettings(
         folder=str(folder), token=token, listener=listener.detach(), slots=slots,
         local=-1 if local is None else local.detach(), sync=sync, tls=files, tags=amounts,
         memory_bytes=memory_mb << 20, order=order, placement=placement, runs=True, http_token=http_token,
-        http=-1 if web is None else web.fileno(),
+        http=-1 if web is None else web.fileno(), standby=standby,
     )  # fmt: skip
     plural = "s" * (slots != 1)
     say(
@@ -95,6 +104,8 @@ def serve(
         "Ctrl-C ends it"
     )
     say(_invitation(host, port, token_path, bool(files)))
+    if url:
+        say("workers and clients follow a standby only if they list all hosts: HOST:PORT,HOST:PORT")
     address_record = {"host": host, "port": port, "token_file": str(token_path), "pid": os.getpid()}
     if web is not None:
         address_record |= {"http": _url(web, bool(files)), "http_token_file": str(folder / HTTP_TOKEN)}
@@ -106,7 +117,18 @@ def serve(
         PoolHost(settings, say).run()
     finally:
         withdraw(folder)
-    say(f"the pool has ended; its waiting tasks are kept; start it again with `plesio up --dir {given_folder}`")
+    ended = "this host has ended; a standby, if any, leads the pool" if url else "the pool has ended"
+    say(f"{ended}; its waiting tasks are kept; start it again with `plesio up --dir {given_folder}`")
+
+
+def _read_store(store: str | None, standby: bool, folder: Path) -> str:
+    """Return the URL of the pool's database, or ''. A folder remembers its URL. Raises UserError for wrong options."""
+    os.environ.pop("PLESIO_STORE", None)  # tasks must not inherit the password
+    if url := store or url_of(folder):
+        check_url(url)
+    elif standby:
+        raise UserError("--standby needs the leader's journal; start both with --store postgresql://USER@HOST/DATABASE")
+    return url
 
 
 def _check_free(folder: Path, given_folder: Path) -> None:

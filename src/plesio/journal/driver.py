@@ -54,17 +54,18 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
         self._now_s = now_s
         self._stalls = StallGuard()
         self._tick_s: float | None = None
-        self._waits = 0  # how many `waiting` blocks are open
+        self._waits_s: list[float] = []  # when each open `waiting` block began
 
-    async def open(self, unix_s: float, candidate: Candidate | None = None) -> list[Batch[Fact]]:
+    async def open(self, unix_s: float, candidate: Candidate | None = None, history: bool = True) -> list[Batch[Fact]]:
         """Become the journal's leader and load the durable state. Return the batches of facts after the last snapshot.
 
-        With a shared store, this waits as `candidate` while another coordinator leads.
+        With a shared store, this waits as `candidate` while another coordinator leads. It then reads the batches
+        a second time, unless `history` is false.
         """
         if self.journal.store.shared:
             candidate = candidate or Candidate(f"{socket.gethostname()}, pid {os.getpid()}")
             self.state.durable = await self.journal.take_over(candidate)
-            return await self.journal.since((await self.journal.store.head()).snapshot_seq)
+            return await self.journal.since((await self.journal.store.head()).snapshot_seq) if history else []
         self.state.durable, batches = await self.journal.open(f"pid-{os.getpid()}", unix_s)
         return batches
 
@@ -74,23 +75,27 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
         The caller then carries out the effects. If `handle` raises, the process must end, because its state contains facts
         that the journal lacks.
         """
-        if self.journal.lease is not None:
-            with self.waiting():
-                await self.journal.lease.confirm()  # a displaced leader must not answer from its old state
+        await self.confirm_lead()
         facts, effects = self._handle(self.state, self.check_stall(), stimuli)
         if facts:
             with self.waiting():
                 await self.journal.commit(unix_s, facts)
         return facts, effects
 
+    async def confirm_lead(self) -> None:
+        """Wait until the lease is confirmed. Raises Fenced, because a displaced leader must not answer from its state."""
+        if self.journal.lease is not None:
+            with self.waiting():
+                await self.journal.lease.confirm()
+
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
         """Mark a wait for the store. The core gets no heartbeats meanwhile, so a long wait counts as a stall."""
-        self._waits += 1
+        self._waits_s.append(began_s := self._now_s())
         try:
             yield
         finally:
-            self._waits -= 1
+            self._waits_s.remove(began_s)
 
     def check_stall(self) -> float:
         """Return the current time. After a stall of this process, also postpone its peers' heartbeat deadlines."""
@@ -106,9 +111,9 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
 
     def tick_due(self) -> bool:
         """Return whether the core needs a Tick now."""
-        if self._waits:
+        now_s = self._now_s() if self._waits_s else self.check_stall()
+        if self._waits_s and now_s - self._waits_s[0] > MAX_PAUSE_S:
             return False
-        now_s = self.check_stall()
         return self._tick_s is not None and now_s >= self._tick_s
 
 

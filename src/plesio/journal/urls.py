@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import socket
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Literal
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, urlsplit
 
 from plesio import extras, registry
 from plesio.errors import UserError
@@ -54,6 +57,18 @@ def redact(url: str) -> str:
     """Return the URL without its user, password and options, for messages."""
     scheme, separator, rest = url.partition("://")
     return scheme + separator + rest.rpartition("@")[2].partition("?")[0]
+
+
+def own_host(url: str) -> str:
+    """Return this machine's address on the network of the database. If that is unknown, return the machine's name."""
+    for server in redact(url).split("/")[2].split(","):
+        with contextlib.suppress(OSError, ValueError):
+            family, kind, _, _, address = socket.getaddrinfo(urlsplit(f"//{server}").hostname, 1, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, kind) as route:
+                route.connect(address)  # this sends nothing
+                if not ip_address(host := route.getsockname()[0]).is_loopback:
+                    return str(host)
+    return socket.gethostname()
 
 
 def url_of(folder: Path) -> str:

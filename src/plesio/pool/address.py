@@ -16,6 +16,7 @@ from plesio.errors import StoreError
 
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
 SOCKET = "socket"  # the pool's Unix socket, in the same folder; it is three times as fast as TCP
+LEADER = "leader"  # the file that names the leader of a pool whose journal is in a database, see standby.py
 BACKLOG = 128
 MIN_FREE_BYTES = 1 << 18  # a disk with less free space than this counts as full
 MAX_PATH_BYTES = 100  # if the path of the Unix socket would be longer, the pool uses only TCP
@@ -47,6 +48,7 @@ class HostSettings(msgspec.Struct, frozen=True, kw_only=True):
     runs: bool = False
     http: int = -1
     http_token: str = ""
+    standby: bool = False  # see journal/lease.py
 
 
 class RunningPool(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,6 +69,12 @@ class RunningPool(msgspec.Struct, frozen=True, kw_only=True):
     token_file: str
     tls: str = ""
     listens: str = "127.0.0.1"
+    shared: bool = False  # whether the journal is in a database; then clients connect to `leader_host`
+
+
+def leader_host(folder: str | Path) -> str:
+    """Return the host under which this machine reaches the current leader of the pool in this folder."""
+    return f"@{Path(folder).absolute() / LEADER}"
 
 
 def socket_path(folder: str | Path) -> str:

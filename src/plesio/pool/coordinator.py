@@ -1,6 +1,7 @@
 """The coordinator process of a pool. It receives messages, lets the code in pool/core decide, and carries out the decisions.
 
 All messages that arrive in one turn of the event loop are handled as one batch, with one commit to the journal.
+A commit to a database takes longer. The messages that arrive meanwhile are the next batch.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import asyncio
 import gc
 import socket
 import time
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -17,6 +19,7 @@ from plesio.clock import Clock, ContinuedClock
 from plesio.errors import WireError
 from plesio.journal.driver import CoreDriver, run_inline, run_until
 from plesio.journal.journal import Compaction, Journal
+from plesio.journal.lease import Candidate
 from plesio.journal.urls import store_of
 from plesio.pool import protocol as m
 from plesio.pool.core import coordinator as core
@@ -29,9 +32,12 @@ from plesio.pool.core.transaction import Policies, PoolState
 from plesio.pool.outbox import Outbox
 from plesio.pool.queries import answer
 from plesio.pool.segments import Segments, shares_in
+from plesio.pool.standby import record_token
 from plesio.pool.transfers.service import SegmentService
+from plesio.pool.transfers.stored import StoredShares
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
+from plesio.wire.addresses import stop_listening
 from plesio.wire.frames import Limits
 from plesio.wire.tls import Tls
 
@@ -42,6 +48,7 @@ LIMITS = {  # role of a peer -> size of the largest message that it may send aft
 }
 COMPACTION = Compaction(history=3)  # keeps old facts for `plesio log` until 3 more snapshots are written
 SWEEP_S = 60.0  # seconds between two searches for segments that nothing needs
+BATCH_BYTES = 16 << 20  # while the database is busy, a new batch begins after messages of this size
 IDLE_S = 1.0  # an embedded pool ends this long after its last client has disconnected
 
 
@@ -72,40 +79,74 @@ class PoolCoordinator:
         self.driver = CoreDriver(core.handle, core.wake_s, self.state, self.journal, self.clock.now_s)
         self.peers: dict[str, dict[str, wire.Channel]] = {role: {} for role in LIMITS}  # by role, then by name
         self.identities: dict[wire.Channel, tuple[str, str]] = {}  # (name, incarnation) of each channel's peer
-        self.segments = Segments(shares_in(folder))
+        self.shared = self.journal.store.shared  # whether the journal is in a database
+        self.stored = StoredShares(shares_in(folder), self.journal) if self.shared else None
+        self.segments = Segments(self.stored or shares_in(folder))
         self.programs: set[wire.Channel] = set()  # channels of the clients that are not tasks of this pool
         self.transfers = SegmentService(self.segments.shares, sync == "full")
         self.inbox: list[s.Stimulus] = []
         self.questions: list[tuple[wire.Channel, m.Query]] = []
+        self.released: list[str] = []  # names from ReleaseSegments
+        # The next five are for a journal in a database.
+        self.earlier: deque[tuple[list[s.Stimulus], wire.Channel]] = deque()  # see `_end_batch`
+        self.muted: set[wire.Channel] = set()  # new channels; they must not get what the core decided for older ones
+        self.inbox_bytes = 0
+        self.must_tick = False
+        self.arrived = asyncio.Event()
         self.outbox = Outbox(self._on_too_large)
         self.failure: Exception | None = None
         self.stopping = asyncio.Event()
 
-    async def run(self, listener: socket.socket, local: socket.socket | None = None) -> None:
-        """Load the pool's state, then serve peers until `stopping` is set. `local`: the pool's Unix socket."""
-        gc.disable()  # loading creates up to millions of records and no garbage, so collections would only take time
-        await self.driver.open(time.time())
-        gc.freeze()
-        gc.enable()
-        gc.set_threshold(50_000, 20, 100)
-        self.clock.continue_from(self.state.durable.latest_s)
-        core.recover(self.state, self.clock.now_s())
-        self.segments.recover(self.state.durable)
-        self._handle([s.TakeLead(self.journal.epoch)])
-        server = await serving.serve(
-            listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
-            on_close=self._on_close, on_refused=self._on_refused, tls=self.tls,
-        )  # fmt: skip
-        if local is not None:
-            await server.listen_also(local)
+    async def run(
+        self, listener: socket.socket, local: socket.socket | None = None, candidate: Candidate | None = None
+    ) -> None:
+        """Become the leader, then serve peers until `stopping` is set. `local`: the pool's Unix socket.
+
+        Raises Fenced when a standby has taken over.
+        """
         try:
-            await run_until(self.stopping, self._tick(), self._sweep())
+            await run_until(self.stopping, self._open(listener, candidate))
+            await run_until(self.stopping, self._recover(), self.journal.keep_lease())
+            if self.stopping.is_set():
+                return
+            server = await serving.serve(
+                listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
+                on_close=self._on_close, on_refused=self._on_refused, tls=self.tls, epoch=self.journal.epoch,
+            )  # fmt: skip
+            if local is not None:
+                await server.listen_also(local)
+            loops = [self._consume(), self.stored.delete_dropped(), self.journal.keep_lease()] if self.stored else []
+            try:
+                await run_until(self.stopping, self._tick(), self._sweep(), *loops)
+            finally:
+                await server.close()
         finally:
-            await server.close()
-            await self.journal.store.close()
+            await self.journal.close()
         if self.failure is not None:
             raise self.failure
         self.segments.sweep()
+
+    async def _open(self, listener: socket.socket, candidate: Candidate | None) -> None:
+        gc.set_threshold(50_000, 20, 100)
+        if self.shared:
+            stop_listening(listener)
+        else:
+            gc.disable()  # loading creates up to millions of records and no garbage, so collections would only take time
+        await self.driver.open(time.time(), candidate, history=False)
+        gc.freeze()
+        gc.enable()
+
+    async def _recover(self) -> None:
+        if self.stopping.is_set():
+            return
+        if self.stored is not None:
+            await record_token(self.journal, self.token)
+            await self.stored.recover()
+        # Machines agree only on the date. With its own monotonic clock, a standby could start delayed tasks days early.
+        self.clock.continue_from(max(self.state.durable.latest_s, time.time() if self.shared else 0.0))
+        core.recover(self.state, self.clock.now_s())
+        self.segments.recover(self.state.durable)
+        await self._handle([s.TakeLead(self.journal.epoch)])
 
     async def _sweep(self) -> None:
         while True:
@@ -119,7 +160,11 @@ class PoolCoordinator:
         while True:
             await asyncio.sleep(self.driver.pause_s())
             if self.driver.tick_due():
-                self._receive(s.Tick())
+                if self.shared:
+                    self.must_tick = True
+                    self.arrived.set()
+                else:
+                    self._receive(s.Tick())
             now_s = self.clock.now_s()
             if self.programs:
                 last_client_s = now_s
@@ -134,30 +179,56 @@ class PoolCoordinator:
 
     def _handle_inbox(self) -> None:
         """Handle all messages that have arrived. After an error the process ends: its state may differ from the journal."""
-        if self.failure is not None:
-            return
-        try:
-            while self.inbox or self.questions:
-                batch, self.inbox = self.inbox, []
-                questions, self.questions = self.questions, []
-                if batch:
-                    self._handle(batch)
-                for channel, question in questions:  # after the commit, so that answers show only durable facts
-                    self.outbox.put(channel, answer(self.state, question, self.embedded))
-        except Exception as error:  # asyncio would only log the error and go on
-            self.failure = error
-            self.stopping.set()
+        if self.shared:
+            self.arrived.set()
+        elif self.failure is None:
+            try:
+                run_inline(self._handle_next())
+            except Exception as error:  # asyncio would only log the error and go on
+                self.failure = error
+                self.stopping.set()
+
+    async def _consume(self) -> None:
+        while await self.arrived.wait():
+            await self.driver.confirm_lead()
+            if self.earlier:
+                batch, channel = self.earlier.popleft()
+                await self._handle(batch)
+                self.muted.discard(channel)
+                continue
+            self.arrived.clear()
+            if self.must_tick:  # the Tick comes last, so that the core first sees all heartbeats that have arrived
+                self.must_tick = False
+                self.inbox.append(s.Tick())
+            await self._handle_next()
+
+    def _end_batch(self, channel: wire.Channel) -> None:
+        """Begin a new batch with a message of this channel. The channel is no longer muted after the earlier batches."""
+        self.earlier.append((self.inbox, channel))
+        self.inbox, self.inbox_bytes = [], 0
+
+    async def _handle_next(self) -> None:
+        batch, questions, released = self.inbox, self.questions, self.released
+        self.inbox, self.questions, self.released, self.inbox_bytes = [], [], [], 0
+        if batch:
+            await self._handle(batch)
+        if released:
+            self.segments.release(released)
+        for channel, question in questions:  # after the commit, so that answers show only durable facts
+            self.outbox.put(channel, answer(self.state, question, self.embedded, self.shared))
         self.outbox.send()
 
-    def _handle(self, batch: Sequence[s.Stimulus]) -> None:
-        if self.sync == "full":
+    async def _handle(self, batch: Sequence[s.Stimulus]) -> None:
+        if self.sync == "full" and not self.shared:
             self.segments.sync(batch)
-        facts, effects = run_inline(self.driver.handle(batch, time.time()))
+        facts, effects = await self.driver.handle(batch, time.time())
         self.segments.update(self.state.durable, batch, facts, effects)
         for effect in effects:
             self._carry_out(effect)
+        self.outbox.send()
         if facts:
-            run_inline(self.journal.compact(self.state.durable))
+            with self.driver.waiting():
+                await self.journal.compact(self.state.durable)
 
     def _carry_out(self, effect: e.Effect) -> None:
         if isinstance(effect, e.TO_CLIENT):
@@ -167,7 +238,7 @@ class PoolCoordinator:
         else:
             assert isinstance(effect, e.StopTask)
             channel = self.peers["node"].get(effect.node)
-        if channel is None:
+        if channel is None or channel in self.muted:
             return
         if isinstance(effect, e.Disconnect):
             channel.abort()
@@ -221,9 +292,12 @@ class PoolCoordinator:
         if isinstance(message, m.Query):
             self.questions.append((channel, message))
         elif isinstance(message, m.ReleaseSegments):
-            self.segments.release(message.names)
+            self.released += message.names
         else:
+            if self.shared and self.inbox_bytes > BATCH_BYTES:
+                self._end_batch(channel)
             self.inbox.append(message)
+            self.inbox_bytes += len(body)
 
     def _identify(self, channel: wire.Channel, message: s.ClientUp | s.NodeUp | s.SlotUp) -> None:
         """Record which peer uses the channel, according to `message`. Close an older channel of the same peer."""
@@ -240,6 +314,9 @@ class PoolCoordinator:
         peers = self.peers[channel.role]
         old = peers.get(identity[0])
         peers[identity[0]] = channel
+        if self.shared and old is not channel:
+            self.muted.add(channel)
+            self._end_batch(channel)
         if old is not None and old is not channel:
             old.abort()
 

@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,8 +20,11 @@ import msgspec
 
 from plesio import registry
 from plesio.clock import SystemClock
-from plesio.errors import PlesioError, UserError
-from plesio.pool.address import HostSettings, disk_problem, reachable_host, socket_path, withdraw
+from plesio.errors import Fenced, PlesioError, UserError
+from plesio.journal.lease import Candidate
+from plesio.journal.urls import url_of
+from plesio.pool import standby
+from plesio.pool.address import HostSettings, disk_problem, leader_host, reachable_host, socket_path, withdraw
 from plesio.pool.coordinator import PoolCoordinator
 from plesio.pool.core.transaction import Policies
 from plesio.pool.http_process import WebSettings, become_web_server
@@ -31,6 +35,7 @@ from plesio.processes.restarts import RestartPolicy, describe_exit
 from plesio.wire.polling import polling_event_loop
 from plesio.wire.tls import Tls, load
 
+ELECTION_S = 5.0  # how long a host with a journal in a database may need to find the leader
 STOP_S = 5.0  # how long a child process may take to end after SIGTERM, before it is killed
 
 
@@ -57,20 +62,31 @@ class PoolHost:
             )
             restarts = RestartPolicy(first_s=0.1, longest_s=30.0, healthy_s=10.0)
             self.web = ForkedProcess(lambda: become_web_server(web), logs_folder / "http.log", restarts)
-        self.failed = False
+        self.failed: ForkedProcess | None = None
         host, port = self.listener.getsockname()[:2]
-        self.node = WorkerNode(
-            NodeSettings(
-                host=reachable_host(host) if self.local is None else socket_path(settings.folder), port=port,
-                token=settings.token, name=settings.name, slots=settings.slots,
-                folder=str(Path(settings.folder) / "logs"), tags=settings.tags, memory_bytes=settings.memory_bytes,
-                pool=settings.folder, own=settings.runs,
-            ),
-            self.tls,
-            self._ended,
-            self._close_listeners,
-            self.say,
+        node = NodeSettings(
+            host=reachable_host(host) if self.local is None else socket_path(settings.folder), port=port,
+            token=settings.token, name=settings.name, slots=settings.slots, folder=str(logs_folder), tags=settings.tags,
+            memory_bytes=settings.memory_bytes, pool=settings.folder, own=settings.runs,
         )  # fmt: skip
+        self.candidate: Candidate | None = None
+        self.tracker: ForkedProcess | None = None  # see standby.py
+        if url_of(Path(settings.folder)):
+            self.candidate = standby.candidate_at(Path(settings.folder), host, port, settings.standby)
+            terminal, local = os.dup(2), f"{reachable_host(host)}:{port}"
+            self.tracker = ForkedProcess(lambda: self._track(terminal, local), logs_folder / "leader.log", RestartPolicy())
+            name = f"host-{self.candidate.name.partition(' ')[0].replace(':', '-')}"
+            node = msgspec.structs.replace(node, host=leader_host(settings.folder), name=name, pool="", own=False)
+        self.node = WorkerNode(node, self.tls, self._ended, self._close_listeners, self.say)
+
+    def _track(self, terminal: int, local: str) -> None:
+        def say(text: str) -> None:
+            with contextlib.suppress(OSError):
+                os.write(terminal, f"plesio: {text}\n".encode())
+
+        assert self.candidate is not None
+        self._close_listeners()
+        asyncio.run(standby.track_leader(Path(self.settings.folder), self.settings.token, self.candidate, local, say))
 
     def _close_listeners(self) -> None:
         self.listener.close()
@@ -85,14 +101,19 @@ class PoolHost:
         self.coordinator.start()
         if self.web is not None:
             self.web.start()
+        if self.tracker is not None:
+            self.tracker.start()
+            self.node.quiet_until_s = time.monotonic() + ELECTION_S
         try:
             self.node.run()
         finally:
+            if self.tracker is not None:
+                self.tracker.stop(STOP_S)
             if self.web is not None:
                 self.web.stop(STOP_S)
             self.coordinator.stop(STOP_S)
         if self.failed:
-            raise UserError(_last_log_line(self.coordinator))
+            raise UserError(_last_log_line(self.failed))
 
     def _ended(self, pid: int, code: int) -> bool:
         """Restart the coordinator or the HTTP process, which has just ended. Return True if the pool must end instead."""
@@ -102,16 +123,28 @@ class PoolHost:
                 self.say(f"the HTTP process ended ({describe_exit(code)}) and restarts: {_last_log_line(self.web)}")
                 self.web.start()
             return False
+        if self.tracker is not None and pid == self.tracker.pid:
+            self.tracker.ended()
+            if code == UserError.exit_code or (code > 0 and self.tracker.restarts.exhausted):
+                self.failed = self.tracker
+                return True
+            self.tracker.start()
+            return False
         if pid != self.coordinator.pid:
             return False
         self.coordinator.ended()
         restarts = self.coordinator.restarts
+        if code == Fenced.exit_code and self.candidate is not None:
+            restarts.failures = 0
+            self.say(f"the coordinator was displaced, and restarts as a standby: {_last_log_line(self.coordinator)}")
+            self.coordinator.start()
+            return False
         if code < 0:
             restarts.failures = 0  # the process was killed by a signal, which does not count as a failure
         if code == 2 or restarts.exhausted or (code == 0 and (self.settings.embedded or self.node.leaving)):
             withdraw(Path(self.settings.folder))
             self._close_listeners()  # otherwise new clients could connect, and would wait for an answer in vain
-            self.failed = self.node.hurry = code > 0
+            self.failed, self.node.hurry = self.coordinator if code > 0 else self.failed, code > 0
             return True
         reason = f": {_last_log_line(self.coordinator)}" if code > 0 else ""
         self.say(f"the coordinator ended ({describe_exit(code)}) and restarts{reason}")
@@ -131,7 +164,7 @@ class PoolHost:
             folder, settings.token, SystemClock(), self.tls, settings.sync, settings.embedded, policies
         )
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, pool.stopping.set)
-        await pool.run(self.listener, self.local)
+        await pool.run(self.listener, self.local, self.candidate)
 
 
 def _last_log_line(process: ForkedProcess) -> str:

@@ -22,10 +22,12 @@ from plesio.pool.protocol import Query, QueryReply
 MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
 
 
-def answer(state: PoolState, query: Query, embedded: bool) -> QueryReply:
-    """Return the answer to a query, or a reply that says why there is none. `embedded`: see PoolCoordinator."""
+def answer(state: PoolState, query: Query, embedded: bool, shared: bool = False) -> QueryReply:
+    """Return the answer to a query, or a reply that says why there is none. For the flags, see PoolCoordinator."""
     if query.what == "embedded":
         return QueryReply(query.number, json.encode(embedded))
+    if query.what == "shared":
+        return QueryReply(query.number, json.encode(shared))
     view = _VIEWS.get(query.what)
     if view is None:
         return QueryReply(query.number, b"", f"query {query.what!r} is unknown; use one of {', '.join(_VIEWS)}")

@@ -69,6 +69,11 @@ def check_host(client: Client) -> None:
     """Raise UserError if the pool cannot host runs. Slots that are still starting cause no error."""
     if client.ask("embedded"):
         raise UserError("this pool cannot host training runs; use a pool that `plesio up` has started")
+    if client.ask("shared"):
+        raise UserError(
+            "a pool with --store cannot host training runs, because their files would be lost with one machine; "
+            "use `plesio run --store URL` without --on, or a pool without --store"
+        )
 
 
 def ask(client: Client, function: str, *args: Any) -> Any:

@@ -2,16 +2,19 @@
 
 A list is split at its last colon, like one address. So each (host, port) can hold a list, here ("A:7710,B", 7710).
 A peer leaves a coordinator when another one answers with a higher epoch. So it never leaves one that is only slow.
+The host "@/PATH" stands for the leader that a LeaderFile names.
 """
 
 from __future__ import annotations
 
 import contextlib
 import queue
+import signal
 import socket
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from plesio.errors import AccessRefused, PlesioError, UserError, WireError
 
@@ -21,8 +24,13 @@ HostPort = tuple[str, int]
 
 
 def is_list(host: str) -> bool:
-    """Return whether `host` is the first part of a list of addresses."""
-    return "," in host and not host.startswith("/")
+    """Return whether `host` is the first part of a list of addresses, or names a LeaderFile."""
+    return host.startswith("@/") or ("," in host and not host.startswith("/"))
+
+
+def describe(host: str, port: int) -> str:
+    """Return an address for messages."""
+    return f"the address in {host[1:]}" if host.startswith("@/") else f"{host}:{port}"
 
 
 def split(host: str, port: int) -> list[HostPort]:
@@ -91,6 +99,45 @@ class LeaderSearch:
         _in_threads(ask, [address for address in self._addresses if address != leader])
 
 
+class LeaderFile:
+    """A file in which another process of this machine names the leader. It replaces a LeaderSearch."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def write(self, epoch: int, address: str) -> None:
+        """Name a new leader. `address`: HOST:PORT."""
+        temporary = self._path.with_suffix(".tmp")
+        temporary.write_text(f"{epoch} {address}\n")
+        temporary.replace(self._path)
+
+    def find(self) -> HostPort:
+        """Return the leader's address. Raises WireError if there is no leader yet."""
+        epoch, address = self._read()
+        if not epoch:
+            raise WireError("no coordinator leads yet")
+        return address
+
+    def watch(self, leader: HostPort, epoch: int, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
+        """See `LeaderSearch.watch`."""
+        LeaderSearch([(str(self._path), 0)], lambda _: self._read()[0]).watch(leader, epoch, closed, leave)
+
+    def _read(self) -> tuple[int, HostPort]:
+        try:
+            epoch, address = self._path.read_text().split()
+        except FileNotFoundError:
+            return 0, ("", 0)
+        host, _, port = address.rpartition(":")
+        return int(epoch), (host, int(port))
+
+
 def _in_threads(ask: Callable[[HostPort], None], addresses: list[HostPort]) -> None:
-    for address in addresses:
-        threading.Thread(target=ask, args=(address,), name="plesio-leader-search", daemon=True).start()
+    # The threads inherit this mask. A signal must reach the main thread, to interrupt the task that runs there.
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGALRM})
+    try:
+        for address in addresses:
+            threading.Thread(target=ask, args=(address,), name="plesio-leader-search", daemon=True).start()
+    except RuntimeError as error:  # newer Pythons start no thread while the program ends
+        raise PlesioError(f"cannot look for the leader: {error}; close clients before the program ends") from error
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -11,10 +11,11 @@ import socket
 import struct
 import threading
 import weakref
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from plesio.errors import PlesioError, WireError
-from plesio.wire.addresses import HostPort, LeaderSearch, is_list, split
+from plesio.wire.addresses import HostPort, LeaderFile, LeaderSearch, is_list, split
 from plesio.wire.frames import BEFORE_AUTH, HEADER, Limits, lengths
 from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, ClientHandshake, set_options
 from plesio.wire.polling import AdaptivePoller
@@ -222,14 +223,14 @@ def connect(
 
 def leader_search(
     host: str, port: int, token: str, role: str, kind: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S
-) -> LeaderSearch:
+) -> LeaderSearch | LeaderFile:
     """Return a search for the leader in a list of addresses. The arguments are those of `connect`."""
 
     def probe(address: HostPort) -> int:
         with contextlib.closing(connect(*address, token, role, tls, answer_s, kind)) as channel:
             return channel.epoch
 
-    return LeaderSearch(split(host, port), probe)
+    return LeaderFile(Path(host[1:])) if host.startswith("@/") else LeaderSearch(split(host, port), probe)
 
 
 def _interrupt(sock: socket.socket | None) -> None:

@@ -12,6 +12,7 @@ from plesio.errors import WireError
 from plesio.pool import protocol as m
 from plesio.pool.core.effects import WelcomeClient
 from plesio.pool.core.stimuli import ClientUp
+from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.reconnect import connect_and_serve
 from plesio.wire.tls import Tls
@@ -33,7 +34,7 @@ class Address:
     in_task: bool = False  # whether this process runs tasks of the same pool
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return describe(self.host, self.port)
 
 
 Welcome = tuple[BlockingChannel, int, list[Any]]  # (channel, the client's number, other messages of the pool)

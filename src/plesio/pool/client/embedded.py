@@ -14,6 +14,7 @@ from typing import Literal
 import msgspec
 
 from plesio.errors import UserError, WireError
+from plesio.journal.urls import url_of
 from plesio.pool.address import (
     HostSettings,
     RunningPool,
@@ -22,6 +23,7 @@ from plesio.pool.address import (
     check_disk,
     disk_problem,
     folder_lock,
+    leader_host,
     running_pool,
     socket_path,
     start_ticks,
@@ -35,6 +37,7 @@ from plesio.pool.worker import context
 from plesio.pool.worker.functions import refuse_during_import
 from plesio.processes import logs
 from plesio.values import Shares
+from plesio.wire.addresses import is_list
 from plesio.wire.tls import load
 from plesio.wire.token_file import read, read_or_create
 
@@ -55,6 +58,8 @@ def connect(
     Without `url`, a task or a training script connects to the pool that runs it. Any other program connects to the
     pool in `folder`. If no pool runs there, the program starts one: an embedded pool, which stops when its last client
     disconnects. When a program starts the pool again, the pool continues its unfinished tasks.
+
+    For a pool with a standby, `url` lists all coordinators: HOST:PORT,HOST:PORT.
 
     `tls`: certificate files, as for `plesio up --tls`.
     `workers`: how many tasks an embedded pool runs at a time; 0: as many as this machine has cores.
@@ -102,19 +107,20 @@ def _client(pool: RunningPool, folder: Path, restart: Callable[[], None] | None,
     local = socket_path(folder)
     host = local if local and Path(local).exists() else pool.host
     address = Address(
-        host,
+        leader_host(folder) if pool.shared else host,
         pool.port,
         read(Path(pool.token_file)),
         load(pool.tls) if pool.tls else None,
         restart,
         pool.embedded and restart is not None,
     )
-    return _open(address, shares_in(folder.absolute()), patient)
+    return _open(address, None if pool.shared else shares_in(folder.absolute()), patient)
 
 
 def _open(address: Address, shares: Shares | None = None, patient: bool = True) -> Client:
     """Connect. A task may name its own pool by address or by folder."""
-    own = context.in_slot() and (address.port, address.token) == (context.slot().port, context.slot().token)
+    own = context.in_slot() and address.token == context.slot().token
+    own = own and (address.port == context.slot().port or is_list(context.slot().host))
     return open_client(
         replace(address, in_task=True, restart=None, embedded=False) if own else address, shares, patient
     )
@@ -164,6 +170,10 @@ class EmbeddedPool:
                     self._start(self.address.port)
 
     def _start(self, port: int = 0) -> RunningPool:
+        if url_of(self.folder):
+            raise UserError(
+                f"the pool in {self.folder} has its journal in a database; start it with `plesio up --dir {self.folder}`"
+            )
         check_disk(self.folder)
         listener = socket.create_server(("127.0.0.1", port), backlog=128)
         token_file = self.folder / "token"

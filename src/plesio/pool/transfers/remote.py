@@ -13,6 +13,7 @@ from typing import Protocol, TypeVar
 from plesio.errors import CannotSend, PlesioError, SegmentGone, TransferFailed, UserError, WireError
 from plesio.pool.transfers import messages as m
 from plesio.values.layout import ALIGNMENT, SegmentPart, offsets
+from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.receive_buffers import allocate
 from plesio.wire.reconnect import ReconnectPauses
@@ -133,7 +134,7 @@ class RemoteShares:
             try:
                 return connect(pool.host, pool.port, pool.token, self._role, self._tls, kind="bulk")
             except (OSError, WireError) as error:
-                problem = f"the pool at {pool.host}:{pool.port} does not answer ({error})"
+                problem = f"the pool at {describe(pool.host, pool.port)} does not answer ({error})"
                 if self._ending():
                     raise TransferFailed(f"a large value was not transferred: {problem}") from error
             if time.monotonic() > say_s:

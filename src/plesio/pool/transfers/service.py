@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine, Generator
+from collections.abc import AsyncIterator, Coroutine, Generator
 from typing import Any
 
-from plesio.errors import PlesioError, SegmentGone, UserError, WireError
+from plesio.errors import Fenced, PlesioError, SegmentGone, UserError, WireError
 from plesio.pool.transfers import messages as m
+from plesio.pool.transfers.stored import StoredShares
 from plesio.values.shared_memory import Shares, write_at
 from plesio.wire.channel import Channel
 from plesio.wire.frames import Limits
@@ -79,27 +80,47 @@ class SegmentService:
                 left -= len((yield))
             channel.send(m.encode(m.TransferReply(str(error))))
         else:
-            self._reply(channel, self._confirm(channel, name))
+            self._reply(channel, self._confirm(channel, name, size))
 
-    async def _confirm(self, channel: Channel, name: str) -> None:
+    async def _confirm(self, channel: Channel, name: str, size: int) -> None:
         reply = m.TransferReply(name=name)
         try:
-            if self.sync:
+            if isinstance(self.shares, StoredShares):
+                await self.shares.save(name, size)
+            elif self.sync:
                 await asyncio.to_thread(self.shares.sync, name)
+        except Fenced:
+            channel.abort()  # the peer sends the value to the new leader
         except PlesioError as error:
             reply = m.TransferReply(str(error))
         with contextlib.suppress(WireError):
             channel.send(m.encode(reply))
 
     async def _download(self, channel: Channel, request: m.GetSegment) -> None:
-        with contextlib.suppress(WireError):  # the peer connects again, and asks for the rest
+        parts = self._parts(request)
+        try:
             try:
-                view = self.shares.open(request.name)[request.offset : request.offset + request.size_bytes]
-                if len(view) != request.size_bytes:
-                    raise SegmentGone(f"segment {request.name} is shorter than its value; compute the value again")
-            except PlesioError as error:
+                part = await anext(parts, None)
+            except (UserError, WireError) as error:
                 channel.send(m.encode(m.TransferReply(str(error))))
                 return
             channel.send(m.encode(m.TransferReply()))
-            for offset in range(0, len(view), PART_BYTES):
-                await channel.send_bulk(b"", view[offset : offset + PART_BYTES])
+            while part is not None:
+                await channel.send_bulk(b"", part)
+                part = await anext(parts, None)
+        except PlesioError:
+            channel.abort()  # the peer connects again, and asks for the rest
+
+    async def _parts(self, request: m.GetSegment) -> AsyncIterator[memoryview]:
+        try:
+            view = self.shares.open(request.name)[request.offset : request.offset + request.size_bytes]
+        except SegmentGone:
+            if not isinstance(self.shares, StoredShares):
+                raise
+            async for part in self.shares.parts(request.name, request.offset, request.size_bytes):
+                yield part
+            return
+        if len(view) != request.size_bytes:
+            raise SegmentGone(f"segment {request.name} is shorter than its value; compute the value again")
+        for offset in range(0, len(view), PART_BYTES):
+            yield view[offset : offset + PART_BYTES]

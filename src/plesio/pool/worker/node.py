@@ -31,6 +31,7 @@ from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
 from plesio.pool.worker.slot_process import SlotProcess
 from plesio.processes import logs
+from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.reconnect import ReconnectPauses
 from plesio.wire.tls import Tls, load
@@ -80,6 +81,7 @@ class WorkerNode:
     ) -> None:
         self.settings = settings
         self.tls = tls
+        self._where = describe(settings.host, settings.port)
         self.other_ended = other_ended
         self.in_child = in_child
         self.say = say or (lambda text: None)
@@ -90,6 +92,7 @@ class WorkerNode:
         self.unsent: list[s.SlotExited] = []
         self.leaving = False
         self.hurry = False  # whether the node ends without waiting for running tasks, for example after a second signal
+        self.quiet_until_s = 0.0  # before this time, the node does not report that the pool is unreachable
         self._leaving_s = 0.0
         self._waiting: dict[str, int] = {}  # slot -> its task that waits for the pool
         self._pauses = ReconnectPauses()
@@ -159,9 +162,9 @@ class WorkerNode:
             self._refused, self.leaving = error, True
         except (OSError, WireError) as error:
             self.channel = None
-            if not self._unreachable:
-                self.say(f"no pool answers at {known.host}:{known.port} ({error}); trying again")
-            self._unreachable = True
+            if not self._unreachable and time.monotonic() >= self.quiet_until_s:
+                self.say(f"no pool answers at {self._where} ({error}); trying again")
+                self._unreachable = True
 
     def _say_joined(self) -> None:
         """Tell the user that the node has joined the pool. If its connections keep breaking, print one warning instead."""
@@ -169,7 +172,7 @@ class WorkerNode:
         self._flaps = self._flaps + 1 if now_s - self._joined_s < FLAP_S else 0
         self._joined_s = now_s
         if self._flaps == 0:
-            self.say(f"joined the pool at {known.host}:{known.port} with {known.slots} slot{'s' * (known.slots != 1)}")
+            self.say(f"joined the pool at {self._where} with {known.slots} slot{'s' * (known.slots != 1)}")
         elif self._flaps == FLAPS:
             self.say(f"the connection to the pool keeps breaking; is another worker also named {known.name!r}?")
 
