@@ -16,6 +16,7 @@ UNREAD = {ROOT / "CONTRIBUTING.md", CHINESE}
 FAST = {ROOT / "README.md", TUTORIAL, ROOT / "docs/guides/port-a-script.md"}
 UNREAD |= {ROOT / "docs/guides/rabbitmq.md"}  # test_rabbitmq.py follows it
 RUN = [page for page in PAGES if steps(page) and page not in UNREAD and "decisions" not in page.parts]
+RUN = [page for page in RUN if page.name not in ("ssh.md", "ray.md")]  # tests/placers follows them
 
 
 def name(page: Path) -> str:

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.processes import children, command_line, descendants, is_running, log_file, parent
+from chaos.postgres import Postgres
+from chaos.processes import children, command_line, descendants, is_running, log_file, parent, send_signal
 from chaos.waiting import free_port, wait_for
 from tests.placers.pools import MARK, Site, open_site, printed
 
@@ -117,3 +118,18 @@ def test_each_host_that_fails_is_reported_once_with_advice(site: Site) -> None:
     assert up.text().count("ssh-copy-id") == 1
     up.signal(signal.SIGINT)
     up.expect_end()
+
+
+def test_only_the_leader_runs_workers(site: Site, postgres: Postgres) -> None:
+    site.environment["PLESIO_STORE"] = f"{postgres.url}?journal=placed"
+    options = "--workers 0 --listen 0.0.0.0:0 --token-file token"
+    first = site.up(f"--hosts gpu1=1 --dir first {options}")
+    printed(first, "gpu1: joined the pool")
+    old = site.processes("hosts")
+    second = site.up(f"--hosts gpu2=1 --standby {options}")
+    printed(second, "places its workers only while it leads")
+    [coordinator] = [pid for pid in children(first.process.pid) if log_file(pid).name == "coordinator.log"]
+    send_signal(coordinator, signal.SIGSTOP)
+    printed(second, "gpu2: joined the pool")
+    wait_for(lambda: not any(map(is_running, old)), "the former leader's workers end")
+    assert "6" in site.run("plesio submit --wait math:gcd 12 18").splitlines()

@@ -75,7 +75,7 @@ class PlacerOptions:
             host=host, port=port, hostname=socket.gethostname(), token=settings.token, folder=os.getcwd(),
             options=tuple(options),
         )  # fmt: skip
-        return PlacerProcess(placer, order, Path(settings.folder) / "logs" / "placer.log")
+        return PlacerProcess(placer, order, Path(settings.folder))
 
     def _over_ssh(self, hosts: str, listen: tuple[str, int] | None) -> Placer:
         from plesio.pool.placers.over_ssh import SshPlacer

@@ -11,12 +11,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-from plesio.errors import UserError
+from plesio.errors import UserError, WireError
+from plesio.journal.urls import url_of
+from plesio.pool.address import LEADER, reachable_host
 from plesio.pool.placers.placed_worker import WorkerOrder
 from plesio.pool.worker.node import DRAIN_S
 from plesio.processes import logs
 from plesio.processes.forked import ForkedProcess
 from plesio.processes.restarts import RestartPolicy, describe_exit
+from plesio.wire.addresses import LeaderFile
 
 POLL_S = 0.5
 LEAVE_S = DRAIN_S + 5.0  # how long the placer waits for its workers to finish their tasks
@@ -39,12 +42,16 @@ class Placer(Protocol):
 
 
 class PlacerProcess:
-    """Runs a placer in a child process, and prints its messages. The pool's host owns this object."""
+    """Runs a placer in a child process, and prints its messages. The pool's host owns this object.
 
-    def __init__(self, placer: Placer, order: WorkerOrder, log: Path) -> None:
+    Placed workers know only this host's address. So in a pool with a standby, they run only while this host leads.
+    """
+
+    def __init__(self, placer: Placer, order: WorkerOrder, folder: Path) -> None:
         self.placer = placer
         self.order = order
-        self.process = ForkedProcess(self._run, log, RestartPolicy(first_s=1.0, longest_s=30.0))
+        self.folder = folder  # the pool's folder
+        self.process = ForkedProcess(self._run, folder / "logs" / "placer.log", RestartPolicy(first_s=1.0, longest_s=30.0))
         self.refusal = ""  # why the placer could not start
         self._in_child: Callable[[], None] = lambda: None
         self._terminal = -1  # a copy of the host's stderr, because the child's own stderr is its log
@@ -58,13 +65,15 @@ class PlacerProcess:
 
     def ended(self, code: int, leaving: bool) -> bool:
         """Restart the process, which has just ended. Return True if its first start was refused: then the pool must end."""
-        first = self.process.restarts.failures == 0
+        first = self.process.restarts.failures == 0 and not url_of(self.folder)  # a new leader must not end the pool
         self.process.ended()
         reason = logs.last_line(self.process.log).removeprefix(f"{self.process.log.stem}: ")
         if first and code == UserError.exit_code:
             self.refusal = reason or f"the workers could not start; see {self.process.log}"
         elif not leaving:
-            self._say(f"the placer of the workers ended ({describe_exit(code)}) and restarts; see {self.process.log}")
+            if code:
+                why = reason if code == UserError.exit_code else f"see {self.process.log}"
+                self._say(f"the process that places workers ended ({describe_exit(code)}) and restarts; {why}")
             self.process.start()
         return bool(self.refusal)
 
@@ -75,16 +84,27 @@ class PlacerProcess:
     def _run(self) -> None:
         self._in_child()
         os.setsid()  # Ctrl-C must not reach ssh or Ray: the workers first finish their tasks
+        if not self._leads():
+            self._say("this host places its workers only while it leads the pool")
+        while not self._leads():
+            time.sleep(POLL_S)
         try:
             self.placer.open(self.order, self._say)
             signal.signal(signal.SIGTERM, self._on_term)
             left = False
-            while not left and not (self._leave_s and time.monotonic() > self._leave_s + LEAVE_S):
+            while not left and self._leads() and not (self._leave_s and time.monotonic() > self._leave_s + LEAVE_S):
                 messages, left = self.placer.poll(leave=bool(self._leave_s))
                 self._report(messages)
                 time.sleep(POLL_S)
         finally:
             self.placer.close()
+
+    def _leads(self) -> bool:
+        if not url_of(self.folder):
+            return True
+        with contextlib.suppress(WireError):  # no host leads yet
+            return LeaderFile(self.folder / LEADER).find() == (reachable_host(self.order.host), self.order.port)
+        return False
 
     def _on_term(self, *_: object) -> None:
         self._leave_s = time.monotonic()
