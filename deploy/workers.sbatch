@@ -5,6 +5,7 @@
 #SBATCH --array=1-4
 #SBATCH --ntasks=1
 #SBATCH --cpus-per-task=2
+#SBATCH --mem-per-cpu=2G
 #SBATCH --time=04:00:00
 #SBATCH --signal=B:TERM@60
 #SBATCH --requeue

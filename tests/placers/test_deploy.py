@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 import shlex
@@ -44,9 +45,14 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield site
 
 
+@functools.cache
+def plesio_command() -> Any:
+    return get_command(app)
+
+
 def parse(words: list[str]) -> dict[str, Any]:
     """Return the options of a `plesio` command, as its own parser reads them. Raises if the parser refuses them."""
-    command: Any = get_command(app)
+    command = plesio_command()
     program, *rest = words
     assert program == "plesio"
     while hasattr(command, "commands"):

@@ -48,11 +48,18 @@ def test_a_local_cluster_with_too_few_gpus_is_refused(site: Site) -> None:
     wait_for(lambda: not site.processes("trainer"), "all processes of Ray end")
 
 
+def test_a_wrong_address_is_refused(site: Site) -> None:
+    site.environment["RAY_ADDRESS"] = "127.0.0.1:1"
+    up = site.up("--ray 1 --listen 127.0.0.1:0")
+    assert up.process.wait(150) == 2 and "no Ray cluster answers at 127.0.0.1:1" in up.text()
+
+
 @pytest.mark.timeout(900)
 def test_a_map_and_a_training_run_each_survive_the_death_of_a_node(site: Site) -> None:
     port = free_port()
     site.environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)}
     printed(site.start(f"{NODE} --head --port {port} --include-dashboard false", "head"), "Ray runtime started")
+    site.environment["RAY_ADDRESS"] = f"127.0.0.1:{port}"
     up = site.up("--ray 2 --gpus-per-worker 1 --listen 0.0.0.0:0")
     site.wait_for_slots(1)  # only now add a node: Ray would attach the command to any node of this machine
     with site.client() as client:
@@ -75,7 +82,7 @@ def test_a_map_and_a_training_run_each_survive_the_death_of_a_node(site: Site) -
 
 def map_and_kill(site: Site) -> None:
     (site.folder / "in.jsonl").write_text("".join(f"{number}\n" for number in range(RECORDS)))
-    command = site.start("plesio map jobs:digest in.jsonl --out out --dir runs/pool")
+    command = site.start("plesio map jobs:digest in.jsonl --out out --part-records 5000 --dir runs/pool")
     wait_for(lambda: site.held() & set(site.processes("second")) or not command.running(), "the second node has a task")
     assert command.running()
     site.kill("second")

@@ -5,7 +5,9 @@ Tasks, results and weights do not pass through Ray. Only the placer's process im
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,6 +22,7 @@ from plesio.pool.placers.process import Messages
 
 UNPLACED_S = 10.0  # an actor that does not answer for this long waits for a node
 RETRY_S = 30.0  # the time between two attempts to create an actor that Ray has given up
+CONNECT_S = 10.0
 OBJECT_STORE_BYTES = 80 << 20  # about the least that Ray accepts; plesio stores no objects there
 
 
@@ -36,6 +39,7 @@ class RayPlacer:
     """A Placer that owns `count` Ray actors. Each reserves one CPU and `gpus` GPUs, and runs a worker with one slot."""
 
     order: WorkerOrder
+    say: Callable[[str], None]
 
     def __init__(self, count: int, gpus: float) -> None:
         self.count = count
@@ -46,7 +50,8 @@ class RayPlacer:
     def open(self, order: WorkerOrder, say: Callable[[str], None]) -> None:
         import ray
 
-        self._connect(say)
+        self.say = say
+        self._connect()
         here = ray.util.get_node_ip_address()
         others = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]} - {here}
         if others and ip_address(order.host).is_loopback:
@@ -74,7 +79,7 @@ class RayPlacer:
             elif actor.call is not None and silent_s > UNPLACED_S:
                 unplaced += 1
         if unplaced and unplaced != self._unplaced:
-            messages.append(("Ray", self._explain_wait(unplaced)))
+            self.say(self._explain_wait(unplaced))
         self._unplaced = unplaced
         return messages, not self.actors
 
@@ -83,7 +88,7 @@ class RayPlacer:
 
         ray.shutdown()
 
-    def _connect(self, say: Callable[[str], None]) -> None:
+    def _connect(self) -> None:
         """Connect to the cluster that `ray.init` finds. If there is none, start one with room for all workers."""
         import ray
 
@@ -93,9 +98,10 @@ class RayPlacer:
             except ValueError as error:  # Ray has no public function that tells whether a cluster exists
                 if "existing cluster" not in str(error):
                     raise
-                address = os.environ.get("RAY_ADDRESS")
+                address = os.environ.get("RAY_ADDRESS", "")
                 where = f"at {address}" if address else "of the last `ray start` (if it has crashed, run `ray stop`)"
-                say(f"connecting to the Ray cluster {where}")
+                self.say(f"connecting to the Ray cluster {where}")
+                _check_head(address, ray.util.get_node_ip_address())
                 ray.init()
                 return
         except (OSError, RuntimeError, ValueError, ray.exceptions.RayError) as error:
@@ -107,7 +113,7 @@ class RayPlacer:
                 f"no Ray cluster runs, and this machine has {found:g} GPUs, but the workers need {needed:g}; "
                 "lower --ray or --gpus-per-worker, or run this command on a node of a cluster"
             )
-        say("found no Ray cluster, so a local one runs until the pool ends")
+        self.say("found no Ray cluster, so a local one runs until the pool ends")
 
     def _create(self, name: str) -> None:
         import ray
@@ -142,3 +148,15 @@ class RayPlacer:
             f"{unplaced} of {self.count} workers wait for a node with {needs} free; "
             "add nodes, or wait for Ray's autoscaler; see `ray status`"
         )
+
+
+def _check_head(address: str, here: str) -> None:
+    """Raise UserError if `address` is a HOST:PORT that does not answer. Ray itself would try for many minutes."""
+    host, _, port = address.rpartition(":")
+    if not port.isdigit():
+        return
+    host = host.strip("[]")
+    with contextlib.suppress(OSError):  # Ray, too, replaces a loopback address by `here`, the address of this node
+        socket.create_connection((here if host in ("localhost", "127.0.0.1", "::1") else host, int(port)), CONNECT_S).close()
+        return
+    raise UserError(f"no Ray cluster answers at {address}; start it, or correct RAY_ADDRESS, or unset it for a local one")

@@ -25,7 +25,7 @@ POLL_S = 0.5
 LEAVE_S = DRAIN_S + 5.0  # how long the placer waits for its workers to finish their tasks
 CLOSE_S = 15.0  # how long the placer may then take to end
 REMEMBERED = 40  # how many messages of each worker are compared with a new one
-Messages = list[tuple[str, str]]  # (the worker or engine that a message is about, the message)
+Messages = list[tuple[str, str]]  # (the worker that a message is about, the message)
 
 
 class Placer(Protocol):
@@ -79,6 +79,8 @@ class PlacerProcess:
 
     def stop(self, hurry: Callable[[], bool]) -> None:
         """Let the workers finish their tasks, and end the process. Kill it as soon as `hurry` returns True."""
+        if self.process.pid and not hurry():
+            self._say("waiting for the placed workers to leave; press Ctrl-C again to end them now")
         self.process.stop(LEAVE_S + CLOSE_S, hurry)
 
     def _run(self) -> None:
@@ -108,7 +110,6 @@ class PlacerProcess:
 
     def _on_term(self, *_: object) -> None:
         self._leave_s = time.monotonic()
-        self._say(f"waiting up to {LEAVE_S:.0f} s for the workers to leave; press Ctrl-C again to end them now")
 
     def _report(self, messages: Messages) -> None:
         """Log the messages. Print each only once until its worker joins, so that retries do not fill the terminal."""
