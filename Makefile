@@ -124,6 +124,7 @@ bench: setup
 	$(BIN)/python benchmarks/bench_tasks.py --kill
 	$(BIN)/python benchmarks/bench_tasks.py --work
 	$(BIN)/python benchmarks/bench_large_values.py
+	$(BIN)/python benchmarks/bench_stores.py
 	$(BIN)/python benchmarks/bench_map.py --records 1000000
 	$(BIN)/python benchmarks/bench_codecs.py
 	$(BIN)/python benchmarks/bench_aggregate.py

@@ -8,6 +8,7 @@ import pytest
 
 from chaos import all_together, followers, locks, messages, runs, tasks, training_script
 from chaos.schedules import KINDS, schedule
+from chaos.standby import pool as standby_pool
 
 RUNS = range(4)
 
@@ -58,6 +59,13 @@ def test_the_histories_of_locks_counters_events_and_barriers_are_linearizable(se
 @pytest.mark.parametrize("seed", range(2))
 def test_followers_go_on_and_catch_up_whatever_dies(seed: int, tmp_path: Path) -> None:
     assert followers.run(seed, tmp_path)["problems"] == []
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize("seed", range(2))
+def test_a_pool_survives_the_loss_of_its_leader_and_of_its_database(seed: int, tmp_path: Path) -> None:
+    row = standby_pool.run(seed, tmp_path)
+    assert len(row["recoveries"]) == 4 and not row["problems"], row
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from tests.pages import ROOT, Reader, steps
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TUTORIAL, CHINESE = ROOT / "docs/tutorial/two-machines.md", ROOT / "docs/zh/quickstart.md"
 UNREAD = {ROOT / "CONTRIBUTING.md", CHINESE}
+UNREAD |= {ROOT / "docs/guides/standby.md"}  # test_standby.py follows it, with a database
 FAST = {ROOT / "README.md", TUTORIAL, ROOT / "docs/guides/port-a-script.md"}
 RUN = [page for page in PAGES if steps(page) and page not in UNREAD and "decisions" not in page.parts]
 

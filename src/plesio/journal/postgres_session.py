@@ -21,9 +21,11 @@ SAY_S = 3.0  # the user is told about a statement that has failed for this long
 SLOWEST_BYTES_PER_S = 5e6  # a large statement gets more time than the lease, according to this rate
 DEFAULTS = {"connect_timeout": 2, "application_name": "plesio", "keepalives_idle": 5, "keepalives_interval": 1}
 # Without `lock_timeout`, each abandoned attempt would keep a process of the server until the database works again.
+# The keepalives end the server's processes of a machine that was lost.
 CONFIGURE = f"""
 SELECT set_config('lock_timeout', '{LEASE_S:g}s', false), set_config('client_min_messages', 'warning', false),
   set_config('default_transaction_isolation', 'read committed', false),
+  set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '1', false),
   CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', false) END
 """
 REFUSALS = ("authentication failed", "does not exist", "no password supplied", "pg_hba.conf", "invalid ")

@@ -86,3 +86,15 @@ def test_a_coordinator_that_stalls_again_and_again_still_suspects_a_silent_proce
     """Each turn of a busy coordinator's event loop can take 1.5 seconds."""
     assert not suspects(make, tmp_path, [1.5] * 9)
     assert suspects(make, tmp_path, [1.5] * 11)
+
+
+@both
+def test_a_long_wait_for_the_store_is_no_silence_of_peers(make: Callable[..., Any], tmp_path: Path) -> None:
+    clock = ManualClock()
+    coordinator, heartbeats = make(tmp_path, clock)
+    heartbeats["x"] = Heartbeats(coordinator.driver.check_stall())
+    with coordinator.driver.waiting():
+        for _ in range(100):
+            clock.seconds += 0.25
+            coordinator.driver.tick_due()
+    assert not heartbeats["x"].suspected(coordinator.driver.check_stall())

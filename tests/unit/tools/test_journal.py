@@ -13,6 +13,7 @@ from plesio.core.shared_messages import TakeLead
 from plesio.errors import Fenced
 from plesio.journal.driver import CoreDriver
 from plesio.journal.journal import Compaction, Journal
+from plesio.journal.lease import Candidate
 from plesio.journal.memory import MemoryStore
 from plesio.pool.core import coordinator as pool_core
 from plesio.pool.core import stimuli as pool_stimuli
@@ -93,3 +94,26 @@ def test_no_effect_leaves_the_driver_when_its_facts_cannot_be_committed() -> Non
             await driver.handle([pool_stimuli.ClientUp("another session of a client")], 0.0)
 
     asyncio.run(scenario())
+
+
+def test_a_standby_folds_while_it_waits_also_past_a_snapshot_and_then_displaces_the_leader() -> None:
+    async def scenario() -> None:
+        store = MemoryStore()
+        leader, standby = Journal(store, POOL, Compaction(batches=5)), Journal(store, POOL)
+        state = await leader.take_over(Candidate("a"))
+        await store.renew(leader.epoch, 1000)
+        waiting = asyncio.create_task(standby.take_over(Candidate("b", True)))
+        for count in (2, 4, 1):  # a snapshot deletes batches 3 to 5 before the standby has read them
+            while standby.seq < leader.seq:
+                await asyncio.sleep(0.01)
+            for _ in range(count):
+                POOL.apply(state, fact := LeaderElected(leader.seq + 1))
+                await leader.commit(1.0, [fact])
+                await leader.compact(state)
+        assert not waiting.done()
+        await leader.close()
+        assert POOL.freeze(await waiting) == POOL.freeze(state) and state.facts == standby.seq == 7
+        with pytest.raises(Fenced):  # even without facts to write
+            await CoreDriver(pool_core.handle, pool_core.wake_s, PoolState(), leader, lambda: 0.0).handle([], 1.0)
+
+    asyncio.run(asyncio.wait_for(scenario(), 120))

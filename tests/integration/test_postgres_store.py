@@ -1,0 +1,79 @@
+"""PostgresStore with a real database that hangs, loses answers and changes its primary."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import AsyncExitStack
+
+import pytest
+
+from chaos.postgres import Postgres
+from chaos.waiting import wait_for
+from plesio.errors import Fenced, UserError
+from plesio.journal.store import Store
+from plesio.journal.urls import open_store
+
+pytestmark = pytest.mark.engines
+WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+
+async def opened(stack: AsyncExitStack, url: str, name: str) -> Store:
+    store = open_store(url, name)
+    stack.push_async_callback(store.close)
+    await store.open()
+    return store
+
+
+def test_a_commit_counts_once_and_only_when_the_standby_has_it_and_a_hanging_primary_is_left() -> None:
+    async def scenario(database: Postgres) -> None:
+        async def until(question: str) -> None:
+            await asyncio.to_thread(wait_for, lambda: appending.done() or database.sql(question), question)
+
+        async with AsyncExitStack() as stack:
+            store = await opened(stack, database.url, "x")
+            assert await store.risk() == ""
+            epoch = await store.elect("a", 0)
+            # Both make a commit visible that the standby lacks. The first loses the answer, the second reports success.
+            for seq, interrupt in enumerate(("pg_terminate_backend", "pg_cancel_backend")):
+                database.signal(1, signal.SIGSTOP)
+                appending = asyncio.create_task(store.append(epoch, seq, b"blob"))
+                await until(f"SELECT {interrupt}(pid) {WAITING} AND query LIKE '%INSERT%'")
+                await until(f"SELECT count(*) {WAITING} AND query LIKE '%last_seq = last_seq%'")
+                assert database.sql("SELECT last_seq FROM plesio_heads") == seq + 1 and not appending.done()
+                database.signal(1, signal.SIGCONT)
+                assert await appending == seq + 1
+            database.signal(0, signal.SIGSTOP)
+            appending = asyncio.create_task(store.append(epoch, 2, b"last"))
+            await asyncio.to_thread(database.promote)
+            assert await appending == 3
+            assert await store.read(0) == [(1, b"blob"), (2, b"blob"), (3, b"last")]
+            assert "no standby" in await store.risk()
+
+    with Postgres(standby=True) as database:
+        asyncio.run(scenario(database))
+
+
+def test_one_of_many_candidates_wins_in_a_new_database_and_asynchronous_replication_is_reported() -> None:
+    async def scenario(url: str) -> None:
+        async with AsyncExitStack() as stack:
+            stores = await asyncio.gather(*(opened(stack, url, "x") for _ in range(6)))
+            ends = await asyncio.gather(*(s.elect(str(id(s)), 1000) for s in stores), return_exceptions=True)
+            assert sorted(type(end).__name__ for end in ends) == [*[Fenced.__name__] * 5, "int"]
+            assert await (await opened(stack, f"{url}?journal=other", "x")).elect("b", 1000) == 1
+            assert "replicates asynchronously" in await stores[0].risk()
+
+    with Postgres(standby=True, synchronous=False) as database:
+        database.sql("CREATE USER plain PASSWORD 'plain'; GRANT CREATE ON SCHEMA public TO plain")
+        asyncio.run(scenario(f"postgresql://plain:plain@{database.url.partition('@')[2]}"))
+
+
+def test_the_journal_of_another_version_is_refused(postgres: Postgres) -> None:
+    async def scenario() -> None:
+        async with AsyncExitStack() as stack:
+            await (await opened(stack, postgres.url, "old")).elect("a", 0)
+            postgres.sql("UPDATE plesio_heads SET layout = 1 WHERE name = 'old'")
+            with pytest.raises(UserError, match="another version of plesio"):
+                await opened(stack, postgres.url, "old")
+
+    asyncio.run(scenario())

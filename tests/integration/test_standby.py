@@ -1,0 +1,140 @@
+"""A pool whose journal is in PostgreSQL, as users start it. `chaos/standby/pool.py` adds the faults of machines."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import plesio
+from chaos.pool_verdict import read_facts
+from chaos.postgres import PASSWORD, Postgres
+from chaos.waiting import free_port, wait_for
+from plesio.errors import CannotSend, UserError
+from plesio.pool.client.embedded import attach
+from plesio.pool.core.facts import TasksSubmitted
+from plesio.runs import requests
+from plesio.wire import token_file
+from tests.pages import ROOT, Reader
+
+pytestmark = pytest.mark.engines
+WAIT_S = 150.0
+
+
+@contextlib.contextmanager
+def host(folder: Path, name: str, url: str, until: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run `plesio up --dir NAME`, and wait until it has printed the text `until`."""
+    output = folder / f"{name}.out"
+    command = [sys.executable, "-m", "plesio", "up", "--dir", name, "--workers", "1", "--token-file", "token"]
+    command += ["--listen", f"127.0.0.1:{free_port()}", *words]
+    with output.open("w") as file:
+        process = subprocess.Popen(command, cwd=folder, stderr=file, env=os.environ | {"PLESIO_STORE": url})
+    try:
+        wait_for(lambda: until in output.read_text() or process.poll() is not None, until)
+        assert until in output.read_text()
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def test_a_reader_can_follow_the_guide(postgres: Postgres, tmp_path: Path) -> None:
+    page = tmp_path / "standby.md"
+    page.write_text((ROOT / "docs/guides/standby.md").read_text().replace("spare:", "trainer:"))
+    reader = Reader(tmp_path)
+    reader.environment["PLESIO_STORE"] = postgres.url
+    reader.follow(page)
+
+
+def test_a_standby_with_tls_keeps_values_and_delays_and_shows_no_secret(
+    postgres: Postgres, tmp_path: Path, typed_in: Callable[..., Any]
+) -> None:
+    url, ports, value = f"{postgres.url}?journal=tls", (free_port(), free_port()), os.urandom(3_000_001)
+    typed_in(tmp_path, "cert", "certs", "--host", "a")
+    tls = ",".join(str(tmp_path / "certs" / name) for name in ("a.pem", "a-key.pem", "ca.pem"))
+    first, second = (("--tls", tls, "--listen", f"127.0.0.1:{port}") for port in ports)
+    both = ",".join(f"127.0.0.1:{port}" for port in ports)
+    with (
+        host(tmp_path, "a", url, "joined the pool", *first) as leader,
+        host(tmp_path, "b", url, "joined the pool", "--standby", *second) as standby,
+    ):
+        with plesio.connect(both, token_file=str(tmp_path / "token"), tls=tls) as client, attach(tmp_path / "b") as local:
+            assert local.submit("os:getenv", "PLESIO_STORE").result(WAIT_S) is None
+            client.queue("large").put({"bytes": value, "array": np.arange(300_000)})
+            late = client.submit("os:getpid", delay_s=3600)
+            client.flush()
+            leader.kill()
+            wait_for(lambda: "this machine leads" in (tmp_path / "b.out").read_text(), "the standby takes over")
+            assert client.submit("zlib:crc32", value).result(WAIT_S) == zlib.crc32(value)
+            message = local.queue("large").get(WAIT_S)
+            assert message.value["bytes"] == value and (message.value["array"] == np.arange(300_000)).all()
+            message.ack(wait=True)
+            assert not late.done()
+            with pytest.raises(CannotSend, match="too large for the database"):
+                client.submit("builtins:len", np.zeros(1025 << 20, np.uint8))
+            with pytest.raises(UserError, match="cannot host training runs"):
+                requests.rows(client)
+        notes = "SELECT string_agg(key, ' ') FROM plesio_notes WHERE name = 'tls'"
+        wait_for(lambda: postgres.sql(notes) == "token", "the large values are deleted from the database")
+        standby.send_signal(signal.SIGINT)
+        assert standby.wait(WAIT_S) == 0
+    times_s = [fact.at_s for fact in read_facts(tmp_path / "b") if isinstance(fact, TasksSubmitted)]
+    assert max(abs(time.time() - at_s) for at_s in times_s) < 86400, "the pool's clock depends on a machine's uptime"
+    texts = {path: path.read_text(errors="replace") for path in tmp_path.rglob("*") if path.is_file()}
+    assert {(path.name, path.stat().st_mode & 0o777) for path in texts if PASSWORD in texts[path]} == {("store", 0o600)}
+    assert not [text for text in texts.values() if "Traceback" in text]
+    assert token_file.read(tmp_path / "token") not in str(postgres.sql("SELECT blob FROM plesio_notes WHERE name = 'tls'"))
+    with pytest.raises(UserError, match="start it with `plesio up"):
+        plesio.connect(folder=tmp_path / "b")
+
+
+def test_a_host_with_another_token_is_refused(postgres: Postgres, tmp_path: Path, typed_in: Callable[..., Any]) -> None:
+    url = f"{postgres.url}?journal=tokens"
+    token_file.read_or_create(tmp_path / "other")
+    with (
+        host(tmp_path, "early", url, "the journal is empty", "--standby", "--token-file", "other") as early,
+        host(tmp_path, "a", url, "joined the pool"),
+    ):
+        assert early.wait(WAIT_S) == 2 and "has another token" in (tmp_path / "early.out").read_text()
+        assert "has another token" in typed_in(tmp_path, "up", "--store", url, "--token-file", "other", code=2)
+        assert "is missing; copy it" in typed_in(tmp_path, "up", "--store", url, code=2)
+
+
+def test_wrong_uses_are_refused_without_the_password(
+    postgres: Postgres, tmp_path: Path, typed_in: Callable[..., Any]
+) -> None:
+    (tmp_path / "journal.db").touch()
+    for url, code, reason in (
+        (f"mysql://me:{PASSWORD}@db/x", 2, "not the URL of a PostgreSQL database"),
+        (f"postgresql://me:a@{PASSWORD}@db/x", 2, "write %40"),
+        (f"postgresql://me:{PASSWORD}%zz@db/x", 2, "malformed"),
+        (postgres.url.replace(PASSWORD, f"{PASSWORD}x"), 2, "password authentication failed"),
+        (f"{postgres.url}x", 2, "does not exist"),
+        (f"postgresql://me:{PASSWORD}@127.0.0.1:1/x", 1, "check that its primary runs"),
+        (f"{postgres.url}?journal=unused", 2, "has its own journal"),
+    ):
+        said = typed_in(tmp_path, "up", "--dir", ".", "--store", url, code=code)
+        assert reason in said and PASSWORD not in said
+    assert "--standby needs" in typed_in(tmp_path, "up", "--standby", code=2)
+
+
+def test_a_pool_waits_for_a_database_that_hangs_and_says_so(postgres: Postgres, tmp_path: Path) -> None:
+    with host(tmp_path, "a", f"{postgres.url}?journal=hangs", "joined the pool"), attach(tmp_path / "a") as client:
+        postgres.signal(0, signal.SIGSTOP)
+        try:
+            future = client.submit("math:gcd", 12, 18)
+            wait_for(lambda: "waiting for the database" in (tmp_path / "a.out").read_text(), "the host says that it waits")
+            assert not future.done()
+        finally:
+            postgres.signal(0, signal.SIGCONT)
+        assert future.result(WAIT_S) == 6
