@@ -1,4 +1,4 @@
-"""`plesio metrics`, and the dashboard that shows its metrics. The test of the guide scrapes a real training run."""
+"""`plesio metrics`, and the dashboard that shows its metrics."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import time
 import urllib.request
 from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from chaos.waiting import wait_for
+from chaos.waiting import free_port, wait_for
 from plesio.metrics.catalog import METRICS, PREFIX, of_pool
 from plesio.metrics.exporter import STALE_S, Exporter, RunsOnDisk
 from plesio.pool.client.embedded import attach
@@ -20,7 +21,7 @@ from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from tests.background import plesio
-from tests.pages import ROOT
+from tests.pages import ROOT, Terminal
 from tests.unit.training.test_follow import FACTS, sample, write
 
 EMPTY_POOL = json.loads(answer(PoolState(), Query(1, "load"), False).body)
@@ -33,13 +34,36 @@ def write_run(folder: Path, facts: int) -> None:
     (folder / "metrics.jsonl").write_text(sample(1000.0))
 
 
+def scrape(exporter: Terminal) -> str:
+    url = re.findall(r"http://\S+", exporter.text())[0]
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as response:
+        return response.read().decode()
+
+
+@pytest.mark.slow
+def test_a_run_is_read_over_the_network_and_from_its_folder_until_it_stops(tmp_path: Path) -> None:
+    script, address = (ROOT / "tests/scripts/tiny.py").read_text(), f"127.0.0.1:{free_port()}"
+    (tmp_path / "train.py").write_text(script.replace("epochs=2", "epochs=10_000"))
+    (tmp_path / "hold").touch()
+    with (
+        plesio(tmp_path, "metrics runs --listen 127.0.0.1:0", "waiting for the first run") as local,
+        plesio(tmp_path, f"run --learners 1 --listen {address} --token-file token train.py", "") as run,
+    ):
+        wait_for(lambda: "plesio_learner_loss{" in scrape(local), "the folder shows a learner", 300)
+        with plesio(tmp_path, f"metrics runs {address} --token-file token --listen 127.0.0.1:0", "/metrics") as remote:
+            wait_for(lambda: "plesio_learner_loss{" in scrape(remote), "the address shows a learner")
+            run.signal(signal.SIGINT)
+            run.expect_end(130)
+            wait_for(lambda: all(re.search(r"run_up{.*} 0", scrape(x)) for x in (local, remote)), "the run is down")
+
+
 def test_a_scrape_needs_no_token_and_shows_only_names_and_numbers(tmp_path: Path) -> None:
     with (
         plesio(tmp_path, "up --workers 1 --listen 127.0.0.1:0", "listens on"),
         plesio(tmp_path, "metrics pool --listen 127.0.0.1:0", "/metrics") as exporter,
         attach(tmp_path / "runs/pool") as client,
     ):
-        url, odd = re.findall(r"http://\S+", exporter.text())[0], 'mail "a"\nb'
+        odd = 'mail "a"\nb'
         client.submit("math:sqrt", "private").exception()
         wait_for(client.submit(time.sleep, 1000).running, "the slot is busy")
         client.set_queue("paused", paused=True)
@@ -56,8 +80,7 @@ def test_a_scrape_needs_no_token_and_shows_only_names_and_numbers(tmp_path: Path
         }  # fmt: skip
 
         def shows_expected() -> bool:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as response:
-                text = response.read().decode()
+            text = scrape(exporter)
             assert "private" not in text and (tmp_path / "runs/pool/token").read_text().strip() not in text
             samples = [x for family in text_string_to_metric_families(text) for x in family.samples]
             return (

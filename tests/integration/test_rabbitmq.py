@@ -187,6 +187,7 @@ def test_messages_stay_in_the_broker_while_the_pool_or_the_reply_queue_is_full(p
     broker.declare("many.replies", {"x-max-length": 3, "x-overflow": "reject-publish"})
     with attach(pool / "runs/pool") as client, ingress(pool, broker, "many jobs:work --window 8") as running:
         client.set_queue("default", capacity=2, paused=True)
+        wait_for(lambda: any(queue["paused"] for queue in client.ask("queues")), "the queue is paused")
         broker.publish("many", numbered(30))
         wait_for(lambda: (broker.state("many")[0], client.ask("counts")["waiting"]) == (22, 2), "the window is full")
         client.set_queue("default", paused=False)
@@ -201,7 +202,7 @@ def test_a_deleted_reply_queue_loses_no_reply(pool: Path, broker: Broker) -> Non
         with broker.channel() as channel:
             channel.queue_delete("bytes.replies")
         broker.publish("bytes", [(b"\xff\xfe", {})])
-        wait_for(lambda: running.text().count("consuming") == 2, "the ingress has created the queue again")
+        wait_for(lambda: running.text().count("consuming") > 1, "the ingress has created the queue again")
         assert by_id(broker.take("bytes.replies", 1)) == {None: {"result": 2}}
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.waiting import wait_for
 from tests.integration.test_http import WAIT_S, Up
 
 PROGRAM = """
@@ -63,12 +64,12 @@ def test_tasks_join_the_trace_of_their_submitter_and_other_users_never_load_open
 
     try:
         assert post("builtins:dict", header) == {}
-        assert any("has no TracerProvider" in log.read_text() for log in (up.folder / "logs").iterdir())
         for words in (["-c", UNTRACED], ["program.py"]):
             subprocess.run([sys.executable, *words], cwd=tmp_path, check=True, timeout=WAIT_S)
         assert post("program:plain", header) == post("program:plain", "garbage") == {}
     finally:
         up.end()
+    assert any("has no TracerProvider" in log.read_text() for log in (up.folder / "logs").iterdir())
     rows = [json.loads(line) for path in tmp_path.glob("spans-*") for line in path.read_text().splitlines()]
     spans = {(row["context"]["trace_id"], row["context"]["span_id"]): row for row in rows}
     spans[f"0x{7:032x}", f"0x{9:016x}"] = {"name": "http", "parent_id": None}
@@ -88,3 +89,9 @@ def test_tasks_join_the_trace_of_their_submitter_and_other_users_never_load_open
         (path_of(row), row["attributes"]["plesio.attempt"]) for row in rows if row["status"]["status_code"] == "ERROR"
     }
     assert failed == {("request > submit fails > run fails", attempt) for attempt in (0, 1)}
+
+
+def test_the_slots_of_an_embedded_pool_export_their_last_spans(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(PROGRAM)
+    subprocess.run([sys.executable, "program.py"], cwd=tmp_path, check=True, timeout=WAIT_S)
+    wait_for(lambda: any("run plain" in path.read_text() for path in tmp_path.glob("spans-*")), "a slot has flushed")

@@ -102,7 +102,10 @@ class WorkerSlot:
         signal.signal(signal.SIGUSR1, self._on_stop)
         signal.signal(signal.SIGALRM, self._on_alarm)
         threading.Thread(target=self._flush_while_running, name="early-results", daemon=True).start()
-        connect_and_serve(self.connect, lambda _: self._work(), self._on_lost)
+        try:
+            connect_and_serve(self.connect, lambda _: self._work(), self._on_lost)
+        finally:
+            traces.flush()
 
     def _on_lost(self, error: Exception) -> None:
         if self.channel is not None:
@@ -170,7 +173,6 @@ class WorkerSlot:
             else:
                 self.run_item(item)
         self._leave()
-        traces.flush()
 
     def receive(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for messages, and handle them."""
