@@ -59,14 +59,11 @@ class AmqpConsumer:
         self._unsubmitted: deque[AmqpDelivery] = deque()
         self._unconfirmed: dict[int, AmqpDelivery] = {}  # by the number of the published message
         self._published = 0
-        self._error: Exception | None = None
+        self._error: BaseException | None = None
 
-    def run(self, stopping: Callable[[], bool]) -> Exception | None:
+    def run(self, stopping: Callable[[], bool]) -> BaseException | None:
         """Consume until `stopping()` is true or the connection ends. Return the reason for the end."""
-        self._connection = pika.SelectConnection(
-            self.parameters, lambda opened: opened.channel(on_open_callback=self._on_channel), self._on_closed,
-            self._on_closed,
-        )  # fmt: skip
+        self._connection = pika.SelectConnection(self.parameters, self._on_open, self._on_closed, self._on_closed)
         self._loop = self._connection.ioloop
         blocked = "waiting for the broker, which accepts no replies because it is short of memory or disk"
         self._connection.add_on_connection_blocked_callback(lambda *_: self.note("blocked", blocked))
@@ -84,15 +81,18 @@ class AmqpConsumer:
         self._submit()
         self._loop.call_later(TICK_S, partial(self._tick, stopping))
 
-    def _close(self, error: Exception) -> None:
+    def _close(self, error: BaseException) -> None:
         """End the connection. The broker then requeues all unacked messages."""
         self._error = self._error or error
         with contextlib.suppress(pika.exceptions.ConnectionWrongStateError):
             self._connection.close()
 
-    def _on_closed(self, _: Any, error: Exception) -> None:
+    def _on_closed(self, _: Any, error: BaseException) -> None:
         self._error = self._error or error
         self._loop.stop()
+
+    def _on_open(self, connection: Any) -> None:
+        connection.channel(on_open_callback=self._on_channel)
 
     def _on_channel(self, channel: Any) -> None:
         self._channel, route = channel, self.route

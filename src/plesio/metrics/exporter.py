@@ -40,7 +40,7 @@ class Exporter:
         except OSError as error:
             raise UserError(f"cannot listen on {host}:{port}: {error.strerror}; choose another --listen") from error
         server.RequestHandlerClass.timeout = STALE_S  # type: ignore[attr-defined]  # closes silent connections
-        server.handle_error = lambda *_: None  # type: ignore[method-assign,assignment]  # strangers must not fill the log
+        server.handle_error = lambda *_: None  # type: ignore[method-assign]  # strangers must not fill the log
         self.say(f"metrics are at http://{f'[{host}]' if ':' in host else host}:{server.server_port}/metrics")
 
     def update(self, readings: Iterable[Reading], when_stale: Iterable[Reading]) -> None:
