@@ -109,7 +109,9 @@ def test_the_manifests_pass_the_strict_schemas_of_kubernetes(version: str) -> No
 
 def start_container(site: Site, name: str, words: list[str], env: dict[str, str], ports: dict[str, int]) -> Terminal:
     """Run a command through the image's entrypoint, in a folder of its own. `ports`: address -> its port on this machine."""
-    line = shlex.join(["env", *(f"{key}={value}" for key, value in env.items()), "sh", f"{DEPLOY}/entrypoint.sh", *words])
+    line = shlex.join(
+        ["env", *(f"{key}={value}" for key, value in env.items()), "sh", f"{DEPLOY}/entrypoint.sh", *words]
+    )
     for address, port in ports.items():
         line = line.replace(address, f"127.0.0.1:{port}")
     return site.start(f"mkdir {name}; cp jobs.py {name}; cd {name}; exec {line}", name)
@@ -133,7 +135,9 @@ def test_the_commands_of_the_pods_form_a_pool_that_survives_its_leader(site: Sit
 
     def start_pod(name: str) -> Terminal:
         box = CONTAINERS[name.partition("-")[0]]
-        env = {item["name"]: item.get("value") or secret[item["valueFrom"]["secretKeyRef"]["key"]] for item in box["env"]}
+        env = {
+            item["name"]: item.get("value") or secret[item["valueFrom"]["secretKeyRef"]["key"]] for item in box["env"]
+        }
         return start_container(site, name, box["args"], env, ports | {"0.0.0.0:7710": hosts.get(name, 0)})
 
     pods = {name: start_pod(name) for name in hosts}

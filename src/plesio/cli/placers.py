@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 RAY_HELP = "Run this many workers on a Ray cluster, with one slot each. If no cluster runs, start a local one."
 GPUS_HELP = "With --ray: GPUs that Ray reserves for each worker. The worker gets this amount as its tag `gpu`."
-HOSTS_HELP = "a,b,c: start a worker on each of these machines over SSH. With a=4, it has 4 slots instead of one per core."
+HOSTS_HELP = (
+    "a,b,c: start a worker on each of these machines over SSH. With a=4, it has 4 slots instead of one per core."
+)
 SSH_HELP = "With --hosts: the SSH command, e.g. 'ssh -p 2222 -i key'."
 PYTHON_HELP = "With --hosts: their Python. Default: the same path as here if it exists there, otherwise python3."
 TLS_HELP = "CERT,KEY,CA: with --tls, the files for the workers of --hosts or --ray, as paths on their machines."
@@ -51,13 +53,17 @@ class PlacerOptions:
         """Return the placer that the options ask for, if any. Raises UserError if they do not fit together."""
         places = self.ray is not None or self.hosts is not None
         if self.ray is not None and self.hosts is not None:
-            raise UserError("--ray and --hosts exclude each other; choose one, and add other machines with `plesio worker`")
+            raise UserError(
+                "--ray and --hosts exclude each other; choose one, and add other machines with `plesio worker`"
+            )
         if self.gpus_per_worker and self.ray is None:
             raise UserError("--gpus-per-worker needs --ray N; without Ray, declare GPUs with --tag gpu=1")
         if (self.ssh or self.hosts_python) and self.hosts is None:
             raise UserError("--ssh and --hosts-python need --hosts; name the machines with --hosts a,b,c")
         if places and with_tls and not self.worker_tls:
-            raise UserError("with --tls, the workers need certificates; copy them there, and name them with --worker-tls")
+            raise UserError(
+                "with --tls, the workers need certificates; copy them there, and name them with --worker-tls"
+            )
         if self.worker_tls and not (places and with_tls):
             raise UserError("--worker-tls needs --tls, and --hosts or --ray; add them, or remove --worker-tls")
         if self.hosts is not None:
@@ -98,7 +104,9 @@ class PlacerOptions:
         if gpus and not (0.001 <= gpus < 1 or gpus.is_integer()):
             raise UserError(f"Ray cannot reserve {gpus:g} GPUs; give --gpus-per-worker a whole number, or one below 1")
         if "://" in os.environ.get("RAY_ADDRESS", ""):
-            raise UserError("--ray must run on a node of the cluster, but RAY_ADDRESS is a URL; run it there, without it")
+            raise UserError(
+                "--ray must run on a node of the cluster, but RAY_ADDRESS is a URL; run it there, without it"
+            )
         extras.require("--ray", "ray", "ray")
         return RayPlacer(count, gpus)
 
@@ -109,7 +117,9 @@ def read_hosts(text: str) -> dict[str, int]:
     for word in text.split(","):
         found = re.fullmatch(r"(\w[\w.@:%-]*)(?:=([1-9][0-9]*))?", word.strip(), re.ASCII)
         if found is None or word.count(":") == 1:
-            raise UserError(f"{word!r} in --hosts is not HOST, USER@HOST or HOST=SLOTS; for a port, use --ssh 'ssh -p 2222'")
+            raise UserError(
+                f"{word!r} in --hosts is not HOST, USER@HOST or HOST=SLOTS; for a port, use --ssh 'ssh -p 2222'"
+            )
         if found[1] in slots:
             raise UserError(f"--hosts names {found[1]} twice; for two slots, write {found[1]}=2")
         slots[found[1]] = int(found[2] or 0)

@@ -117,7 +117,7 @@ def serve(
     if as_json:
         print_json(address_record)
     try:
-        PoolHost(settings, say, placer and placing.process(placer, settings, host, port)).run()
+        PoolHost(settings, say, None if placer is None else placing.process(placer, settings, host, port)).run()
     finally:
         withdraw(folder)
     ended = "this host has ended; a standby, if any, leads the pool" if url else "the pool has ended"

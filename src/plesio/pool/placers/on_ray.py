@@ -157,6 +157,10 @@ def _check_head(address: str, here: str) -> None:
         return
     host = host.strip("[]")
     with contextlib.suppress(OSError):  # Ray, too, replaces a loopback address by `here`, the address of this node
-        socket.create_connection((here if host in ("localhost", "127.0.0.1", "::1") else host, int(port)), CONNECT_S).close()
+        socket.create_connection(
+            (here if host in ("localhost", "127.0.0.1", "::1") else host, int(port)), CONNECT_S
+        ).close()
         return
-    raise UserError(f"no Ray cluster answers at {address}; start it, or correct RAY_ADDRESS, or unset it for a local one")
+    raise UserError(
+        f"no Ray cluster answers at {address}; start it, or correct RAY_ADDRESS, or unset it for a local one"
+    )

@@ -111,7 +111,9 @@ class PlacedWorker:
         try:
             os.chdir(self.order.folder)
         except OSError:
-            return [f"{socket.gethostname()} has no folder {self.order.folder}; tasks import your code from {os.getcwd()}"]
+            return [
+                f"{socket.gethostname()} has no folder {self.order.folder}; tasks import your code from {os.getcwd()}"
+            ]
         return []
 
     def _words(self) -> list[str]:

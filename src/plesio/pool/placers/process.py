@@ -51,7 +51,9 @@ class PlacerProcess:
         self.placer = placer
         self.order = order
         self.folder = folder  # the pool's folder
-        self.process = ForkedProcess(self._run, folder / "logs" / "placer.log", RestartPolicy(first_s=1.0, longest_s=30.0))
+        self.process = ForkedProcess(
+            self._run, folder / "logs" / "placer.log", RestartPolicy(first_s=1.0, longest_s=30.0)
+        )
         self.refusal = ""  # why the placer could not start
         self._in_child: Callable[[], None] = lambda: None
         self._terminal = -1  # a copy of the host's stderr, because the child's own stderr is its log
