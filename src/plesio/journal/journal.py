@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Generic
 
 import msgspec
 
 from plesio.errors import StoreError, UserError
+from plesio.journal.fold import Fact, Fold, State
 from plesio.journal.leadership import Head
 from plesio.journal.lease import Candidate, LeaderLease, wait_for_store, wait_to_lead
 from plesio.journal.store import Store
@@ -18,33 +19,13 @@ UNREADABLE = (
     "the journal was written by another version of plesio or by another program; "
     "finish its work with the version that wrote it, or start in a new folder"
 )
+MAX_SHARED_BYTES = 900 << 20  # PostgreSQL accepts no blob of a gigabyte; a larger state keeps its batches instead
 PAGE = 1000  # how many batches a standby reads at a time
 BUSY_BYTES_PER_S = 10e6  # the leader extends its lease according to this rate before it works on its whole state
-
-Fact = TypeVar("Fact")
-State = TypeVar("State")
 
 Batch = tuple[int, float, list[Fact]]  # facts that were committed together: (number of their blob, unix time, facts)
 
 _encode = msgspec.msgpack.Encoder().encode
-
-
-class Fold(Generic[Fact, State]):
-    """Describes how the facts of one core change its state, and how facts and state are encoded.
-
-    `freeze`: turns the state into an object of the type `saved`, which msgpack can encode. `thaw`: turns it back.
-    """
-
-    def __init__(
-        self, facts: Any, empty: Callable[[], State], apply: Callable[[State, Fact], None], saved: Any,
-        freeze: Callable[[State], Any], thaw: Callable[[Any], State],
-    ) -> None:  # fmt: skip
-        self.decode_facts = msgspec.msgpack.Decoder(tuple[float, list[facts]]).decode
-        self.decode_state = msgspec.msgpack.Decoder(saved).decode
-        self.empty = empty
-        self.apply = apply
-        self.freeze = freeze
-        self.thaw = thaw
 
 
 @dataclass(frozen=True)
@@ -93,6 +74,7 @@ class Journal(Generic[Fact, State]):
                     state, _ = await self.load()
                     break
             if head.snapshot_seq > self._snapshots[-1]:
+                self._snapshot_bytes = max(self._snapshot_bytes, self._grown_bytes)  # an estimate
                 self._snapshots, self._grown_bytes = [head.snapshot_seq], 0
 
         await wait_for_store(self.store, candidate.say)
@@ -177,6 +159,9 @@ class Journal(Generic[Fact, State]):
         if due:
             await self._extend_lease()
             blob = _encode(self._fold.freeze(state))
+            if self.store.shared and len(blob) > MAX_SHARED_BYTES:
+                self._snapshot_bytes, self._grown_bytes = len(blob), 0
+                return
             self._snapshots = [*self._snapshots, self.seq][-1 - rule.history :]
             await self.store.put_snapshot(self.epoch, self.seq, blob, self._snapshots[0] + 1)
             self._snapshot_bytes, self._grown_bytes = len(blob), 0

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from plesio.journal.driver import run_inline
-from plesio.journal.journal import Fold, Journal
+from plesio.journal.fold import Fold
+from plesio.journal.journal import Journal
 from plesio.journal.memory import MemoryStore
 
 Fact = TypeVar("Fact")

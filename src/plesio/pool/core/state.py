@@ -9,7 +9,7 @@ import msgspec
 
 from plesio.core.shared_facts import LeaderElected
 from plesio.core.task_states import TaskState
-from plesio.journal.journal import Fold
+from plesio.journal.fold import Fold
 from plesio.pool.core import facts as f
 from plesio.pool.core.failures import BY_CRASHES
 from plesio.pool.core.lock_table import BarrierHistory, LockTable, SavedLockTable

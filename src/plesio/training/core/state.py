@@ -13,7 +13,7 @@ import msgspec
 from plesio.core.failure_detector import process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.core.task_states import TaskState
-from plesio.journal.journal import Fold
+from plesio.journal.fold import Fold
 from plesio.records import Contribution, Dataset, PushId, Span, Version
 from plesio.training.core import facts as f
 from plesio.training.core.losses import Losses
