@@ -40,7 +40,7 @@ class Trend(msgspec.Struct):
         return self.first is not None and loss > other + max(RISE * abs(other), LOST_PROGRESS * (self.first - other))
 
 
-class Candidate(msgspec.Struct):
+class CandidateVersion(msgspec.Struct):
     """A version that may become the best one. It first needs a snapshot on disk and a measured held-out loss."""
 
     number: int
@@ -56,8 +56,8 @@ class Losses(msgspec.Struct):
     training: Trend = msgspec.field(default_factory=Trend)
     held_out: Trend = msgspec.field(default_factory=Trend)
     window: tuple[float, int] = (0.0, 0)  # (sum of losses, number of steps) that `training` does not contain yet
-    candidates: dict[int, Candidate] = {}  # version number -> candidate
-    best: Candidate | None = None
+    candidates: dict[int, CandidateVersion] = {}  # version number -> candidate
+    best: CandidateVersion | None = None
 
     @property
     def measured(self) -> bool:
@@ -77,9 +77,9 @@ class Losses(msgspec.Struct):
             self.training.add(total / count, SMOOTHING)
             self.window = 0.0, 0
 
-    def candidate(self, number: int) -> Candidate:
+    def candidate(self, number: int) -> CandidateVersion:
         """Return the candidate with this version number; create it if necessary. Only the newest candidates are kept."""
-        found = self.candidates.setdefault(number, Candidate(number))
+        found = self.candidates.setdefault(number, CandidateVersion(number))
         self.candidates = dict(sorted(self.candidates.items())[-CANDIDATES:])
         return found
 
@@ -97,7 +97,7 @@ class Losses(msgspec.Struct):
             self.candidate(number).snapshot = snapshot
             self._compare(self.candidate(number))
 
-    def _compare(self, found: Candidate) -> None:
+    def _compare(self, found: CandidateVersion) -> None:
         lowest = math.inf if self.best is None or self.best.loss is None else self.best.loss
         if found.snapshot and found.loss is not None and found.loss < lowest:
             self.best = msgspec.structs.replace(found)
