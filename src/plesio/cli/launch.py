@@ -27,6 +27,9 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.launch import faults, run_lock
 from plesio.training.launch.joiner import LOST_S, Joiner, Joining
 from plesio.training.launch.supervisor import Plan, Supervisor
+from plesio.training.remote import commands as remote
+from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.working_copy import WorkingCopy
 from plesio.training.reports import tensorboard
 from plesio.training.reports.events import is_finished
 from plesio.training.reports.files import replace
@@ -87,8 +90,11 @@ def make_spec(
     )
 
 
-def read_spec(run_dir: Path) -> RunSpec:
+def read_spec(run_dir: Path, url: str = "") -> RunSpec:
     """Read the specification of an earlier run. Raises UserError if the folder has none."""
+    if url:
+        with remote.viewing(url, say, wanted="") as folder:
+            return read_spec(folder)
     check_folder(run_dir, "a run's folder", SPEC_FILE)
     try:
         return msgspec.json.decode((run_dir / SPEC_FILE).read_bytes(), type=RunSpec)
@@ -118,6 +124,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     keep_snapshots: int = snapshots.DEFAULT.last
     as_json: bool = False
     take_over: bool = False
+    url: str = ""  # where the run's folder lies, if the local folder is only its working copy
 
 
 def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) -> None:
@@ -129,7 +136,7 @@ def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) 
 def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, stack: contextlib.ExitStack) -> None:
     if not resume and run_dir.exists():
         raise UserError(f"{run_dir} exists already; choose another --name, or continue it: `plesio resume {run_dir}`")
-    if resume:
+    if resume and not options.url:
         _check_resumable(run_dir)
     scripts.check(spec.script)
     address = read_address(options.listen, "--listen")
@@ -137,9 +144,14 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     slowdowns, injected = read_slowdowns(options.slow, spec.learners), faults.parse(options.chaos, spec.learners)
     if options.tensorboard:
         extras.require("--tensorboard", "tensorboard", "tensorboard")
+    copy = WorkingCopy(RemoteFiles(options.url, say), run_dir, say) if options.url else None
+    if copy is not None and not resume:
+        remote.create(copy, msgspec.json.encode(spec))
     with writing_to(run_dir, "make it writable" if resume else "choose another folder with --runs"):
         run_dir.mkdir(parents=True, exist_ok=True)
         stack.enter_context(run_lock.holding(run_dir, options.listen if address[1] else "", say, options.take_over))
+        if copy is not None:
+            stack.enter_context(remote.using(copy, resume, options.take_over))
         replace(run_dir / SPEC_FILE, msgspec.json.encode(spec))
     logs, token_file = run_dir / "logs", options.token_file
     if token_file is None and address[1]:
@@ -158,13 +170,22 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         table.say(f"other machines can join with: {command}")
     try:
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
-            asyncio.run(Supervisor(plan, table.show, table.say).run())
+            asyncio.run(_supervise(Supervisor(plan, table.show, table.say), copy))
     finally:
         summary = _write_report(run_dir)
+    if copy is not None:
+        remote.finish(copy)
     if summary:
-        say("\n        ".join(_closing_lines(summary, run_dir)))
+        say("\n        ".join(_closing_lines(summary, run_dir, options.url)))
     if options.as_json:
         print_json(summary)
+
+
+async def _supervise(supervisor: Supervisor, copy: WorkingCopy | None) -> None:
+    if copy is not None:
+        copy.say, copy.secrets = supervisor.say, [supervisor.token, supervisor.secret, supervisor.follow_token]
+        supervisor.spawn(copy.keep_current())
+    await supervisor.run()
 
 
 def join_run(
@@ -227,7 +248,7 @@ def _write_report(run_dir: Path) -> dict[str, Any]:
     return summary
 
 
-def _closing_lines(summary: dict[str, Any], run_dir: Path) -> list[str]:
+def _closing_lines(summary: dict[str, Any], run_dir: Path, url: str = "") -> list[str]:
     """Return lines that describe the end of a run. They mention faults and lost units only if there were any."""
     lines = [f"the run is finished ({summary['finished']})" if summary["finished"] else "the run is stopped"]
     if summary["rounds"] and not summary["tokens"] and not any(learner["steps"] for learner in summary["learners"]):
@@ -253,11 +274,11 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path) -> list[str]:
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
     if (run_dir / MODEL).exists():
-        lines.append(f"model:    {run_dir / MODEL}")
+        lines.append(f"model:    {url or run_dir}/{MODEL}")
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:
-        lines.append(f"continue: plesio resume {run_dir}")
+        lines.append(f"continue: plesio resume {url or run_dir}")
     return lines
 
 

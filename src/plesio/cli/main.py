@@ -7,12 +7,14 @@ import time
 from pathlib import Path
 from typing import Annotated, Optional
 
+import msgspec
 import typer
 
 from plesio import extras
 from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, tasks
 from plesio.cli import runs as pool_runs
-from plesio.cli.options import TLS_HELP, check_folder, is_loopback, read_address
+from plesio.cli.options import TLS_HELP, check_folder, check_local, is_loopback, read_address
+from plesio.cli.output import say
 from plesio.cli.scripts import ScriptCommand
 from plesio.errors import PlesioError, UserError
 from plesio.version import VERSION
@@ -49,6 +51,7 @@ AT_HELP = "For a pool: only events of this minute, second or hour, e.g. 14:03, 1
 RUN_TOKEN_HELP = "A copy of the run's token file. Needed with HOST:PORT."
 HOST_HELP = "Name or address of a machine that starts runs. Repeat for more. Default: this machine."
 NODE_HELP = "Any name for a machine that joins runs. Repeat for more. Default: one certificate for all of them."
+DIR_HELP = "Keep the run in this shared folder, or at a URL such as s3://bucket/run. Any machine can resume from it."
 MODULE_HELP = "SCRIPT is a module, as for `python -m`."
 ScriptArgs = {"allow_extra_args": True, "allow_interspersed_args": False}
 Script = Annotated[
@@ -90,6 +93,7 @@ def run(
     epochs: Annotated[Optional[int], typer.Option(help="Stop after this many passes over the data.", min=1)] = None,
     runs: Annotated[Path, typer.Option(help="Folder that holds all runs.")] = Path("runs"),
     name: Annotated[Optional[str], typer.Option(help="Name of this run. Default: date and time.")] = None,
+    folder: Annotated[Optional[str], typer.Option("--dir", help=DIR_HELP)] = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
@@ -110,7 +114,12 @@ def run(
     Example: plesio run --learners 3 --until-tokens 1000000 examples/gpt.py --batch 8
     """
     from plesio.cli import launch
+    from plesio.training.remote.commands import locate
 
+    check_local(runs)
+    run_dir, url = runs / (name or time.strftime("%Y%m%d-%H%M%S")), ""
+    if folder:
+        run_dir, url = locate(folder, runs, name, new=True)
     spec = launch.make_spec(
         script=scripts.find(script, module),
         argv=tuple(context.args),
@@ -121,20 +130,20 @@ def run(
         start_rounds=start_rounds,
         until_tokens=until_tokens,
         epochs=epochs,
-        name=name or time.strftime("%Y%m%d-%H%M%S"),
+        name=name or run_dir.name,
         over_network=not is_loopback(read_address(listen, "--listen")[0]) if on is None else not Path(on).is_dir(),
     )
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}
-        if wrong := [option for option, given in unused.items() if given]:
+        if wrong := [option for option, given in (unused | {"--dir": folder}).items() if given]:
             raise UserError(f"{', '.join(wrong)} cannot be combined with --on; remove one of them")
         pool_runs.start(spec, on, token_file, tls, priority, require, detach, as_json)
         return
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, slow=slow, chaos=chaos, tensorboard=tensorboard,
-        keep_snapshots=keep_snapshots, as_json=as_json,
+        keep_snapshots=keep_snapshots, as_json=as_json, url=url,
     )  # fmt: skip
-    launch.execute(spec, runs / spec.run, options, resume=False)
+    launch.execute(spec, run_dir, options, resume=False)
 
 
 @app.command(context_settings=ScriptArgs, cls=ScriptCommand)
@@ -164,7 +173,9 @@ def join(
 
 @app.command()
 def resume(
-    run_dir: Annotated[Path, typer.Argument(help="Folder of the run, e.g. runs/20261121-093000.")],
+    folder: Annotated[str, typer.Argument(help="Folder or URL of the run, e.g. runs/20261121-093000.")],
+    runs: Annotated[Path, typer.Option(help="With a URL: the folder that holds the working copy.")] = Path("runs"),
+    script: Annotated[Optional[str], typer.Option(help="The run's script, if it has another path now.")] = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
@@ -175,17 +186,22 @@ def resume(
 ) -> None:
     """Continue a run that was stopped or killed."""
     from plesio.cli import launch
+    from plesio.training.remote.commands import locate
 
+    run_dir, url = locate(folder, runs)
+    spec = launch.read_spec(run_dir, url)
+    if script is not None:
+        spec = msgspec.structs.replace(spec, script=scripts.find(script, False))
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard, keep_snapshots=keep_snapshots,
-        as_json=as_json, take_over=take_over,
+        as_json=as_json, take_over=take_over, url=url,
     )  # fmt: skip
-    launch.execute(launch.read_spec(run_dir), run_dir, options, resume=True)
+    launch.execute(spec, run_dir, options, resume=True)
 
 
 @app.command()
 def log(
-    folder: Annotated[Path, typer.Argument(help="Folder of a run or a pool.")],
+    where: Annotated[str, typer.Argument(metavar="FOLDER", help="Folder of a run or a pool, or URL of a run.")],
     task: Annotated[Optional[str], typer.Option(help="For a pool: only the events of this task, e.g. 3-17.")] = None,
     at: Annotated[Optional[str], typer.Option(help=AT_HELP)] = None,
 ) -> None:
@@ -193,13 +209,16 @@ def log(
 
     Example: plesio log runs/pool --task 3-17
     """
-    check_folder(folder, "a run's folder or a pool's", "journal.db")
-    if (folder / "events.jsonl").exists():
+    folder, remote = Path(where), "://" in where
+    if not remote:
+        check_folder(folder, "a run's folder or a pool's", "journal.db", "events.jsonl")
+    if remote or (folder / "events.jsonl").exists():
         if task or at:
             raise typer.BadParameter("--task and --at only work for the folder of a pool")
+        from plesio.training.remote.commands import log_lines
         from plesio.training.reports.log import lines
 
-        print("\n".join(lines(folder)))
+        print("\n".join(log_lines(where, say) if remote else lines(folder)))
     else:
         from plesio.pool.history import read_history
 
@@ -207,11 +226,13 @@ def log(
 
 
 @app.command()
-def report(run_dir: Annotated[Path, typer.Argument(help="Folder of the run.")]) -> None:
-    """Write summary.json, trace.json and report.html of a run again."""
+def report(folder: Annotated[str, typer.Argument(help="Folder or URL of the run.")]) -> None:
+    """Write summary.json, trace.json and report.html of a run again. For a URL, they go to a temporary folder."""
+    from plesio.training.remote.commands import fetch_history
     from plesio.training.reports.report import write_results
 
-    check_folder(run_dir, "a run's folder", "journal.db")
+    run_dir = fetch_history(folder, say) if "://" in folder else Path(folder)
+    check_folder(run_dir, "a run's folder", "journal.db", "events.jsonl")
     _, trouble = write_results(run_dir)
     if trouble:
         raise PlesioError(trouble)

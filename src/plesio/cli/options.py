@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import re
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
@@ -60,6 +61,7 @@ def open_client(to: str | None, token_file: Path | None, tls: str | None, folder
     """Yield a client of the pool at address `to` or, if that is None, of the pool in `folder`."""
     from plesio.pool.client.embedded import attach
 
+    check_local(folder)
     try:
         with client_maker(to, token_file, tls, "--to", lambda: attach(folder))() as client:
             yield client
@@ -93,6 +95,15 @@ def missing_token(what: str) -> UserError:
     return UserError(f"{what} requires a token; copy the token file from its machine and name it with --token-file")
 
 
+def check_local(folder: Path) -> None:
+    """Raise UserError if the user has given a URL in place of a local folder. `Path` has turned its '//' into '/'."""
+    if re.match(r"[a-z][a-z0-9]+:/", str(folder)):
+        raise UserError(
+            "this option needs a folder on this machine, not a URL; a URL works with `plesio run --dir URL`, and then with "
+            "`plesio resume`, `plesio log` and `plesio report`"
+        )
+
+
 def check_folder(folder: Path, kind: str, *files: str) -> None:
     """Raise UserError if the folder has none of `files`. `kind`: what the folder should be, e.g. "a run's folder"."""
     if not any((folder / name).exists() for name in files):
@@ -102,6 +113,7 @@ def check_folder(folder: Path, kind: str, *files: str) -> None:
 @contextlib.contextmanager
 def writing_to(folder: Path, advice: str) -> Iterator[None]:
     """Turn an OSError in the `with` block into a UserError that names the folder and ends with `advice`."""
+    check_local(folder)
     try:
         yield
     except TimeoutError:  # a subclass of OSError, but it comes from the network, not from the folder

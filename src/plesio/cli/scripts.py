@@ -74,7 +74,7 @@ def check(script: str) -> None:
             "folder in which `python -m` finds it"
         )
     if not script.startswith(MODULE) and not Path(script).is_file():
-        raise UserError(f"script {script!r} does not exist any more")
+        raise UserError(f"script {script!r} does not exist any more; name its new path with `plesio resume --script`")
 
 
 def name_of(script: str) -> str:

@@ -93,6 +93,11 @@ def show(
             with Screen(f"{run_dir}", as_json) as screen, contextlib.suppress(KeyboardInterrupt):
                 follow(run_dir, screen, once)
             return
+        if "://" in target:
+            raise UserError(
+                "a run's URL has no live status; use `plesio top HOST:PORT --token-file FILE`, `plesio top` on the run's "
+                "machine, or `plesio log URL`"
+            )
         if ":" not in target:
             raise UserError(f"{target!r} is neither a run's folder nor HOST:PORT; list the runs with `ls {runs}`")
         host, port = read_address(target, "the run")

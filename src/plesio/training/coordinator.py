@@ -34,6 +34,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import RUN, DurableRun
 from plesio.training.core.transaction import RunState
 from plesio.training.identities import LearnerNames
+from plesio.training.remote import journal_copies
 from plesio.training.reports.eventlog import EventLog
 from plesio.training.reports.samples import SampleLog
 from plesio.training.reports.spans import SpanLog
@@ -69,6 +70,7 @@ class RunCoordinator:
     def __init__(
         self, run_dir: Path, spec: RunSpec, token: str, clock: Clock, tls: Tls | None = None, gather: bool = False
     ) -> None:
+        self.run_dir = run_dir
         self.gather = gather
         self.spec = spec
         self.token = token
@@ -101,7 +103,9 @@ class RunCoordinator:
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)
         effects = core.recover(self.state, self.clock.now_s())
-        await self._handle([s.TakeLead(self.journal.epoch), s.StartRun(self.spec, self.gather)])
+        commit, ends = journal_copies.pending(self.run_dir, self.state.durable)
+        await self._handle([*commit, s.TakeLead(self.journal.epoch), s.StartRun(self.spec, self.gather), *ends])
+        (self.run_dir / journal_copies.PENDING).unlink(missing_ok=True)
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
             on_close=self._on_close, on_refused=self._on_refused, tls=self.tls,

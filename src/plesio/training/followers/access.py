@@ -49,6 +49,8 @@ class FollowedRun:
     def __init__(self, name: str, token: str, tls: str | None) -> None:
         host, _, port = name.rpartition(":")
         remote = bool(host) and port.isdigit() and int(port) < 65535 and "/" not in name
+        if "://" in name:
+            raise UserError("a run cannot be followed at its URL; name its HOST:PORT, or its working copy on its machine")
         self.name = name
         self.folder = None if remote else Path(name).resolve()
         self._token = token

@@ -33,6 +33,7 @@ from plesio.training.followers.messages import ROLE as FOLLOWER
 from plesio.training.followers.publisher import WeightsPublisher
 from plesio.training.followers.service import FollowerService
 from plesio.training.identities import LearnerGenerations
+from plesio.training.remote.uploads import folder_at
 from plesio.training.synchronizer import snapshots
 from plesio.training.synchronizer.outer_state import OuterState, snapshot_name
 from plesio.training.synchronizer.receiver import BODY_BYTES, Receiver
@@ -75,7 +76,7 @@ class Synchronizer:
     ) -> None:
         self.run_dir = run_dir
         self.token = token
-        self.keep = keep
+        self.folder = snapshots.SnapshotFolder(run_dir, keep)
         self.tls = tls
         self.learners = LearnerGenerations()
         self.versions = Versions(incarnation, self.learners.generation)
@@ -203,7 +204,7 @@ class Synchronizer:
             await self._take_upload(order.upload, order.payload)
         elif isinstance(order, m.Committed):
             self.publisher.commit(order.version, order.snapshot, order.digest)
-            await self._in_thread(snapshots.prune, self.run_dir, order.snapshot, self.keep, order.needed)
+            await self._in_thread(self.folder.prune, order.snapshot, order.needed)
         elif isinstance(order, e.WriteModel) and self.versions.state_of == order.version:
             self.publisher.best = order.best, order.digest
             self._tell(await self._in_thread(self._write_model, order))
@@ -214,6 +215,8 @@ class Synchronizer:
     async def _load(self, order: e.LoadState) -> None:
         for (name, generation), incarnation in zip(order.learners, order.incarnations, strict=True):
             self.learners.admit(name, generation, incarnation)
+        if order.lineage > self.versions.lineage:
+            await self._in_thread(self.folder.begin_lineage, order.snapshot, order.digests)
         frozen = await self._in_thread(snapshots.read_frozen, self.run_dir)
         if not self.versions.start_lineage(order, self.subscribers.connected):
             if order.version is not None:  # a coordinator that was killed may not have sent Committed
@@ -315,10 +318,10 @@ class Synchronizer:
     async def _write_snapshot(self, version: Version, data: bytes, code: str) -> None:
         """Write a state file to the disk, and report it. `code`: its digest."""
         began_s, name = time.monotonic(), snapshot_name(version)
-        await self._in_thread(snapshots.write, self.run_dir, name, data)
-        spent_s = time.monotonic() - began_s
-        self._tell(self.versions.written(version, name, code, spent_s))
-        self.work.add(Kind.SNAPSHOT, began_s, spent_s, version.number)
+        written = s.SnapshotWritten(self.versions.incarnation, version, name, code)
+        cost_s = await self._in_thread(self.folder.save, written, data)
+        self._tell(self.versions.written(version, name, code, cost_s))
+        self.work.add(Kind.SNAPSHOT, began_s, time.monotonic() - began_s, version.number)
 
     def _write_model(self, order: e.WriteModel) -> s.Stimulus:
         """Write the run's result, and return the report.
@@ -327,14 +330,14 @@ class Synchronizer:
         """
         files = self.outer.model_files()
         if order.best:
-            data = snapshots.read(self.run_dir, order.best, order.digest)
+            data = self.folder.read(order.best, order.digest)
             if data is None:
                 return s.SnapshotUnusable(order.best, "")
             best = OuterState("none", snapshots.read_frozen(self.run_dir))
             best.load(data)
             files = {LAST + name: x for name, x in files.items() if name.endswith(".safetensors")} | best.model_files()
         for name in sorted(files, key="model.safetensors".__eq__):  # this file last: other programs may wait for it
-            snapshots.write(self.run_dir, name, files[name])
+            self.folder.write_result(name, files[name])
         return s.ModelWritten(order.version, order.best)
 
     async def _measure(self) -> None:
@@ -370,6 +373,7 @@ def main() -> None:
     async def serve() -> None:
         token, incarnation = os.environ.pop("PLESIO_TOKEN"), os.environ["PLESIO_INCARNATION"]
         synchronizer = Synchronizer(run_dir, token, incarnation, keep, from_environment(serves=True))
+        synchronizer.folder = folder_at(run_dir, keep)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         secret, follow_token = os.environ.pop(m.SECRET_VARIABLE), os.environ.pop(TOKEN_VARIABLE)

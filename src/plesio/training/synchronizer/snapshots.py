@@ -6,12 +6,15 @@ import contextlib
 import itertools
 import os
 import re
+import time
+from collections.abc import Iterable
 from hashlib import sha256
 from pathlib import Path
 
 import msgspec
 
 from plesio.errors import StoreError
+from plesio.training.core.stimuli import SnapshotWritten
 
 FROZEN_FILE, FROZEN_DIGEST = "frozen.safetensors", "frozen.digest"  # frozen parameters are the same in all snapshots
 RESTORE = "restore the file from a backup, or start a new run"
@@ -30,6 +33,35 @@ class Keep(msgspec.Struct, frozen=True):
 
 
 DEFAULT = Keep()
+
+
+class SnapshotFolder:
+    """Where a synchronizer keeps snapshots and the model. training/remote/uploads.py extends it to a URL."""
+
+    def __init__(self, path: Path, keep: Keep) -> None:
+        self.path = path
+        self.keep = keep
+
+    def begin_lineage(self, name: str, digests: dict[str, str]) -> None:
+        """Provide the files for `read_frozen` and `read_or_earlier`. A local folder has them already."""
+
+    def read(self, name: str, code: str) -> bytes | None:
+        """Return a snapshot; None if it is damaged or missing."""
+        return read(self.path, name, code)
+
+    def save(self, report: SnapshotWritten, data: bytes) -> float:
+        """Make a snapshot durable, so that `report` may be sent. Return how many seconds a snapshot costs."""
+        began_s = time.monotonic()
+        write(self.path, report.snapshot, data)
+        return time.monotonic() - began_s
+
+    def prune(self, committed: str, needed: tuple[str, ...]) -> None:
+        """Delete old snapshots after a commit."""
+        prune(self.path, committed, self.keep, needed)
+
+    def write_result(self, name: str, data: bytes) -> None:
+        """Make a file of the final model durable."""
+        write(self.path, name, data)
 
 
 def write(folder: Path, name: str, data: bytes) -> None:
@@ -78,11 +110,16 @@ def read_or_earlier(folder: Path, name: str, digests: dict[str, str]) -> tuple[s
     A run that went back to its best version also has later snapshots; they come last.
     `digests`: snapshot name -> digest, oldest first. Raises StoreError if no snapshot is intact.
     """
-    earlier = list(itertools.takewhile(name.__ne__, digests))
-    for one in dict.fromkeys((name, *reversed(earlier), *reversed(digests))):
+    for one in fallbacks(name, digests):
         if (data := read(folder, one, digests.get(one, ""))) is not None:
             return one, data
     raise StoreError(f"{folder / name} is damaged or missing, and so are the snapshots before it; {RESTORE}")
+
+
+def fallbacks(name: str, digests: dict[str, str]) -> list[str]:
+    """Return the snapshots that `read_or_earlier` tries, in order."""
+    earlier = list(itertools.takewhile(name.__ne__, digests))
+    return list(dict.fromkeys((name, *reversed(earlier), *reversed(digests))))
 
 
 def write_frozen(folder: Path, data: bytes) -> None:
@@ -118,15 +155,19 @@ def clean(folder: Path, committed: str) -> None:
 
 def prune(folder: Path, committed: str, keep: Keep, needed: tuple[str, ...] = ()) -> None:
     """Delete old snapshots as `keep` says. The committed snapshot, newer ones and those in `needed` always stay."""
+    for name in surplus((name for _, name in _found(folder)), committed, keep, needed):
+        (folder / name).unlink(missing_ok=True)
+
+
+def surplus(names: Iterable[str], committed: str, keep: Keep, needed: tuple[str, ...]) -> list[str]:
+    """Return the snapshots among `names` that `prune` deletes."""
     newest = number_of(committed)
     if newest is None:
-        return
-    older = [(number, name) for number, name in _found(folder) if number <= newest]
+        return []
+    older = sorted((number, name) for name in names if (number := number_of(name)) and number <= newest)
     taken = sum(name in needed for _, name in older[: -keep.last])  # these count as a part of `keep.older`
     kept = chosen([number[0] for number, _ in older], msgspec.structs.replace(keep, older=max(1, keep.older - taken)))
-    for number, name in older:
-        if number[0] not in kept and name not in (committed, *needed):
-            (folder / name).unlink(missing_ok=True)
+    return [name for number, name in older if number[0] not in kept and name not in (committed, *needed)]
 
 
 def chosen(numbers: list[int], keep: Keep) -> set[int]:

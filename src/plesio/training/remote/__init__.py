@@ -1,0 +1,1 @@
+"""A run whose folder lies at a URL. Its processes use a working copy on the local disk."""

@@ -1,0 +1,121 @@
+"""The synchronizer's side of a run at a URL: snapshots and the model go there before the coordinator hears of them.
+
+At the URL, a snapshot's name contains its digest, and that of the run's frozen parameters, if the run has any.
+So a displaced synchronizer cannot replace a snapshot by other bytes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from pathlib import Path
+
+import msgspec
+
+from plesio.errors import StoreError
+from plesio.training import protocol as m
+from plesio.training.core import stimuli as s
+from plesio.training.remote import journal_copies, owners
+from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.working_copy import NOTICES, Origin, origin_of
+from plesio.training.reports.files import append
+from plesio.training.synchronizer import snapshots
+
+FOLDER = "snapshots"
+PATIENCE_S = 600.0  # the run ends if the storage fails for longer
+_NAME = re.compile(r"(?P<stem>snapshot-\d+-\d+)\.(?P<digest>\w{32})(-(?P<frozen>\w{32}))?\.safetensors")
+
+
+def folder_at(run_dir: Path, keep: snapshots.Keep) -> snapshots.SnapshotFolder:
+    """Return the place for a run's snapshots: its URL if the folder is a working copy, and otherwise the folder."""
+    origin = origin_of(run_dir)
+    return snapshots.SnapshotFolder(run_dir, keep) if origin is None else RemoteSnapshots(run_dir, keep, origin)
+
+
+class RemoteSnapshots(snapshots.SnapshotFolder):
+    """Keeps snapshots and the model in the working copy and at the URL. Owned by the synchronizer's worker thread."""
+
+    def __init__(self, path: Path, keep: snapshots.Keep, origin: Origin) -> None:
+        super().__init__(path, keep)
+        self.files = RemoteFiles(origin.url, self._say, PATIENCE_S)
+        self.owner = origin.owner
+        self._committed = m.Committed("")
+        self._last_s = 0.0  # how long the last upload took
+
+    def begin_lineage(self, name: str, digests: dict[str, str]) -> None:
+        self._upload_journal(None)  # the next owner must not use this lineage's number again
+        if not name:  # nothing is committed, and a first version on this disk may not be at the URL
+            for path in (*self.path.glob("snapshot-*"), *self.path.glob("frozen.*")):
+                path.unlink()
+        elif not any(self._fetch(one, digests.get(one, "")) for one in snapshots.fallbacks(name, digests)):
+            where = f"{name} in {self.files.url}/{FOLDER}"
+            raise StoreError(f"{where} is damaged or missing, and so are the snapshots before it; {snapshots.RESTORE}")
+
+    def read(self, name: str, code: str) -> bytes | None:
+        self._fetch(name, code)
+        return super().read(name, code)
+
+    def save(self, report: s.SnapshotWritten, data: bytes) -> float:
+        began_s = time.monotonic()
+        super().save(report, data)
+        there, frozen = self.files.sizes(FOLDER), self._frozen_digest()
+        if frozen and _frozen_name(frozen) not in there:
+            self.files.write(f"{FOLDER}/{_frozen_name(frozen)}", snapshots.read_frozen(self.path))
+        digests = f"{report.digest}-{frozen}" if frozen else report.digest
+        self.files.write(f"{FOLDER}/{Path(report.snapshot).stem}.{digests}.safetensors", data)
+        self._upload_journal(report)
+        # Only now does the journal at the URL surely know that these snapshots are not needed.
+        names = {x[0]: f"{x['stem']}.safetensors" for x in map(_NAME.fullmatch, there) if x}
+        old = snapshots.surplus(names.values(), self._committed.snapshot, self.keep, self._committed.needed)
+        for name in names:
+            if names[name] in old:
+                self.files.delete(f"{FOLDER}/{name}")
+        # The coordinator spaces snapshots by their cost, and one outage must not delay the next snapshot for hours.
+        before_s, self._last_s = self._last_s, time.monotonic() - began_s
+        return min(before_s, self._last_s)
+
+    def prune(self, committed: str, needed: tuple[str, ...]) -> None:
+        super().prune(committed, needed)
+        self._committed = m.Committed(committed, needed)
+
+    def write_result(self, name: str, data: bytes) -> None:
+        super().write_result(name, data)
+        owners.check(self.files, self.owner)
+        self.files.write(name, data)
+
+    def _upload_journal(self, report: s.SnapshotWritten | None) -> None:
+        if self.owner is not None:
+            journal_copies.upload(self.files, self.path, self.owner, report)
+
+    def _fetch(self, name: str, code: str) -> bool:
+        """Download a snapshot and its frozen parameters, unless they are here. Return whether the snapshot is intact."""
+        there, intact = self.files.sizes(FOLDER), super().read(name, code) is not None
+        for found in map(_NAME.fullmatch, there):
+            if not found or f"{found['stem']}.safetensors" != name or code not in ("", found["digest"]):
+                continue
+            if found["frozen"] and found["frozen"] != self._frozen_digest():
+                file = _frozen_name(found["frozen"])
+                if (frozen := self._download(file, there, found["frozen"])) is None:
+                    raise StoreError(f"{self.files.url}/{FOLDER}/{file} is damaged or missing; {snapshots.RESTORE}")
+                snapshots.write_frozen(self.path, frozen)
+            if not intact and (data := self._download(found[0], there, found["digest"])) is not None:
+                snapshots.write(self.path, name, data)
+                return True
+        return intact
+
+    def _download(self, name: str, sizes: dict[str, int], code: str) -> bytes | None:
+        data = self.files.read(f"{FOLDER}/{name}", sizes.get(name, 0))
+        return data if data is not None and snapshots.digest(data) == code else None
+
+    def _frozen_digest(self) -> str:
+        path = self.path / snapshots.FROZEN_DIGEST
+        return path.read_text() if path.exists() else ""
+
+    def _say(self, text: str) -> None:
+        with contextlib.suppress(OSError):
+            append(self.path / NOTICES, msgspec.json.encode({"text": text}) + b"\n")
+
+
+def _frozen_name(code: str) -> str:
+    return f"frozen.{code}.safetensors"
