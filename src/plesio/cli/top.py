@@ -20,6 +20,7 @@ from plesio.cli.table import LiveTable
 from plesio.errors import UserError
 from plesio.training.launch import run_lock
 from plesio.training.protocol import Status
+from plesio.training.remote.owners import is_shared
 from plesio.training.reports.follow import RunFolder
 from plesio.training.viewer import Target, Viewer
 from plesio.wire import token_file as tokens
@@ -86,6 +87,11 @@ def show(
     target: str | None, token_file: Path | None, runs: Path, as_json: bool, once: bool, tls: str | None = None
 ) -> None:
     """Show a run until it is finished or Ctrl-C. `target`: HOST:PORT, a run's folder, or None for the newest run."""
+    if target is not None and is_shared(target):
+        raise UserError(
+            "a run's --dir has no live status; use `plesio top HOST:PORT --token-file FILE`, `plesio top` on the run's "
+            "machine, or `plesio log URL`"
+        )
     try:
         if target is None or Path(target).is_dir():
             run_dir = newest_run(runs) if target is None else Path(target)
@@ -93,11 +99,6 @@ def show(
             with Screen(f"{run_dir}", as_json) as screen, contextlib.suppress(KeyboardInterrupt):
                 follow(run_dir, screen, once)
             return
-        if "://" in target:
-            raise UserError(
-                "a run's URL has no live status; use `plesio top HOST:PORT --token-file FILE`, `plesio top` on the run's "
-                "machine, or `plesio log URL`"
-            )
         if ":" not in target:
             raise UserError(f"{target!r} is neither a run's folder nor HOST:PORT; list the runs with `ls {runs}`")
         host, port = read_address(target, "the run")

@@ -13,6 +13,7 @@ from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.schedule import Timeline
 
 SNAPSHOT_SHARE = 40.0  # writing snapshots takes at most 1/40 of the synchronizer's time
+MEASURED_SHARE = 10.0  # each measured version gets a snapshot, too; these take at most 1/10 of the time
 EVALUATION_SHARE = 100.0  # measuring the held-out loss takes at most 1/100 of all learners' time
 URGENT_SHARE = 10.0  # at the ends of data epochs, and while losses are high, measuring may take 1/10 of the time
 START_WAIT_S = 60.0  # the first round waits at most this many seconds for all learners to join
@@ -210,6 +211,7 @@ def _choose_evaluator(tx: RunTransaction, names: list[str], pushes: frozenset[Pu
         return ""
     cost_s = volatile.evaluation_cost_s
     pause_s = max(5.0, EVALUATION_SHARE * cost_s / max(1, len(durable.live_members)))
+    pause_s = max(pause_s, MEASURED_SHARE * volatile.snapshot_cost_s)
     if guard.is_alert(durable):
         pause_s = URGENT_SHARE * cost_s
     may_end = ledger.epochs_merged(durable, epoch, pushes) and not ledger.epochs_merged(durable, epoch)

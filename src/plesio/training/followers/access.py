@@ -10,6 +10,7 @@ import msgspec
 
 from plesio.errors import UserError
 from plesio.training.core.spec import RunSpec
+from plesio.training.remote.owners import is_shared
 from plesio.training.reports.files import replace
 from plesio.training.viewer import Target
 from plesio.wire import token_file as tokens
@@ -49,8 +50,8 @@ class FollowedRun:
     def __init__(self, name: str, token: str, tls: str | None) -> None:
         host, _, port = name.rpartition(":")
         remote = bool(host) and port.isdigit() and int(port) < 65535 and "/" not in name
-        if "://" in name:
-            raise UserError("a run cannot be followed at its URL; name its HOST:PORT, or its working copy on its machine")
+        if is_shared(name):
+            raise UserError("a run cannot be followed at its --dir; name its HOST:PORT, or its working copy on its machine")
         self.name = name
         self.folder = None if remote else Path(name).resolve()
         self._token = token

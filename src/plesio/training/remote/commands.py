@@ -28,7 +28,7 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
     """
     if not is_url(folder):
         path = Path(folder).resolve()
-        if not (path.parent != runs.resolve() if new else (path / owners.FOLDER).is_dir()):
+        if not (path.parent != runs.resolve() if new else owners.is_shared(folder)):
             origin = origin_of(path)
             return Path(folder), origin.url if origin is not None else ""
         folder = f"file://{path}"

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from plesio import extras
 from plesio.errors import StoreError, UserError
+from plesio.training.synchronizer.snapshots import sync
 
 T = TypeVar("T")
 NOTICE_S = 5.0  # a call that takes longer says what it waits for
@@ -171,19 +172,11 @@ def _put_on_mount(temporary: Path, path: Path, data: bytes, exclusive: bool) -> 
     try:
         temporary.touch(0o600 if path.parent.name == "journal" else 0o666)
         temporary.write_bytes(data)
-        _sync(temporary)
+        sync(temporary)
         (os.link if exclusive else os.replace)(temporary, path)
-        _sync(path.parent)
+        sync(path.parent)
     finally:
         temporary.unlink(missing_ok=True)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _explain(error: BaseException) -> str:

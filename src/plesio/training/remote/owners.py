@@ -10,11 +10,12 @@ import os
 import secrets
 import socket
 import time
+from pathlib import Path
 
 import msgspec
 
 from plesio.errors import Fenced, UserError
-from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.files import RemoteFiles, is_url
 
 FOLDER = "owners"
 BEAT_S, SILENT_S = 3.0, 15.0
@@ -29,6 +30,11 @@ class FolderOwner(msgspec.Struct, frozen=True):
     pid: int
     beats: int = 0
     released: bool = False
+
+
+def is_shared(folder: str) -> bool:
+    """Return whether a user has named a URL, or a path that was given to `plesio run --dir`."""
+    return is_url(folder) or Path(folder, FOLDER).is_dir()
 
 
 def acquire(files: RemoteFiles, take_over: bool, dead_id: str = "") -> FolderOwner:

@@ -66,7 +66,7 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
         self.files.write(f"{FOLDER}/{Path(report.snapshot).stem}.{digests}.safetensors", data)
         self._upload_journal(report)
         # Only now does the journal at the URL surely know that these snapshots are not needed.
-        names = {x[0]: f"{x['stem']}.safetensors" for x in map(_NAME.fullmatch, there) if x}
+        names = {x.string: f"{x['stem']}.safetensors" for x in map(_NAME.match, there) if x}  # also half-written files
         old = snapshots.surplus(names.values(), self._committed.snapshot, self.keep, self._committed.needed)
         for name in names:
             if names[name] in old:

@@ -73,17 +73,22 @@ def write(folder: Path, name: str, data: bytes) -> None:
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(target)
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync(folder)
     except OSError as error:
         with contextlib.suppress(OSError):
             temporary.unlink(missing_ok=True)
         raise StoreError(
             f"cannot write {target}: {error.strerror}; free some space, or make the folder writable"
         ) from error
+
+
+def sync(path: Path) -> None:
+    """Make a file's content or a folder's entries durable."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def digest(data: bytes | memoryview) -> str:

@@ -1,0 +1,163 @@
+"""Machines that share only a URL: what they upload, what the next one finds, and what a displaced one can do."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from plesio.cli.main import main
+from plesio.errors import Fenced, StoreError, UserError
+from plesio.journal.driver import run_inline
+from plesio.journal.sqlite import SqliteStore
+from plesio.records import Version
+from plesio.training.core import stimuli as s
+from plesio.training.core.state import DurableRun
+from plesio.training.remote import commands, files, journal_copies, owners
+from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.uploads import RemoteSnapshots
+from plesio.training.remote.working_copy import Origin, WorkingCopy
+from plesio.training.synchronizer import snapshots
+
+
+def shared(root: Path) -> RemoteFiles:
+    return RemoteFiles(f"file://{root}/shared", print)
+
+
+def machine(root: Path, name: str, in_store: bool = False) -> RemoteSnapshots:
+    """Take the run over in an empty folder."""
+    folder, owner = root / name, None if in_store else owners.acquire(shared(root), take_over=True)
+    folder.mkdir()
+    if owner is not None:
+        journal_copies.restore(shared(root), folder)
+        store = SqliteStore(folder / "journal.db")
+        run_inline(store.open())
+        run_inline(store.close())
+        (folder / "events.jsonl").touch()
+    return RemoteSnapshots(folder, snapshots.Keep(last=2, older=1), Origin(shared(root).url, owner))
+
+
+def commit(folder: RemoteSnapshots, number: int, data: bytes) -> s.SnapshotWritten:
+    report = s.SnapshotWritten("x", Version(1, number), f"snapshot-1-{number}.safetensors", snapshots.digest(data))
+    folder.save(report, data)
+    folder.prune(report.snapshot, ())
+    return report
+
+
+def load(folder: RemoteSnapshots, *reports: s.SnapshotWritten) -> bytes:
+    digests = {x.snapshot: x.digest for x in reports}
+    folder.begin_lineage(reports[-1].snapshot, digests)
+    return snapshots.read_or_earlier(folder.path, reports[-1].snapshot, digests)[1]
+
+
+def test_a_displaced_owner_can_neither_commit_nor_write_the_model(tmp_path: Path) -> None:
+    old = machine(tmp_path, "a")
+    commit(old, 0, b"first")
+    report = commit(machine(tmp_path, "b"), 1, b"right")
+    with pytest.raises(Fenced):
+        commit(old, 1, b"wrong")
+    with pytest.raises(Fenced):
+        old.write_result("model.safetensors", b"wrong")
+    third = machine(tmp_path, "c")
+    assert journal_copies.pending(third.path, DurableRun())[0][-1] == report
+    assert load(third, report) == b"right" and not (tmp_path / "shared/model.safetensors").exists()
+
+
+def test_a_displaced_leader_replaces_neither_a_snapshot_nor_frozen_parameters(tmp_path: Path) -> None:
+    old, new, third = (machine(tmp_path, name, in_store=True) for name in "abc")
+    snapshots.write_frozen(new.path, b"right frozen")
+    snapshots.write_frozen(old.path, b"wrong frozen")
+    report = commit(new, 0, b"right")
+    commit(old, 0, b"wrong")
+    assert (load(third, report), snapshots.read_frozen(third.path)) == (b"right", b"right frozen")
+
+
+def test_old_snapshots_are_deleted_and_an_earlier_one_replaces_a_damaged_one(tmp_path: Path) -> None:
+    first = machine(tmp_path, "a")
+    reports = [commit(first, number, b"%d" % number) for number in range(7)]
+    kept = sorted((tmp_path / "shared/snapshots").iterdir())
+    assert [path.name.split(".")[0][-1] for path in kept] == [*"0456"]
+    kept[-1].write_bytes(b"damaged")
+    assert load(machine(tmp_path, "b"), *reports) == b"5"
+    (copy,) = (tmp_path / "shared/journal").iterdir()
+    copy.write_bytes(b"damaged")
+    with pytest.raises(StoreError, match="zip is damaged"):
+        machine(tmp_path, "c")
+    copy.unlink()
+    with pytest.raises(StoreError, match="progress is unknown"):
+        machine(tmp_path, "d")
+
+
+def test_a_living_owner_keeps_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(owners, "BEAT_S", 0.03)
+    copy = WorkingCopy(shared(tmp_path), tmp_path, print)
+    commands.create(copy, b"{}")
+    with pytest.raises(UserError, match="has just started"):
+        owners.claim(copy.files, 1)
+    with pytest.raises(UserError, match="is still running .* --take-over"):
+        owners.acquire(copy.files, take_over=False)
+    assert owners.acquire(copy.files, take_over=True).term == 2
+    with pytest.raises(Fenced):
+        asyncio.run(asyncio.wait_for(copy.keep_current(), 100))
+    copy.close()
+
+
+@pytest.mark.parametrize("in_store", [False, True])
+def test_a_run_cannot_change_the_place_of_its_journal(tmp_path: Path, in_store: bool) -> None:
+    copy = WorkingCopy(shared(tmp_path), tmp_path, print)
+    commands.create(copy, b"{}", in_store)
+    with pytest.raises(UserError, match="was started with"), commands.using(copy, True, False, not in_store):
+        pass
+
+
+def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "key-of-the-cloud")
+    (tmp_path / "a/logs").mkdir(parents=True)
+    for name in ("token", "follow-token", "follow.json", "store", "node-key.pem", "logs/learner-0.log"):
+        (tmp_path / "a" / name).write_text("key-of-the-cloud and token-of-the-run")
+    copy = WorkingCopy(shared(tmp_path), tmp_path / "a", print)
+    copy.secrets = ["token-of-the-run"]
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(copy.keep_current(), 0.01))
+    copy.close()
+    found = {path.name: path.read_text() for path in (tmp_path / "shared").rglob("*") if path.is_file()}
+    assert found == {"learner-0.log": "[secret] and [secret]"}
+
+
+def test_a_call_that_hangs_says_so_and_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "NOTICE_S", 0.01)
+    monkeypatch.setattr(files, "ANSWER_S", 0.05)
+    os.mkfifo(tmp_path / "hangs")
+    said: list[str] = []
+    with pytest.raises(StoreError, match="no answer within"):
+        RemoteFiles(f"file://{tmp_path}", said.append).read("hangs")
+    assert said == [f"waiting for the storage to read file://{tmp_path}/hangs"]
+    (tmp_path / "hangs").write_bytes(b"")
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        ("run --dir s3://bucket/r train.py", "pip install 'plesio[s3]'"),
+        ("run --dir s3://bucket train.py", "give each run its own"),
+        ("resume s3://me:hunter/2@bucket/r", "no password"),
+        ("log s4://bucket/r", "check the URL"),
+        ("report file:///no/such/run", "is not a run's folder"),
+        ("run --runs s3://bucket/r train.py", "plesio run --dir URL"),
+        ("runs ls --dir s3://bucket/r", "plesio run --dir URL"),
+        ("top s3://bucket/r", "plesio top HOST:PORT"),
+    ],
+)
+def test_wrong_uses_are_refused_with_advice(
+    words: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(sys.modules, "s3fs", None)
+    monkeypatch.setattr(sys, "argv", ["plesio", *words.split()])
+    with pytest.raises(SystemExit, match="2"):
+        main()
+    error = capsys.readouterr().err
+    assert advice in error and "hunter" not in error and not list(tmp_path.iterdir())
