@@ -117,3 +117,16 @@ def test_a_run_whose_folder_is_taken_away_says_so(machine: Machine) -> None:
     machine.run_dir.rename(machine.folder / "elsewhere")
     assert command.end(WAIT_S) == 2
     assert "was deleted or moved" in command.errors.read_text() and "Traceback" not in command.errors.read_text()
+
+
+def test_a_run_is_not_finished_before_its_model_is_in_the_shared_folder(machine: Machine) -> None:
+    first, model = machine.start("--dir", "shared/r"), machine.folder / "shared/r/model.safetensors"
+    first.process.send_signal(signal.SIGTERM)
+    assert first.end(WAIT_S) == 0, first.errors.read_text()
+    model.mkdir()
+    (machine.folder / "hold").unlink()
+    second = machine.command("resume", "runs/r")
+    wait_for(lambda: f"cannot write file://{model}" in second.errors.read_text(), "the upload fails", WAIT_S)
+    assert not machine.events.of("RunFinished")
+    model.rmdir()
+    assert "still runs" not in machine.finish(second) and load_file(model)

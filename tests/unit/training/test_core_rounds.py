@@ -39,6 +39,20 @@ def test_the_held_out_loss_is_measured_at_the_end_of_each_epoch_if_that_is_cheap
     assert [bool(fact.evaluator) for fact in closed] == epochs * [False, False, True]
 
 
+def test_slow_snapshots_make_measurements_rarer() -> None:
+    def measured(snapshot_s: float) -> int:
+        state, spec = RunState(), RunSpec(run="r", learners=1, schedule=Schedule.of(Sync()))
+        start = [s.TakeLead(1), s.StartRun(spec), s.SynchronizerUp("y", None), s.Join("a", "x", "m", 10)]
+        saved = s.SnapshotWritten("y", Version(1, 0), "file", "digest", snapshot_s)
+        facts, _ = core.handle_all(state, 0.0, [*start, saved, s.ReportBase("a", 1, Version(1, 0))])
+        for seq in range(1, 121):
+            push = Contribution("r", "a", 1, seq, (Version(1, seq - 1),), 8, 1, ())
+            facts += core.handle_all(state, seq / 2, [s.PushArrived("y", push), s.Merged("y", Version(1, seq))])[0]
+        return sum(bool(fact.evaluator) for fact in facts if isinstance(fact, f.RoundClosed))
+
+    assert 0 < measured(10.0) <= 2 and measured(0.1) == 12
+
+
 def test_a_synchronous_round_does_not_wait_for_a_learner_that_missed_the_beginning_of_the_phase() -> None:
     state = RunState()
     schedule = parse("localsgd(every=1) until rounds=1; sync")

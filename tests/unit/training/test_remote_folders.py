@@ -91,6 +91,13 @@ def test_old_snapshots_are_deleted_and_an_earlier_one_replaces_a_damaged_one(tmp
         machine(tmp_path, "d")
 
 
+def test_nothing_is_committed_to_a_folder_that_was_unmounted(tmp_path: Path) -> None:
+    first = machine(tmp_path, "a")
+    (tmp_path / "shared").rename(tmp_path / "away")
+    with pytest.raises(StoreError, match="deleted or unmounted"):
+        commit(first, 0, b"first")
+
+
 def test_a_living_owner_keeps_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(owners, "BEAT_S", 0.03)
     copy = WorkingCopy(shared(tmp_path), tmp_path, print)

@@ -38,7 +38,9 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
     origin = origin_of(run_dir)
     other = origin.url != url if origin is not None else any(x.name != "run.lock" for x in run_dir.glob("*"))
     if other or (url.startswith("file://") and Path(url.removeprefix("file://")).resolve() == run_dir.resolve()):
-        raise UserError(f"{run_dir} is in use, and cannot be the working copy of {url}; choose another folder with --runs")
+        raise UserError(
+            f"{run_dir} is in use, and cannot be the working copy of {url}; choose another folder with --runs"
+        )
     return run_dir, url
 
 
@@ -107,7 +109,9 @@ def using(copy: WorkingCopy, resume: bool, take_over: bool, in_store: bool = Fal
         if resume:
             _restore(copy, take_over, in_store)
         copy.attach()
-        copy.say(f"snapshots, logs and the script's arguments go to {copy.files.url}; the working copy is {copy.run_dir}")
+        copy.say(
+            f"snapshots, logs and the script's arguments go to {copy.files.url}; the working copy is {copy.run_dir}"
+        )
         yield
     except Exception:
         with contextlib.suppress(StoreError):
@@ -124,5 +128,5 @@ def finish(copy: WorkingCopy) -> None:
         raise
     except StoreError as error:
         raise StoreError(
-            f"{error}; the URL has all committed work, but the newest logs and the report are only in {copy.run_dir}"
+            f"{error}; the last upload has failed, so the newest logs and the report are only in {copy.run_dir}"
         ) from error

@@ -82,7 +82,10 @@ def _found(files: RemoteFiles) -> list[tuple[tuple[int, int], str, int]]:
 
 def _pack(run_dir: Path, report: s.SnapshotWritten | None) -> tuple[int, bytes]:
     packed = io.BytesIO()
-    with tempfile.TemporaryDirectory(dir=run_dir) as name, zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
+    with (
+        tempfile.TemporaryDirectory(dir=run_dir) as name,
+        zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive,
+    ):
         folder = Path(name)
         head = _copy(run_dir, folder)
         if last_seq(folder / EVENTS) < head.snapshot_seq:  # the journal has just deleted facts that these events lack

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from plesio.errors import Fenced, UserError
+from plesio.errors import Fenced, StoreError, UserError
 from plesio.training.remote.files import RemoteFiles, is_url
 
 FOLDER = "owners"
@@ -61,7 +61,12 @@ def beat(files: RemoteFiles, owner: FolderOwner, beats: int, released: bool = Fa
 
 def check(files: RemoteFiles, owner: FolderOwner | None) -> None:
     """Raise Fenced if a later command owns the run. `owner` None: a database decides who leads."""
-    if owner is not None and _newest_term(files) > owner.term:
+    if owner is None:
+        return
+    newest = _newest_term(files)
+    if newest < owner.term:
+        raise StoreError(f"{files.url} was deleted or unmounted while the run used it; restore it, then resume the run")
+    if newest > owner.term:
         raise Fenced(f"another command has taken over {files.url}, so this one ends; see `plesio log {files.url}`")
 
 

@@ -111,7 +111,9 @@ class WorkingCopy:
                 self.say(f"waiting for an upload to {self.files.url}")
                 thread.join()
         if self._used:
-            led = (self.run_dir / journal_copies.EVENTS).exists() and not (self.run_dir / journal_copies.PENDING).exists()
+            led = (self.run_dir / journal_copies.EVENTS).exists() and not (
+                self.run_dir / journal_copies.PENDING
+            ).exists()
             if self.owner is not None and led:
                 owners.check(self.files, self.owner)
                 journal_copies.upload(self.files, self.run_dir, self.owner, None)
