@@ -44,7 +44,8 @@ def test_slow_snapshots_make_measurements_rarer() -> None:
         state, spec = RunState(), RunSpec(run="r", learners=1, schedule=Schedule.of(Sync()))
         start = [s.TakeLead(1), s.StartRun(spec), s.SynchronizerUp("y", None), s.Join("a", "x", "m", 10)]
         saved = s.SnapshotWritten("y", Version(1, 0), "file", "digest", snapshot_s)
-        facts, _ = core.handle_all(state, 0.0, [*start, saved, s.ReportBase("a", 1, Version(1, 0))])
+        loss = s.LossMeasured("a", 1, Version(1, 0), 2.0, seconds=0.01)
+        facts, _ = core.handle_all(state, 0.0, [*start, saved, s.ReportBase("a", 1, Version(1, 0)), loss])
         for seq in range(1, 121):
             push = Contribution("r", "a", 1, seq, (Version(1, seq - 1),), 8, 1, ())
             facts += core.handle_all(state, seq / 2, [s.PushArrived("y", push), s.Merged("y", Version(1, seq))])[0]
