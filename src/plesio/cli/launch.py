@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import re
 import secrets
 import socket
@@ -17,17 +18,22 @@ import msgspec
 from plesio import extras
 from plesio.cli import scripts
 from plesio.cli.codec_advice import advise, default_codec
-from plesio.cli.options import check_folder, read_address, writing_to
+from plesio.cli.options import check_folder, is_loopback, read_address, writing_to
 from plesio.cli.output import print_json, say
 from plesio.cli.script_output import ScriptOutput
 from plesio.cli.table import LiveTable
 from plesio.errors import UserError
+from plesio.journal import urls as stores
 from plesio.pool.worker.context import pool
 from plesio.training.core.spec import RunSpec
+from plesio.training.failover import checks
+from plesio.training.failover.leader import LeaderNote
 from plesio.training.launch import faults, run_lock
 from plesio.training.launch.joiner import LOST_S, Joiner, Joining
+from plesio.training.launch.standby import FailoverSupervisor
 from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.remote import commands as remote
+from plesio.training.remote import uploads
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.working_copy import WorkingCopy
 from plesio.training.reports import tensorboard
@@ -102,13 +108,13 @@ def read_spec(run_dir: Path, url: str = "") -> RunSpec:
         raise UserError(f"{run_dir / SPEC_FILE} cannot be read ({error}); {snapshots.RESTORE}") from error
 
 
-def _check_resumable(run_dir: Path) -> None:
+def _check_resumable(run_dir: Path, in_store: bool) -> None:
     """Raise UserError if the run is finished, or if it has lost its journal and would begin again."""
     if is_finished(run_dir):
         model = f"its model is {run_dir / MODEL}" if (run_dir / MODEL).exists() else f"its {MODEL} was removed"
         raise UserError(f"{run_dir} is finished; {model}; start a new run instead")
     journal = run_dir / "journal.db"
-    if any(run_dir.glob("snapshot-*.safetensors")) and not (journal.exists() and journal.stat().st_size):
+    if not in_store and any(run_dir.glob("snapshot-*.safetensors")) and not (journal.exists() and journal.stat().st_size):
         raise UserError(f"{journal} is missing or empty, so the run's progress is unknown; {snapshots.RESTORE}")
 
 
@@ -125,6 +131,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     as_json: bool = False
     take_over: bool = False
     url: str = ""  # where the run's folder lies, if the local folder is only its working copy
+    store: str = ""  # the URL of the database that keeps the journal
+    standby: bool = False
 
 
 def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) -> None:
@@ -134,10 +142,14 @@ def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) 
 
 
 def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, stack: contextlib.ExitStack) -> None:
-    if not resume and run_dir.exists():
+    os.environ.pop("PLESIO_STORE", None)  # the learners must not inherit the database's password
+    store, new = options.store or stores.url_of(run_dir), not resume and not options.standby
+    if options.store:
+        stores.check_url(store)
+    if new and run_dir.exists():
         raise UserError(f"{run_dir} exists already; choose another --name, or continue it: `plesio resume {run_dir}`")
     if resume and not options.url:
-        _check_resumable(run_dir)
+        _check_resumable(run_dir, bool(store))
     scripts.check(spec.script)
     address = read_address(options.listen, "--listen")
     tls = load_tls(options.tls, serves=True) if options.tls else None
@@ -145,13 +157,23 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     if options.tensorboard:
         extras.require("--tensorboard", "tensorboard", "tensorboard")
     copy = WorkingCopy(RemoteFiles(options.url, say), run_dir, say) if options.url else None
-    if copy is not None and not resume:
-        remote.create(copy, msgspec.json.encode(spec))
+    leader = None
+    if options.standby:
+        spec, leader = _find_leader(spec, store, options)
+    elif new and store:
+        asyncio.run(checks.check_new(store, spec, say))
+    if copy is not None and new:
+        remote.create(copy, msgspec.json.encode(spec), bool(store))
     with writing_to(run_dir, "make it writable" if resume else "choose another folder with --runs"):
         run_dir.mkdir(parents=True, exist_ok=True)
         stack.enter_context(run_lock.holding(run_dir, options.listen if address[1] else "", say, options.take_over))
         if copy is not None:
-            stack.enter_context(remote.using(copy, resume, options.take_over))
+            stack.enter_context(remote.using(copy, resume, options.take_over, bool(store)))
+        if resume and store and not (run_dir / stores.EMBEDDED).exists():
+            saved = copy.files.sizes(uploads.FOLDER) if copy is not None else run_dir.glob("snapshot-*")
+            asyncio.run(checks.check_resume(store, spec, any(saved), say))
+        if store:
+            stores.remember_store(run_dir, store, checks.journal_name(spec))
         replace(run_dir / SPEC_FILE, msgspec.json.encode(spec))
     logs, token_file = run_dir / "logs", options.token_file
     if token_file is None and address[1]:
@@ -159,20 +181,23 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     token = secrets.token_hex(16) if token_file is None else tokens.read_or_create(token_file)
     plan = Plan(
         spec=spec, run_dir=run_dir, token=token, listen=address, slowdowns=slowdowns, faults=injected,
-        keep_snapshots=options.keep_snapshots, tls=tls,
+        keep_snapshots=options.keep_snapshots, tls=tls, prefix=f"learner-s{secrets.token_hex(3)}" if leader else "learner",
     )  # fmt: skip
     script = " ".join((scripts.name_of(spec.script), *spec.argv))
-    title = f"{plural(spec.learners, 'learner')} will train `{script}`\n        output of learner-0 (all logs: {logs}):"
-    table = LiveTable(title, output=ScriptOutput(logs / "learner-0.log"))
-    if address[1]:
+    first = f"{plan.prefix}-0"
+    title = f"{plural(spec.learners, 'learner')} will train `{script}`\n        output of {first} (all logs: {logs}):"
+    table = LiveTable(title, output=ScriptOutput(logs / f"{first}.log"))
+    show = table.show
+    supervisor = FailoverSupervisor(plan, show, table.say, leader) if store else Supervisor(plan, show, table.say)
+    if address[1] and leader is None:
         encrypted = " --tls NODE.pem,NODE-key.pem,ca.pem" if options.tls else ""
         command = f"plesio join HOST:{address[1]} --token-file {token_file}{encrypted} {script}"
         table.say(f"other machines can join with: {command}")
     try:
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
-            asyncio.run(_supervise(Supervisor(plan, table.show, table.say), copy))
+            asyncio.run(_supervise(supervisor, copy))
     finally:
-        summary = _write_report(run_dir)
+        summary = _write_report(run_dir) if supervisor.reports else {}
     if copy is not None:
         remote.finish(copy)
     if summary:
@@ -181,9 +206,33 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         print_json(summary)
 
 
+def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec, LeaderNote]:
+    """Return the run's specification with this standby's script and learners, and the leader. Raises PlesioError."""
+    if not store or not options.url or options.token_file is None:
+        raise UserError(
+            "--standby needs the leader's --store, its --dir (a shared folder outside of --runs, or a URL), and a copy of "
+            "its token in --token-file; start the leader with these three options, too"
+        )
+    if options.slow or options.chaos:
+        raise UserError("--slow and --chaos cannot be combined with --standby; give them to the leader")
+    files, token = RemoteFiles(options.url, say), tokens.read(options.token_file)
+    if files.read(SPEC_FILE) is None:
+        raise UserError(f"this machine sees no run in {files.url}; start the leader first, with a --dir that both share")
+    if files.read(remote.IN_STORE) is None:
+        raise UserError(f"{files.url} was started without --store, so it cannot have a standby; start a new run")
+    spec = read_spec(Path(), options.url)
+    leader = asyncio.run(checks.check_standby(store, spec, files, token, say))
+    if is_loopback(read_address(options.listen, "--listen")[0]) and not is_loopback(leader.host):
+        raise UserError("other machines could not reach this standby; add --listen, e.g. --listen 0.0.0.0:7700")
+    if any(getattr(own, name) != getattr(spec, name) for name in ("schedule", "uplink", "until_tokens", "epochs")):
+        say("the run keeps the strategy, the codec and the limits that it was started with")
+    return msgspec.structs.replace(spec, script=own.script, argv=own.argv, learners=own.learners), leader
+
+
 async def _supervise(supervisor: Supervisor, copy: WorkingCopy | None) -> None:
     if copy is not None:
         copy.say, copy.secrets = supervisor.say, [supervisor.token, supervisor.secret, supervisor.follow_token]
+        copy.leads = supervisor.may_upload
         supervisor.spawn(copy.keep_current())
     await supervisor.run()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from pathlib import Path
@@ -52,6 +53,9 @@ RUN_TOKEN_HELP = "A copy of the run's token file. Needed with HOST:PORT."
 HOST_HELP = "Name or address of a machine that starts runs. Repeat for more. Default: this machine."
 NODE_HELP = "Any name for a machine that joins runs. Repeat for more. Default: one certificate for all of them."
 DIR_HELP = "Keep the run in this shared folder, or at a URL such as s3://bucket/run. Any machine can resume from it."
+STORE_HELP = "Keep the journal in PostgreSQL: postgresql://USER@HOST:5432/DATABASE. The URL may name several hosts."
+STANDBY_HELP = "Train for the run in --dir, and take it over if its machine fails. Needs --store and --token-file."
+RunStore = Annotated[Optional[str], typer.Option(help=STORE_HELP, envvar="PLESIO_STORE")]
 MODULE_HELP = "SCRIPT is a module, as for `python -m`."
 ScriptArgs = {"allow_extra_args": True, "allow_interspersed_args": False}
 Script = Annotated[
@@ -94,6 +98,8 @@ def run(
     runs: Annotated[Path, typer.Option(help="Folder that holds all runs.")] = Path("runs"),
     name: Annotated[Optional[str], typer.Option(help="Name of this run. Default: date and time.")] = None,
     folder: Annotated[Optional[str], typer.Option("--dir", help=DIR_HELP)] = None,
+    store: RunStore = None,
+    standby: Annotated[bool, typer.Option("--standby", help=STANDBY_HELP)] = False,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
@@ -119,7 +125,8 @@ def run(
     check_local(runs)
     run_dir, url = runs / (name or time.strftime("%Y%m%d-%H%M%S")), ""
     if folder:
-        run_dir, url = locate(folder, runs, name, new=True)
+        local = f"{name or Path(folder).name}-standby" if standby else name
+        run_dir, url = locate(folder, runs, local, new=True)
     spec = launch.make_spec(
         script=scripts.find(script, module),
         argv=tuple(context.args),
@@ -135,13 +142,14 @@ def run(
     )
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}
+        unused |= {"--store": bool(store) and store != os.environ.get("PLESIO_STORE"), "--standby": standby}
         if wrong := [option for option, given in (unused | {"--dir": folder}).items() if given]:
             raise UserError(f"{', '.join(wrong)} cannot be combined with --on; remove one of them")
         pool_runs.start(spec, on, token_file, tls, priority, require, detach, as_json)
         return
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, slow=slow, chaos=chaos, tensorboard=tensorboard,
-        keep_snapshots=keep_snapshots, as_json=as_json, url=url,
+        keep_snapshots=keep_snapshots, as_json=as_json, url=url, store=store or "", standby=standby,
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=False)
 
@@ -176,6 +184,7 @@ def resume(
     folder: Annotated[str, typer.Argument(help="Folder or URL of the run, e.g. runs/20261121-093000.")],
     runs: Annotated[Path, typer.Option(help="With a URL: the folder that holds the working copy.")] = Path("runs"),
     script: Annotated[Optional[str], typer.Option(help="The run's script, if it has another path now.")] = None,
+    store: RunStore = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
@@ -194,7 +203,7 @@ def resume(
         spec = msgspec.structs.replace(spec, script=scripts.find(script, False))
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard, keep_snapshots=keep_snapshots,
-        as_json=as_json, take_over=take_over, url=url,
+        as_json=as_json, take_over=take_over, url=url, store=store or "",
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=True)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -167,14 +167,16 @@ class Journal(Generic[Fact, State]):
         self._grown_bytes += len(blob)
         self.seq = await self.store.append(self.epoch, self.seq, blob)
 
-    async def compact(self, state: State) -> None:
-        """If a snapshot is due, write `state` and delete old batches. `state`: the state after the last batch."""
+    async def compact(self, state: State, before: Callable[[], Awaitable[None]] | None = None) -> None:
+        """If a snapshot is due, call `before`, write `state` and delete old batches. `state`: after the last batch."""
         rule = self._compaction
         if rule.batches:
             due = self.seq - self._snapshots[-1] >= rule.batches
         else:
             due = self._grown_bytes > max(rule.size_bytes, 2 * self._snapshot_bytes)
         if due:
+            if before is not None:
+                await before()
             await self._extend_lease()
             blob = _encode(self._fold.freeze(state))
             self._snapshots = [*self._snapshots, self.seq][-1 - rule.history :]

@@ -22,7 +22,8 @@ from plesio.clock import Clock, SystemClock
 from plesio.core.shared_facts import Fact
 from plesio.errors import PlesioError, WireError
 from plesio.journal.driver import CoreDriver, run_until
-from plesio.journal.journal import Compaction, Journal
+from plesio.journal.journal import Batch, Compaction, Journal
+from plesio.journal.lease import Candidate
 from plesio.journal.urls import store_of
 from plesio.processes.launcher import inherited_socket
 from plesio.training import protocol as m
@@ -33,6 +34,8 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import RUN, DurableRun
 from plesio.training.core.transaction import RunState
+from plesio.training.failover.leader import NAME_VARIABLE, RunLeader
+from plesio.training.followers.access import LOOPBACK
 from plesio.training.identities import LearnerNames
 from plesio.training.remote import journal_copies
 from plesio.training.reports.eventlog import EventLog
@@ -51,11 +54,13 @@ COMPACTION = Compaction(batches=2000)
 METRICS_S = 1.0  # seconds between two lines of metrics.jsonl
 STATUS_S = 0.5  # seconds between two Status messages to a viewer
 JUMP_S = 10.0  # a change of the machine's clock is not journaled if it is smaller than this
+THIN_S = 10.0  # the lease is extended by this time before events.jsonl is thinned, which blocks the event loop
 LIMITS = {  # role of a peer -> largest body and largest payload of its messages, in bytes
     "learner": Limits(1 << 20, 0),
     "synchronizer": Limits(16 << 20, 0),
     "launcher": Limits(1 << 16, 0),
     "joiner": Limits(1 << 16, 0),
+    "standby": Limits(1 << 16, 0),
     "viewer": Limits(4096, m.PROBE_BYTES),
 }
 
@@ -80,6 +85,8 @@ class RunCoordinator:
         self.journal = Journal(store_of(run_dir), RUN, COMPACTION)
         self.driver: CoreDriver[DurableRun, s.Stimulus, Fact, e.Effect]
         self.driver = CoreDriver(core.handle_all, core.wake_s, self.state, self.journal, clock.now_s)
+        self.leader = RunLeader(run_dir, self.journal)
+        self.standbys: dict[wire.Channel, tuple[str, int]] = {}
         self.events = EventLog(run_dir)
         self.samples = SampleLog(run_dir)
         self.spans = SpanLog(run_dir)
@@ -93,31 +100,39 @@ class RunCoordinator:
         self.stopping = asyncio.Event()
         self.unix_offset_s: float | None = None  # the date minus the monotonic time; it changes if the clock is set
 
-    async def run(self, listener: socket.socket, secret: str) -> None:
+    async def run(self, listener: socket.socket, secret: str, name: str = "") -> None:
         """Recover the run's state from the journal, and serve the peers until `stopping` is set.
 
-        `secret`: see protocol.py.
+        `secret`: see protocol.py. `name`: with a shared store, this process first waits for the lease under this name.
         """
-        batches = await self.driver.open(time.time())
+        try:
+            batches = await self.driver.open(time.time(), Candidate(name))
+            await run_until(asyncio.Event(), self.journal.keep_lease(), self._lead(batches, listener, secret, name))
+        finally:
+            await self.leader.close()
+
+    async def _lead(self, batches: list[Batch[Fact]], listener: socket.socket, secret: str, name: str) -> None:
+        await self.leader.begin(name, listener, self.token)
         self.events.open(batches, self.journal.seq)
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)
         effects = core.recover(self.state, self.clock.now_s())
         commit, ends = journal_copies.pending(self.run_dir, self.state.durable)
+        if self.journal.store.shared:
+            ends.append(s.AllowStandbys(self.leader.moved))
         await self._handle([*commit, s.TakeLead(self.journal.epoch), s.StartRun(self.spec, self.gather), *ends])
         (self.run_dir / journal_copies.PENDING).unlink(missing_ok=True)
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
             on_close=self._on_close, on_refused=self._on_refused, tls=self.tls,
-            role_tokens=dict.fromkeys(m.TRUSTED_ROLES, secret),
+            role_tokens=dict.fromkeys(m.TRUSTED_ROLES, secret) | {"standby": self.leader.secret}, epoch=self.journal.epoch,
         )  # fmt: skip
         self._carry_out(effects)
         try:
-            await run_until(self.stopping, self._consume(), self._tick())
+            await run_until(self.stopping, self._consume(), self._tick(), self.leader.keep())
         finally:
             self._write_metrics()
             await server.close()
-            await self.journal.store.close()
 
     async def _consume(self) -> None:
         while True:
@@ -135,9 +150,12 @@ class RunCoordinator:
         facts, effects = await self.driver.handle(batch, unix_s)
         if facts:
             self.events.add(self.journal.seq, unix_s, facts)
+            if self.journal.lease is not None and self.events.is_large():
+                await self.journal.lease.renew(THIN_S)
             self.events.thin_if_large(self.state.durable)
             if self.events.written == self.journal.seq:  # delete old facts only when events.jsonl has them
-                await self.journal.compact(self.state.durable)
+                with self.driver.waiting():
+                    await self.journal.compact(self.state.durable, self.leader.save)
             self.board.add_facts(facts, unix_s)
         self._carry_out(effects)
         for fact in facts:
@@ -176,6 +194,10 @@ class RunCoordinator:
         for channel in list(self.viewers):
             self._send_to(channel, self.board.status(self.state, self.clock.now_s()))
 
+    def _send_standbys(self, *channels: wire.Channel) -> None:
+        for channel in channels:
+            self._send_to(channel, m.Standbys(tuple(dict.fromkeys(self.standbys.values()))))
+
     async def _tick(self) -> None:
         metrics_s = status_s = 0.0
         while True:
@@ -213,6 +235,8 @@ class RunCoordinator:
             raise WireError(f"unexpected role {channel.role!r} on a {channel.kind!r} connection to the coordinator")
         self.channels.add(channel)
         channel.accept_frames(LIMITS[channel.role])
+        if self.standbys and channel.role == "learner":
+            self._send_standbys(channel)
 
     def _on_message(self, channel: wire.Channel, body: Any, payload: memoryview | None) -> None:
         message: Any = None
@@ -240,7 +264,12 @@ class RunCoordinator:
                     self._send(peer, self.synchronizer_at)
         elif isinstance(message, m.WatchStatus):
             self.viewers.add(channel)
+            if self.journal.store.shared:
+                self._send_standbys(channel)
             self._send_to(channel, self.board.status(self.state, self.clock.now_s()))
+        elif isinstance(message, m.StandbyListening):
+            self.standbys[channel] = (channel.peer if message.host in LOOPBACK else message.host, message.port)
+            self._send_standbys(*self.viewers, *(other for other in self.channels if other.role == "learner"))
         elif isinstance(message, m.Stopping):
             self.board.stopping = True
             self._send_status()
@@ -303,6 +332,8 @@ class RunCoordinator:
     def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
         self.channels.discard(channel)
         self.viewers.discard(channel)
+        if self.standbys.pop(channel, None) is not None:
+            self._send_standbys(*self.viewers)
         self.bound.disconnected(channel)
         self.board.closed_control_bytes += channel.bytes_sent + channel.bytes_received
         for name, other in list(self.peers.items()):
@@ -336,7 +367,7 @@ def main() -> None:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, coordinator.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        await coordinator.run(listener, os.environ.pop(m.SECRET_VARIABLE))
+        await coordinator.run(listener, os.environ.pop(m.SECRET_VARIABLE), os.environ.get(NAME_VARIABLE, ""))
 
     try:
         asyncio.run(serve())

@@ -63,6 +63,19 @@ class SynchronizerAt(WireMessage, frozen=True):
     port: int
 
 
+class StandbyListening(WireMessage, frozen=True):
+    """Standby to coordinator: the address at which the standby's coordinator will listen when it leads."""
+
+    host: Annotated[str, msgspec.Meta(pattern=r"\A[\w.:%-]{1,255}\Z")]
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+
+
+class Standbys(WireMessage, frozen=True):
+    """Coordinator to all but the synchronizer: the addresses of the standbys that are connected now."""
+
+    addresses: tuple[tuple[str, int], ...]
+
+
 class Committed(WireMessage, frozen=True):
     """Coordinator to synchronizer: this snapshot is committed, so older ones can be removed. A lost message does no harm."""
 
@@ -219,11 +232,12 @@ MAY_SEND: dict[str, tuple[type, ...]] = {
     ),
     "launcher": (s.ProcessEnded, s.Drain, s.AllEnded, WatchStatus, Stopping),
     "joiner": (s.ProcessEnded, WatchStatus),
+    "standby": (s.ProcessEnded, WatchStatus, StandbyListening),  # needs the secret that the store keeps
     "viewer": (WatchStatus, Probe),
 }  # fmt: skip
 
-ToCoordinator = s.AnyStimulus | Metrics | SynchronizerListening | WatchStatus | Stopping | Probe
-FromCoordinator = e.AnyEffect | SynchronizerAt | Committed | Status | Probed
+ToCoordinator = s.AnyStimulus | Metrics | SynchronizerListening | WatchStatus | Stopping | Probe | StandbyListening
+FromCoordinator = e.AnyEffect | SynchronizerAt | Committed | Status | Probed | Standbys
 Bulk = SubscribeVersions | Subscribed | MessagePart | Push | StateUpload | VersionMade
 
 # the directions of messages: "to" the coordinator, "from" the coordinator, and "bulk" between learner and synchronizer

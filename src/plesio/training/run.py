@@ -160,8 +160,8 @@ class Run:
     def address(self) -> str:
         """The run's HOST:PORT, for `plesio.follow`. Other machines reach it only if the run was started with --listen."""
         connection = self._joined("address").participant.connection
-        host, port = connection.coordinator
-        return f"{socket.gethostname() if connection.listens_everywhere and host in ('127.0.0.1', '::1') else host}:{port}"
+        here = dict.fromkeys(("127.0.0.1", "::1") if connection.listens_everywhere else (), socket.gethostname())
+        return ",".join(f"{here.get(host, host)}:{port}" for host, port in connection.coordinators.all())
 
     @property
     def follow_token(self) -> str:

@@ -13,6 +13,7 @@ from plesio.errors import UserError
 from plesio.journal.driver import run_until
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
+from plesio.training.failover.coordinators import CoordinatorList
 from plesio.wire import channel as wire
 from plesio.wire.handshake import AUTH_DEADLINE_S
 from plesio.wire.reconnect import keep_connected
@@ -49,6 +50,7 @@ class Viewer:
         self.say = say
         self.seen = False  # whether a Status has arrived
         self._over = asyncio.Event()  # set when `stop` is called or the run is over
+        self._coordinators = CoordinatorList((target.host, target.port), target.token, target.tls)
         self._ending = False
         self._began_s = 0.0
 
@@ -61,7 +63,7 @@ class Viewer:
         to = self.target
         watching = keep_connected(
             to.host, to.port, to.token, "viewer", self._on_connected, self._on_message,
-            on_lost=self._on_lost, tls=to.tls, on_failed=self._on_failed,
+            on_lost=self._on_lost, tls=to.tls, on_failed=self._on_failed, address=self._coordinators.address,
         )  # fmt: skip
         self._began_s = time.monotonic()
         await run_until(self._over, watching)
@@ -87,6 +89,8 @@ class Viewer:
                 self.show(message)
             if message.finished:
                 self._over.set()
+        elif isinstance(message, m.Standbys):
+            self._coordinators.learn(channel, message)
         elif isinstance(message, e.EndRun):  # do not stop yet: a last Status may follow
             self._ending = True
             asyncio.get_running_loop().call_later(FAREWELL_S, self._over.set)

@@ -295,13 +295,9 @@ async def connect(
     TlsRefused when one side does not trust the other's certificate, or when only one side uses TLS.
     """
     if is_list(host):
-        search, loop = leader_search(host, port, token, role, kind, tls), asyncio.get_running_loop()
-        leader = await asyncio.to_thread(search.find)
+        leader = await asyncio.to_thread(leader_search(host, port, token, role, kind, tls).find)
         made = await connect(*leader, token, role, kind, on_message, on_close, tls)
-        search.watch(
-            leader, made.epoch, lambda: made._closed.is_set() or loop.is_closed(),
-            lambda: loop.call_soon_threadsafe(made.abort),
-        )  # fmt: skip
+        leave_for_successor(made, host, port, token, tls, leader)
         return made
     server = f"{host}:{port}"
     handshake = ClientHandshake(token, role, kind, server, tls is not None)
@@ -344,6 +340,17 @@ async def connect(
         channel.abort()
         raise
     return channel
+
+
+def leave_for_successor(
+    channel: Channel, host: str, port: int, token: str, tls: Tls | None, leader: tuple[str, int] = ("", 0)
+) -> None:
+    """Close the channel when an address of this list answers with a higher epoch. `leader`: the channel's own address."""
+    loop = asyncio.get_running_loop()
+    leader_search(host, port, token, channel.role, channel.kind, tls).watch(
+        leader, channel.epoch, lambda: channel._closed.is_set() or loop.is_closed(),
+        lambda: loop.call_soon_threadsafe(channel.abort),
+    )  # fmt: skip
 
 
 async def _open(host: str, port: int, make: Callable[[], Channel], tls: Tls | None) -> Channel:

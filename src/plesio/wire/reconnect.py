@@ -41,14 +41,17 @@ async def keep_connected(
     host: str, port: int, token: str, role: str, on_connected: Callable[[wire.Channel], None],
     on_message: wire.OnMessage, kind: str = "control", on_lost: Callable[[], None] = lambda: None,
     tls: Tls | None = None, on_failed: Callable[[Exception], None] = lambda error: None,
+    address: Callable[[], tuple[str, int]] | None = None,
 ) -> None:  # fmt: skip
     """Connect, and connect again whenever the connection ends, until cancelled. Raises AccessRefused.
 
     `on_connected` gets each new channel. `on_lost` is called when a channel has closed.
     `on_failed` is called after each failed attempt to connect. An exception from it ends the retries.
+    `address`: returns the host and port for the next attempt, if they can change.
     """
     pauses = ReconnectPauses()
     while True:
+        host, port = address() if address is not None else (host, port)
         try:
             channel = await wire.connect(host, port, token, role, kind, on_message, lambda *_: None, tls)
         except (OSError, WireError) as error:

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from plesio.core.failure_detector import Heartbeats, process_of
+from plesio.core.failure_detector import SILENCE_FACTOR, Heartbeats, process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.records import Version
 from plesio.training.core import commits, evaluations, guard, hangs, ledger, plausibility, recovery, rounds
@@ -37,6 +37,7 @@ def handle(state: RunState, now_s: float, stimulus: s.Stimulus) -> tuple[list[Fa
         _HANDLERS[type(stimulus)](tx, stimulus)
         tx.record_repeated_refusals()
         if tx.durable.spec is not None and not tx.durable.finished:
+            recovery.end_lost_learners(tx)
             _grant_waiting(tx)  # before `_progress`, because a round waits only for learners that have units
             _progress(tx)
             _grant_waiting(tx)
@@ -69,6 +70,9 @@ def wake_s(state: RunState, now_s: float) -> float | None:
     """Return the time by which the driver must send the next Tick. If no Tick is needed, return None."""
     volatile = state.volatile
     times = [b.last_s + b.deadline_s() for b in volatile.heartbeats.values() if not b.suspected(now_s)]
+    if volatile.standbys and not state.durable.finished:  # see `recovery.end_lost_learners`
+        silent_s = (b.last_s + SILENCE_FACTOR * b.deadline_s() for b in volatile.heartbeats.values())
+        times += [at_s for at_s in silent_s if at_s > now_s]
     if volatile.recheck_s is not None:
         times.append(volatile.recheck_s)
     if volatile.unit_requests:
@@ -354,6 +358,7 @@ def _ask_part(tx: RunTransaction, stimulus: s.AskPart) -> None:
 _HANDLERS: dict[type, Callable[[RunTransaction, Any], object]] = {
     s.StartRun: _start_run,
     s.TakeLead: lambda tx, stimulus: tx.emit(LeaderElected(stimulus.epoch)),
+    s.AllowStandbys: recovery.allow_standbys,
     s.Join: _join,
     s.ReportBase: _report_base,
     s.Beat: hangs.on_beat,

@@ -29,6 +29,24 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
         tx.order(e.SetFirst(successor.name, successor.generation, True))
 
 
+def allow_standbys(tx: RunTransaction, stimulus: s.AllowStandbys) -> None:
+    """After a take-over, wait only briefly for learners: a live one connects to the new leader at once."""
+    tx.volatile.standbys = True
+    for beats in tx.volatile.heartbeats.values():
+        beats.connected = not stimulus.moved
+
+
+def end_lost_learners(tx: RunTransaction) -> None:
+    """End the silent learners of a lost leader or standby, whose command cannot report their end.
+
+    Otherwise one of them would remain the learner that saves for the run, and a run without units would never finish.
+    """
+    for member in tx.durable.live_members if tx.volatile.standbys else ():
+        own = member.name.startswith("learner-") and member.name not in tx.volatile.hung
+        if own and tx.heartbeats(member.name).silent(tx.now_s):
+            end_member(tx, member, "silent")
+
+
 def roll_back(tx: RunTransaction, planned: bool = False) -> None:
     """Continue from the committed version in a new lineage, without the newer versions. `planned`: see RolledBack."""
     durable = tx.durable

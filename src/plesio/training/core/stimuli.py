@@ -18,6 +18,12 @@ class StartRun(Stimulus, frozen=True):
     gather: bool = False
 
 
+class AllowStandbys(Stimulus, frozen=True):
+    """The run's own learners may be on several machines. `moved`: whether another command has led the run until now."""
+
+    moved: bool
+
+
 class Join(Stimulus, frozen=True):
     """A learner asks to join the run."""
 
@@ -170,5 +176,5 @@ class AllEnded(Stimulus, frozen=True):
 AnyStimulus = (
     StartRun | TakeLead | Join | ReportBase | Beat | AskUnits | Leave | ConnectionClosed | ProcessEnded
     | SynchronizerUp | PushArrived | Merged | SnapshotWritten | LossMeasured | AskPart | Refused | Drain | AllEnded
-    | PushTooLarge | SnapshotUnusable | ModelWritten | ClockSet | Tick
+    | PushTooLarge | SnapshotUnusable | ModelWritten | ClockSet | AllowStandbys | Tick
 )  # fmt: skip

@@ -10,9 +10,11 @@ import msgspec
 
 from plesio.errors import UserError
 from plesio.training.core.spec import RunSpec
+from plesio.training.failover.coordinators import as_list
 from plesio.training.reports.files import replace
 from plesio.training.viewer import Target
 from plesio.wire import token_file as tokens
+from plesio.wire.addresses import split
 from plesio.wire.tls import from_environment, load
 
 TOKEN_FILE, ADDRESS_FILE = "follow-token", "follow.json"
@@ -76,7 +78,7 @@ class FollowedRun:
         if self.folder is None:
             host, _, port = self.name.rpartition(":")
             own = from_environment() if self._tls is None else load(self._tls) if self._tls else None
-            return Target(host.strip("[]"), int(port) + 1, self._token, own)
+            return Target(*as_list([(name, number + 1) for name, number in split(host, int(port))]), self._token, own)
         at = msgspec.json.decode((self.folder / ADDRESS_FILE).read_bytes(), type=RunAddress)
         elsewhere = at.host in LOOPBACK and at.machine != socket.gethostname()
         host = at.machine if elsewhere else LOOPBACK.get(at.host, at.host)

@@ -100,7 +100,8 @@ class Joiner(ProcessGroup):
 
     async def _end(self) -> None:
         """Let the learners leave if they still run, and say why this command ends."""
-        host = self.joining.coordinator[0]
+        several = self.coordinators is not None and len(self.coordinators.all()) > 1
+        host = self.channel.peer if several and self.channel is not None else self.joining.coordinator[0]
         if self.stop_requested.is_set():
             self.say("leaving the run after sending finished work; press Ctrl-C again to leave at once")
             await self.leave(GRACE_S)
@@ -131,7 +132,7 @@ class Joiner(ProcessGroup):
         )
 
     def process(self, child: ManagedProcess) -> ProcessSpec:
-        env = self.environment(child, self.joining.coordinator)
+        env = self.environment(child, self.coordinators.address() if self.coordinators else self.joining.coordinator)
         return self.learner_process(child, self.joining.script, self.joining.argv, env)
 
     def on_all_done(self) -> None:

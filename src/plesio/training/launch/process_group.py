@@ -28,6 +28,7 @@ from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import hangs
 from plesio.training.core import stimuli as s
+from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.launch import gpus
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
@@ -81,6 +82,7 @@ class ProcessGroup:
         self.launcher = LocalLauncher(run_dir / "logs", () if gpus.may_exist() else SCRIPT_MODULES)
         self.children = {name: ManagedProcess(name) for name in names}
         self.channel: wire.Channel | None = None
+        self.coordinators: CoordinatorList | None = None
         self.ended: list[s.ProcessEnded] = []  # reports about ended processes, sent again after each reconnection
         self.status: m.Status | None = None
         self.finished = asyncio.Event()
@@ -187,7 +189,7 @@ class ProcessGroup:
             task.cancel()
         await self.launcher.close()
 
-    def spawn(self, work: Any) -> None:
+    def spawn(self, work: Any) -> asyncio.Task[None]:
         """Run a coroutine as a task. If the coroutine fails, the command ends with its error."""
         task = asyncio.create_task(work)
         self.tasks.add(task)
@@ -198,6 +200,7 @@ class ProcessGroup:
                 self.give_up(error if isinstance(error, PlesioError) else PlesioError(f"{error!r}"))
 
         task.add_done_callback(ended)
+        return task
 
     def give_up(self, error: PlesioError) -> None:
         """End the command with this error."""
@@ -286,7 +289,14 @@ class ProcessGroup:
 
     async def stay_connected(self, host: str, port: int, token: str) -> None:
         """Until cancelled, tell the coordinator which processes ended, and receive the status of the run."""
-        await keep_connected(host, port, token, self.role, self._on_connected, self._on_message, tls=self.tls)
+        known = self.coordinators = CoordinatorList((host, port), token, self.tls)
+        await keep_connected(
+            host, port, token, self.role, self._on_connected, self._on_message, tls=self.tls, address=known.address
+        )
+
+    def on_standbys(self, channel: wire.Channel, message: m.Standbys) -> None:
+        assert self.coordinators is not None
+        self.coordinators.learn(channel, message)
 
     def _on_connected(self, channel: wire.Channel) -> None:
         self.channel = channel
@@ -314,5 +324,7 @@ class ProcessGroup:
             self.show(message)
             if message.finished:
                 self.finished.set()
+        elif isinstance(message, m.Standbys):
+            self.on_standbys(channel, message)
         elif isinstance(message, e.EndRun):
             self.finished.set()

@@ -48,24 +48,38 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     keep_snapshots: int = snapshots.DEFAULT.last
     tls: Tls | None = None
     local: bool = True  # whether the learners run on this machine; if not, a pool runs them
+    prefix: str = "learner"  # of the learners' names; each standby has its own
 
 
 class Supervisor(ProcessGroup):
     """Owns all processes of a run on this machine, and the sockets on which they listen."""
 
     def __init__(self, plan: Plan, show: Callable[[m.Status], None], say: Callable[[str], None]) -> None:
-        names = ["coordinator", "synchronizer", *(f"learner-{i}" for i in range(plan.spec.learners * plan.local))]
+        names = ["coordinator", "synchronizer", *(f"{plan.prefix}-{i}" for i in range(plan.spec.learners * plan.local))]
         super().__init__(plan.run_dir, names, plan.token, say, plan.tls, show)
         self.plan = plan
         self.secret = secrets.token_hex(16)  # see `protocol.TRUSTED_ROLES`
         self.follow_token = access.follow_token(plan.token, plan.spec)
         self.sockets: dict[str, socket.socket] = {}
+        self.gathers = True  # whether the first round waits for this machine's learners
+        self.reports = True  # after `run`: whether this command writes the run's report
+
+    def may_upload(self) -> bool:
+        """Return whether this command may write to the run's shared folder now. Any thread may call it."""
+        return True
+
+    def on_signal(self, signum: int) -> None:
+        self.stop_requested.set()
+
+    async def connect(self) -> None:
+        """Stay connected to the coordinator until cancelled."""
+        await self.stay_connected(*self._coordinator(), self.secret)
 
     async def run(self) -> None:
         """Start all processes and return when the run is finished or stopped. Raises PlesioError if the run failed."""
         self.sockets["coordinator"], self.sockets["synchronizer"] = bind_pair(*self.plan.listen)
         for signum in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(signum, self.stop_requested.set)
+            asyncio.get_running_loop().add_signal_handler(signum, self.on_signal, signum)
         try:
             host, port = self.sockets["coordinator"].getsockname()[:2]
             access.announce(self.run_dir, host, port, self.follow_token, self.tls.text if self.tls is not None else "")
@@ -84,7 +98,7 @@ class Supervisor(ProcessGroup):
         for child in self.children.values():
             if not self.ending:
                 await self.start(child)
-        self.spawn(self.stay_connected(*self._coordinator(), self.secret))
+        self.spawn(self.connect())
         self.spawn(self.watch_exits())
         self.spawn(self._finish_without_hung())
         self.inject()
@@ -101,7 +115,7 @@ class Supervisor(ProcessGroup):
         if child.name == "coordinator":
             spec = msgspec.structs.replace(spec, own_learners=self.plan.local)
             env["PLESIO_SPEC"] = msgspec.json.encode(spec).decode()
-            if child.restarts.failures == 0:  # the user has just started or resumed the run
+            if self.gathers and child.restarts.failures == 0:  # the user has just started or resumed the run
                 env["PLESIO_GATHER"] = "1"
             return ProcessSpec(
                 name=child.name, target="plesio.training.coordinator:main", env=env, secrets=trusted,
@@ -151,10 +165,16 @@ class Supervisor(ProcessGroup):
             self.stop_requested.set()
 
     async def _until_over(self) -> None:
-        """Wait for the end of the run or for Ctrl-C, then stop the learners first and the coordinator last."""
+        """Wait for the end of the run or for Ctrl-C, then stop all processes."""
         finished = asyncio.create_task(self.finished.wait())
         stopped = asyncio.create_task(self.stop_requested.wait())
         await asyncio.wait([finished, stopped], return_when=asyncio.FIRST_COMPLETED)
+        finished.cancel()
+        stopped.cancel()
+        await self.shut_down()
+
+    async def shut_down(self) -> None:
+        """Stop the learners first and the coordinator last."""
         if not self.finished.is_set() and self.plan.local:  # a pool stops its learners itself
             self.send(m.Stopping())
         if not self.finished.is_set() and self.error is None:
@@ -168,8 +188,6 @@ class Supervisor(ProcessGroup):
         await self.stop(self.learners, grace_s)
         for name in ("synchronizer", "coordinator"):
             await self.stop([self.children[name]], grace_s / 2)
-        finished.cancel()
-        stopped.cancel()
 
     async def _drain(self) -> None:
         """Stop the learners, which first send their finished work. Then wait until all versions are committed.

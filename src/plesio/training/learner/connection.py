@@ -17,6 +17,7 @@ from plesio.errors import PlesioError, WireError
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
+from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.learner.background import EventLoopThread
 from plesio.training.learner.bulk import BulkTransfer
 from plesio.training.learner.heartbeat import HeartbeatThread
@@ -60,7 +61,7 @@ class LearnerConnection:
         meter: Meter,
     ) -> None:
         self.meter = meter
-        self.coordinator = coordinator
+        self.coordinators = CoordinatorList(coordinator, token, tls)
         self.token = token
         self.tls = tls
         self.identity = identity
@@ -162,8 +163,8 @@ class LearnerConnection:
 
     def _connect_control(self) -> Coroutine[Any, Any, None]:
         return keep_connected(
-            *self.coordinator, self.token, "learner", self._on_connected, self._on_control,
-            on_lost=self._on_lost, tls=self.tls,
+            *self.coordinators.address(), self.token, "learner", self._on_connected, self._on_control,
+            on_lost=self._on_lost, tls=self.tls, address=self.coordinators.address,
         )  # fmt: skip
 
     def _on_connected(self, channel: wire.Channel) -> None:
@@ -195,8 +196,13 @@ class LearnerConnection:
         if isinstance(message, m.SynchronizerAt):
             same_host = message.host in ("0.0.0.0", "::")  # noqa: S104  the coordinator's host
             self.listens_everywhere = same_host
-            self._synchronizer = (self.coordinator[0] if same_host else message.host, message.port)
+            address = (channel.peer if same_host else message.host, message.port)
+            if address != self._synchronizer:  # after a take-over, the run has a synchronizer on another machine
+                self._close_bulk()
+            self._synchronizer = address
             self._connect_bulk()
+        elif isinstance(message, m.Standbys):
+            self.coordinators.learn(channel, message)
         else:
             self.on_event(message, None)
 
@@ -210,13 +216,20 @@ class LearnerConnection:
         self._bulk_task = asyncio.create_task(connection)
         self._bulk_task.add_done_callback(self._on_bulk_ended)
 
+    def _close_bulk(self) -> None:
+        if self._bulk_task is not None:
+            self._bulk_task.cancel()
+        if self._bulk.channel is not None:
+            self._bulk.channel.abort()  # a push may wait for a peer that reads no more
+        self._bulk.on_lost()
+        self._bulk_task = None
+
     def _on_version(self, message: Any, payload: memoryview | None) -> None:
         """Pass a version on. If the script hangs, receive no further ones, because they would fill the memory."""
         self.on_event(message, payload)
         if self._bulk_task is not None and self.meter.pauses.is_overdue():
-            self._bulk_task.cancel()
-            self._bulk.on_lost()
-            self._bulk_task, self._hung = None, True
+            self._close_bulk()
+            self._hung = True
 
     def _on_bulk_ended(self, task: asyncio.Task[None]) -> None:
         """Tell the main thread if an error ended the bulk connection, e.g. because the synchronizer refused the learner."""

@@ -10,6 +10,7 @@ from typing import Any
 from plesio.errors import WireError
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
+from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.learner.background import EventLoopThread
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
@@ -26,17 +27,23 @@ class HeartbeatThread(EventLoopThread):
     ) -> None:
         self._heartbeat = heartbeat
         self._channel: wire.Channel | None = None
+        self._coordinators = CoordinatorList(coordinator, token, tls)
 
         def connect() -> Coroutine[Any, Any, None]:
             return keep_connected(
-                *coordinator, token, "learner", self._set_channel, lambda *_: None, "beat", self._set_channel, tls
-            )
+                *coordinator, token, "learner", self._set_channel, self._on_message, "beat", self._set_channel, tls,
+                address=self._coordinators.address,
+            )  # fmt: skip
 
         # ignore errors, such as a refused token, because the control connection reports them, too
         super().__init__("plesio-heartbeat", lambda error: None, connect, self._beat)
 
     def _set_channel(self, channel: wire.Channel | None = None) -> None:
         self._channel = channel
+
+    def _on_message(self, channel: wire.Channel, body: Any, payload: memoryview | None) -> None:
+        if isinstance(message := m.decode("from", body), m.Standbys):
+            self._coordinators.learn(channel, message)
 
     async def _beat(self) -> None:
         while True:

@@ -54,6 +54,7 @@ class RemoteFiles:
         self.url = url.rstrip("/")
         self.say = say
         self.patience_s = patience_s
+        self.before_change: Callable[[], object] = lambda: None  # may block; called before each write and deletion
         self._opened: tuple[Any, str] | None = None
 
     def sizes(self, folder: str = "") -> dict[str, int]:
@@ -106,6 +107,8 @@ class RemoteFiles:
     def _call(self, verb: str, name: str, size_bytes: int, work: Callable[[Any, str], T]) -> T:
         what, until_s = f"{verb} {self.url}/{name}", None
         while True:
+            if verb in ("write", "delete"):
+                self.before_change()
             result: Future[T] = Future()
             # The thread is a daemon, so that a server or a mount that hangs cannot keep the process alive.
             threading.Thread(target=self._attempt, args=(result, name, work), daemon=True).start()

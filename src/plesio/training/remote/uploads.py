@@ -16,6 +16,7 @@ import msgspec
 from plesio.errors import StoreError
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
+from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.remote import journal_copies, owners
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.working_copy import NOTICES, Origin, origin_of
@@ -39,6 +40,7 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
     def __init__(self, path: Path, keep: snapshots.Keep, origin: Origin) -> None:
         super().__init__(path, keep)
         self.files = RemoteFiles(origin.url, self._say, PATIENCE_S)
+        self.files.before_change = LeaseFile(path).wait  # a displaced synchronizer waits until its command kills it
         self.owner = origin.owner
         self._committed = m.Committed("")
         self._last_s = 0.0  # how long the last upload took

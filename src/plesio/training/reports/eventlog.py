@@ -70,9 +70,12 @@ class EventLog:
                 self.written = seq
         self.trouble = ""
 
+    def is_large(self) -> bool:
+        return self.size_bytes > self.thin_at_bytes and not self.trouble
+
     def thin_if_large(self, state: DurableRun) -> None:
         """Thin the file if it is too large. `state`: the coordinator's state after all facts in the file."""
-        if self.size_bytes <= self.thin_at_bytes or self.trouble:
+        if not self.is_large():
             return
         try:
             with self.path.open("rb") as rows:

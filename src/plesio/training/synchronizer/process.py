@@ -28,6 +28,7 @@ from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import Versions
+from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.followers.access import TOKEN_VARIABLE
 from plesio.training.followers.messages import ROLE as FOLLOWER
 from plesio.training.followers.publisher import WeightsPublisher
@@ -90,6 +91,7 @@ class Synchronizer:
         self.control: wire.Channel | None = None
         self.channels: set[wire.Channel] = set()
         self.closed_bytes = [0, 0]  # bytes sent and received on connections that are closed now
+        self.epoch = 0  # followers leave a synchronizer for one with a higher epoch
         self.stopping = asyncio.Event()
 
     @property
@@ -102,7 +104,7 @@ class Synchronizer:
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_frame,
             on_close=self._on_close, on_refused=lambda peer, reason: self._tell(s.refused(str(peer), reason)), tls=self.tls,
-            role_tokens={FOLLOWER: follow_token},
+            role_tokens={FOLLOWER: follow_token}, epoch=self.epoch,
         )  # fmt: skip
         self.address = m.SynchronizerListening(*listener.getsockname()[:2])
         connection = keep_connected(
@@ -374,6 +376,7 @@ def main() -> None:
         token, incarnation = os.environ.pop("PLESIO_TOKEN"), os.environ["PLESIO_INCARNATION"]
         synchronizer = Synchronizer(run_dir, token, incarnation, keep, from_environment(serves=True))
         synchronizer.folder = folder_at(run_dir, keep)
+        synchronizer.epoch = LeaseFile(run_dir).wait()  # a standby's synchronizer waits here
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         secret, follow_token = os.environ.pop(m.SECRET_VARIABLE), os.environ.pop(TOKEN_VARIABLE)

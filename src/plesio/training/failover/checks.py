@@ -1,0 +1,99 @@
+"""What a command with --store checks before it starts a process. A standby that could not take over is refused now."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+from plesio.errors import UserError
+from plesio.journal.journal import Journal
+from plesio.journal.leadership import LEASE_S
+from plesio.journal.store import Store
+from plesio.journal.urls import open_store, redact
+from plesio.training.core.spec import RunSpec
+from plesio.training.core.state import RUN, DurableRun
+from plesio.training.failover.leader import LeaderNote, read_note, token_digest
+from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.uploads import FOLDER
+
+Say = Callable[[str], None]
+
+
+def journal_name(spec: RunSpec) -> str:
+    """Return the name of a run's journal in the database. Two runs with the same name get different journals."""
+    return f"run-{spec.run}-{spec.started_unix_s:.3f}"
+
+
+async def check_new(url: str, spec: RunSpec, say: Say) -> None:
+    """Raise PlesioError unless the database can hold this new run."""
+    async with _opened(url, spec, say) as store:
+        if (await store.head()).epoch:
+            raise UserError("the journal that --store names is in use; remove `journal=` from the URL, or change it")
+
+
+async def check_resume(url: str, spec: RunSpec, has_snapshots: bool, say: Say) -> None:
+    """Raise PlesioError unless the database has this run, and the run is stopped."""
+    async with _opened(url, spec, say) as store:
+        await _load(store, url, spec, has_snapshots)
+        before = await store.head()
+        if before.expires_s:  # the last leader has not released its lease
+            await asyncio.sleep(LEASE_S)
+            if (await store.head()).expires_s not in (0.0, before.expires_s):
+                raise UserError(
+                    f"the run is still running ({before.holder}); stop it there, or start a standby for it with "
+                    "`plesio run --standby`"
+                )
+
+
+async def check_standby(url: str, spec: RunSpec, files: RemoteFiles, token: str, say: Say) -> LeaderNote:
+    """Wait for the run's first snapshot, and return its leader. Raises PlesioError if this machine could not take over."""
+    async with _opened(url, spec, say) as store:
+        missing, said = 0, False
+        while True:
+            run = await _load(store, url, spec, bool(files.sizes(FOLDER)))
+            prefix = f"{Path(run.snapshot).stem}.{run.digests.get(run.snapshot, '')}"
+            if run.snapshot and any(name.startswith(prefix) for name in files.sizes(FOLDER)):
+                break
+            missing += bool(run.snapshot)
+            if missing > 3:  # the leader may just have deleted a snapshot
+                raise UserError(
+                    f"this machine cannot see the leader's {run.snapshot} in {files.url}/{FOLDER}; "
+                    "--dir must name the same shared folder on both machines, and not a copy"
+                )
+            if not run.snapshot and not said:
+                said = True
+                say("waiting for the leader's first snapshot")
+            await asyncio.sleep(0.5)
+        note = await read_note(store)
+    assert note is not None, "a leader writes its note before its first fact"
+    if token_digest(token, note.secret) != note.token_digest:
+        raise UserError("--token-file does not contain the run's token; copy the token file from the leader's machine")
+    probe = f"{FOLDER}/standby-{secrets.token_hex(4)}.tmp"
+    files.write(probe, b"A standby checks whether it may write here.\n")
+    files.delete(probe)
+    return note
+
+
+@contextlib.asynccontextmanager
+async def _opened(url: str, spec: RunSpec, say: Say) -> AsyncIterator[Store]:
+    store = open_store(url, journal_name(spec))
+    try:
+        await store.open()
+        yield store
+        if risk := await store.risk():
+            say(f"warning: {risk}")
+    finally:
+        await store.close()
+
+
+async def _load(store: Store, url: str, spec: RunSpec, has_snapshots: bool) -> DurableRun:
+    """Return the state of an unfinished run. Raises UserError if the journal does not belong to the run's folder."""
+    run, _ = await Journal(store, RUN).load()
+    if has_snapshots if run.spec is None else run.spec.started_unix_s != spec.started_unix_s:
+        raise UserError(f"{redact(url)} has no journal of the run {spec.run!r}; give --store the URL that started the run")
+    if run.finished:
+        raise UserError(f"the run {spec.run!r} is finished; its model is in its folder; start a new run instead")
+    return run

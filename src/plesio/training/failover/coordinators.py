@@ -1,0 +1,42 @@
+"""The addresses at which a learner, a joined machine or a viewer looks for the run's leader."""
+
+from __future__ import annotations
+
+from plesio.training import protocol as m
+from plesio.wire import channel as wire
+from plesio.wire.addresses import HostPort, split
+from plesio.wire.tls import Tls
+
+LEARNED = 16  # how many addresses of standbys a peer remembers
+
+
+def as_list(addresses: list[HostPort]) -> HostPort:
+    """Return several addresses in the form that `connect` takes; see wire/addresses.py."""
+    *others, (host, port) = addresses
+    return "".join(f"{name}:{number}," for name, number in others) + host, port
+
+
+class CoordinatorList:
+    """The addresses that the user has named, and those of all standbys that a leader has announced."""
+
+    def __init__(self, given: HostPort, token: str, tls: Tls | None) -> None:
+        self._given = split(*given)
+        self._learned: list[HostPort] = []
+        self._token = token
+        self._tls = tls
+
+    def all(self) -> list[HostPort]:
+        return self._given + self._learned
+
+    def address(self) -> HostPort:
+        """Return the whole list, for the next connection."""
+        return as_list(self.all())
+
+    def learn(self, channel: wire.Channel, message: m.Standbys) -> None:
+        """Add new standbys, and close the leader's `channel` when one of them leads.
+
+        A standby that the leader does not name any more stays in the list, because it may just be taking over.
+        """
+        if new := [address for address in message.addresses if address not in self.all()]:
+            self._learned = [*self._learned, *new][-LEARNED:]
+            wire.leave_for_successor(channel, *as_list(new), self._token, self._tls)

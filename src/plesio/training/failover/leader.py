@@ -1,0 +1,99 @@
+"""What a run's coordinator does in addition if its journal is in a database: it keeps everything ready for a successor."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+
+from plesio.core.shared_facts import Fact
+from plesio.errors import Fenced
+from plesio.journal.driver import run_until
+from plesio.journal.journal import Journal
+from plesio.journal.store import Store
+from plesio.training.core.state import DurableRun
+from plesio.training.failover.lease_file import LeaseFile
+from plesio.training.failover.stored_log import StoredLog
+from plesio.training.followers.access import LOOPBACK
+
+NAME_VARIABLE = "PLESIO_CANDIDATE"  # the name under which a command's coordinators hold the lease
+NOTE = "leader"
+HISTORY = ("events.jsonl", "metrics.jsonl", "followers.jsonl")
+SAVE_S = 2.0  # a take-over loses the metrics of at most this time; it loses no event, because the journal has the facts
+SHARE_S = 0.2  # how often the lease is copied to the lease file
+
+
+class LeaderNote(msgspec.Struct, frozen=True):
+    """What a standby reads from the store about the newest leader. `secret`: grants the role 'standby'."""
+
+    name: str
+    host: str
+    port: int
+    secret: str
+    token_digest: str
+
+
+def token_digest(token: str, secret: str) -> str:
+    """Return a value by which a standby recognises the run's token."""
+    return sha256(f"{secret} {token}".encode()).hexdigest()
+
+
+async def read_note(store: Store) -> LeaderNote | None:
+    blob = await store.get_note(NOTE)
+    return None if blob is None else msgspec.json.decode(blob, type=LeaderNote)
+
+
+class RunLeader:
+    """Keeps the lease, the lease file and the store's copy of the history. Owned by the coordinator's event loop."""
+
+    def __init__(self, run_dir: Path, journal: Journal[Fact, DurableRun]) -> None:
+        self.journal = journal
+        self.lease_file = LeaseFile(run_dir)
+        self.logs = [StoredLog(journal.store, run_dir / name) for name in HISTORY if journal.store.shared]
+        self.secret = secrets.token_hex(16)
+        self.moved = False  # whether another command has led the run before this coordinator
+
+    async def begin(self, name: str, listener: socket.socket, token: str) -> None:
+        """After the election, fetch the history and publish this leader's address. Raises Fenced."""
+        if not self.journal.store.shared:
+            return
+        if (former := await read_note(self.journal.store)) is not None:
+            self.secret, self.moved = former.secret, former.name != name
+            if self.moved and self.lease_file.epoch():  # this machine's synchronizer is outdated
+                raise Fenced(f"{former.name} has led the run meanwhile")
+        for log in self.logs:
+            await log.restore()
+        host, port = listener.getsockname()[:2]
+        host = socket.gethostname() if host in LOOPBACK else host
+        note = LeaderNote(name, host, port, self.secret, token_digest(token, self.secret))
+        await self.journal.store.put_note(self.journal.epoch, NOTE, msgspec.json.encode(note))
+
+    async def keep(self) -> None:
+        """Until cancelled, keep the lease file and the stored history current. Raises Fenced."""
+        loops = (self._share_lease(), self._save_regularly()) if self.journal.store.shared else ()
+        await run_until(asyncio.Event(), *loops)
+
+    async def save(self) -> None:
+        """Copy the history to the store. The journal may delete facts only after this."""
+        for log in self.logs:
+            await log.save(self.journal.epoch)
+
+    async def close(self) -> None:
+        """Release the lease, and close the journal."""
+        if self.journal.lease is not None:
+            self.lease_file.write(self.lease_file.epoch(), 0.0)
+        await self.journal.close()
+
+    async def _share_lease(self) -> None:
+        while self.journal.lease is not None:
+            self.lease_file.write(self.journal.epoch, self.journal.lease.until_s)
+            await asyncio.sleep(SHARE_S)
+
+    async def _save_regularly(self) -> None:
+        while True:
+            await self.save()
+            await asyncio.sleep(SAVE_S)

@@ -1,0 +1,212 @@
+"""`plesio run --store`: the supervisor of a machine that leads the run, waits as its standby, or has been displaced.
+
+A standby's learners train from the start. Its coordinator and its synchronizer are started, too, and wait for the lease.
+See docs/decisions/0024-run-failover.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import signal
+import socket
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from plesio.errors import Fenced, UserError
+from plesio.journal.leadership import LEASE_S
+from plesio.journal.urls import store_of
+from plesio.processes.launcher import Exit
+from plesio.training import protocol as m
+from plesio.training.core import stimuli as s
+from plesio.training.failover.coordinators import as_list
+from plesio.training.failover.leader import NAME_VARIABLE, LeaderNote
+from plesio.training.failover.lease_file import LeaseFile
+from plesio.training.launch.joiner import REACH_S
+from plesio.training.launch.process_group import HUNG_S, ManagedProcess
+from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
+from plesio.wire import channel as wire
+from plesio.wire.addresses import HostPort, stop_listening
+
+CHECK_S = 0.1
+HEAD_S = 0.5  # how often the command asks the store which machine leads
+
+
+class FailoverSupervisor(Supervisor):
+    """Owns this machine's processes of a run whose journal is in a database. `leader`: makes this machine a standby."""
+
+    def __init__(
+        self, plan: Plan, show: Callable[[m.Status], None], say: Callable[[str], None], leader: LeaderNote | None
+    ) -> None:
+        super().__init__(plan, show, say)
+        self.leader = leader
+        self.name = f"{socket.gethostname()}, pid {os.getpid()}, id {secrets.token_hex(3)}"
+        self.lease_file = LeaseFile(plan.run_dir)
+        self.store = store_of(plan.run_dir)
+        self.standbys: tuple[HostPort, ...] = ()
+        self.displaced = False
+        self.reports = False
+        self.gathers = leader is None
+        self._stops_run = False  # whether the standbys must end with this command, and not take over
+
+    def may_upload(self) -> bool:
+        return self.reports or self.lease_file.is_held()
+
+    def leads(self) -> bool:
+        return not self.displaced and self.lease_file.epoch() > 0
+
+    async def run(self) -> None:
+        self.lease_file.create()
+        await self.store.open()
+        try:
+            self.spawn(self._watch_store((await self.store.head()).epoch))
+            await super().run()
+        finally:
+            await self.store.close()
+
+    def on_signal(self, signum: int) -> None:
+        self._stops_run |= signum == signal.SIGINT
+        super().on_signal(signum)
+
+    async def _start_all(self) -> None:
+        for listener in self.sockets.values():
+            stop_listening(listener)
+        await super()._start_all()
+
+    def environment(self, child: ManagedProcess, coordinator: HostPort) -> dict[str, str]:
+        if not child.learner:  # a synchronizer obeys only the coordinator of its own machine
+            return super().environment(child, coordinator) | {NAME_VARIABLE: self.name}
+        others = [(self.leader.host, self.leader.port)] if self.leader is not None and not self.leads() else []
+        if others and self.coordinators is not None:
+            others = [self.coordinators.address()]
+        return super().environment(child, as_list([*others, coordinator]))
+
+    # -- the standby
+
+    async def connect(self) -> None:
+        if self.leader is not None:
+            self.role = "standby"
+            waiting = self.spawn(self.stay_connected(self.leader.host, self.leader.port, self.leader.secret))
+            await self._wait_to_lead(f"{self.leader.host}:{self.leader.port}")
+            waiting.cancel()
+            self.role, self.channel, self.standbys = "launcher", None, ()
+            self.say("this machine has taken over the run")
+        await super().connect()
+
+    async def _wait_to_lead(self, where: str) -> None:
+        waited_s = 0.0
+        while not self.leads():
+            await asyncio.sleep(CHECK_S)
+            waited_s += CHECK_S
+            if self.status is None and waited_s > REACH_S:
+                raise UserError(
+                    f"this machine cannot reach the leader at {where}; check the firewall, or resume the leader with an "
+                    "address in --listen that this machine can reach"
+                )
+            if self.status is not None and self.status.stopping and not self.ending and not self.finished.is_set():
+                self.say("the leader is stopping the run; after `plesio resume`, start this standby again")
+                self.ending = True
+                self.stop_requested.set()
+
+    def _on_connected(self, channel: wire.Channel) -> None:
+        super()._on_connected(channel)
+        if channel.role == "standby" and not self.leads() and not self.ending:
+            channel.send(m.encode(m.StandbyListening(*self.sockets["coordinator"].getsockname()[:2])))
+            self.say(f"this machine is a standby for the leader on {channel.peer}")
+
+    def send(self, message: msgspec.Struct) -> None:
+        if isinstance(message, m.MAY_SEND[self.role]):
+            super().send(message)
+
+    # -- the leader
+
+    def on_standbys(self, channel: wire.Channel, message: m.Standbys) -> None:
+        if channel.role == "standby":
+            super().on_standbys(channel, message)
+        elif self.standbys != message.addresses and not self.ending and not self.finished.is_set():
+            self.standbys = message.addresses
+            self.say("standbys of this run: " + (", ".join(f"{host}:{port}" for host, port in self.standbys) or "none"))
+
+    async def _conclude(self) -> None:
+        """All scripts on this machine have ended. Only the leader finishes the run, and it waits for standbys' scripts."""
+        while self.role == "standby" or (self._standby_trains() and not self.finished.is_set()):
+            await asyncio.sleep(CHECK_S)
+        self._stops_run = True
+        await super()._conclude()
+
+    def _standby_trains(self) -> bool:
+        rows = self.status.learners if self.status is not None else ()
+        active = (x.name for x in rows if x.state not in ("gone", *HUNG_S))
+        return any(name.startswith("learner-") and name not in self.children for name in active)
+
+    async def _watch_store(self, first_epoch: int) -> None:
+        """Notice a successor even while this machine's coordinator is stopped or restarting."""
+        while not self.displaced:
+            await asyncio.sleep(HEAD_S)
+            epoch = self.lease_file.epoch()
+            if epoch or self.leader is None:
+                head = await self.store.head()
+                if head.holder != self.name and head.epoch > (epoch or first_epoch):
+                    self._step_down()
+
+    def _on_exit(self, child: ManagedProcess, ended: Exit) -> None:
+        if child.name == "coordinator" and ended.code == Fenced.exit_code:
+            self._step_down()
+        super()._on_exit(child, ended)
+
+    def _step_down(self) -> None:
+        self.displaced = True
+        self._kill_servers()
+        if not self.ending:
+            self.ending = True
+            self.give_up(Fenced("another machine has taken over the run; to train here again, add --standby to `plesio run`"))
+
+    def _kill_servers(self) -> None:
+        for name, listener in self.sockets.items():
+            self.launcher.signal(self.children[name].id, signal.SIGKILL)
+            stop_listening(listener)
+
+    # -- the end
+
+    async def shut_down(self) -> None:
+        if not self.leads():
+            await self._end_without_lead()
+        elif self.standbys and not self._stops_run and not self.finished.is_set():
+            await self._hand_over()
+        else:
+            await super().shut_down()
+            self.reports = not self.displaced and (self.finished.is_set() or await self._is_last_leader())
+
+    async def _is_last_leader(self) -> bool:
+        with contextlib.suppress(TimeoutError):
+            return (await asyncio.wait_for(self.store.head(), 5 * LEASE_S)).holder == self.name
+        self.say("the database does not answer, so this command writes no report; `plesio report` writes one")
+        return False
+
+    async def _end_without_lead(self) -> None:
+        self.ending = True
+        self._kill_servers()
+        if self.finished.is_set():
+            await self.wait_for_scripts()
+            self.say("the run is finished; its leader writes the model and the report to the run's folder")
+        await self.leave(GRACE_S)
+
+    async def _hand_over(self) -> None:
+        """Commit the work of this machine's learners. Then release the lease, so that a standby continues the run."""
+        self.say("committing finished work, then handing the run over to a standby")
+        await self.leave(GRACE_S)
+        before, goal, until_s = self.status, None, time.monotonic() + DRAIN_S
+        while time.monotonic() < until_s and not self.stop_requested.is_set() and not self.finished.is_set():
+            self.send(s.Drain())
+            await asyncio.sleep(CHECK_S)
+            if (now := self.status) is not None and now is not before and now.committed is not None:
+                goal = goal or now.version
+                if goal is None or now.committed >= goal:
+                    break
+        for name in ("synchronizer", "coordinator"):
+            await self.stop([self.children[name]], GRACE_S / 2)
+        self.reports = self.finished.is_set()  # the standbys of a finished run do not take over
