@@ -220,7 +220,7 @@ def log(
     """
     folder, remote = Path(where), "://" in where
     if not remote:
-        check_folder(folder, "a run's folder or a pool's", "journal.db", "events.jsonl")
+        check_folder(folder, "a run's folder or a pool's", "journal.db", "events.jsonl", "store")
     if remote or (folder / "events.jsonl").exists():
         if task or at:
             raise typer.BadParameter("--task and --at only work for the folder of a pool")
