@@ -99,7 +99,7 @@ fuzz: setup
 # on after the last finished seed or script; `rm -r build/acceptance` starts over
 acceptance: setup
 	@failed=; $(BIN)/python benchmarks/bench_scripts.py --missing --out build/acceptance/scripts.json || failed=" scripts"; \
-	for scenario in runs tasks messages locks pool-failover all followers wire packets; do \
+	for scenario in runs tasks messages locks pool-failover run-failover all followers wire packets; do \
 	  case $$scenario in wire|packets) seeds=10;; *) seeds=20;; esac; \
 	  $(CHAOS) $$scenario --seeds $(or $(SEEDS),$$seeds) --out build/acceptance/$$scenario.json || failed="$$failed $$scenario"; \
 	done; test -z "$$failed" || { echo "failed:$$failed; see build/acceptance"; exit 1; }

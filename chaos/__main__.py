@@ -7,6 +7,7 @@ from functools import partial
 from chaos import all_together, driver, followers, fuzz_packets, fuzz_wire, fuzzing, locks, messages, runs, tasks
 from chaos.driver import Scenario, one_row
 from chaos.standby import pool as standby_pool
+from chaos.standby import runs as standby_runs
 from chaos.standby.sites import recovery_totals
 
 POOL = f"{tasks.TASKS} tasks, or {messages.MESSAGES} messages, under seeded kills of real processes"
@@ -25,6 +26,10 @@ SCENARIOS = {
     "pool-failover": Scenario(
         help=standby_pool.__doc__, what="a pool under load that loses its leader and its database's primary",
         run=one_row(standby_pool.run), totals=recovery_totals,
+    ),
+    "run-failover": Scenario(
+        help=standby_runs.__doc__, what="a training run that loses its leader and its database's primary",
+        run=one_row(standby_runs.run), totals=recovery_totals,
     ),
     "all": Scenario(
         help=all_together.__doc__, what="one pool that does everything at once, with kills", run=one_row(all_together.run)

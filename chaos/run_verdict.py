@@ -11,7 +11,7 @@ from chaos.injector import InjectionRecord
 from plesio.core.shared_facts import Fact
 from plesio.errors import PlesioError
 from plesio.journal.journal import Journal
-from plesio.journal.urls import store_of
+from plesio.journal.urls import store_of, url_of
 from plesio.sim.training.reference import RunReference
 from plesio.training.core import facts as f
 from plesio.training.core.state import RUN, DurableRun
@@ -55,7 +55,7 @@ def ledger_problems(batches: Batches, folded: DurableRun | None = None) -> list[
 
 def problems(run_dir: Path) -> list[str]:
     """Describe what is wrong in the folder of a finished run."""
-    if not (run_dir / "journal.db").exists():
+    if not (run_dir / "journal.db").exists() and not url_of(run_dir):
         return ["the run left no journal"]
     events = read_events(run_dir)
     batches = batches_of(events)

@@ -18,6 +18,7 @@ import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from chaos import run_verdict
 from chaos.driver import Row
@@ -51,7 +52,7 @@ class RunWithStandby:
     def start(self, letter: str) -> None:
         name, standby = f"{letter}-{len(self.copies)}", bool(self.copies)
         self.copies[name] = self.sites.folder / letter / name / ("run" + "-standby" * standby)
-        options = f"--learners 1 --strategy {self.strategy} --listen {self.sites.machines.address(letter)}:{PORT}"
+        options = f"--learners 1 --strategy {self.strategy} --listen 0.0.0.0:{PORT}"
         self.sites.start(
             name, letter, "plesio", "run", *options.split(), *["--standby"] * standby, "--runs", name,
             "--dir", str(self.shared), "--token-file", str(self.token), SCRIPT, str(self.pace),
@@ -87,13 +88,13 @@ class RunWithStandby:
     def has_joined(self, learner: str) -> bool:
         return any(event["name"] == learner for event in self.events("MemberJoined"))
 
-    def wait(self, condition: Callable[[], object], what: str) -> None:
+    def wait(self, condition: Callable[[], object], what: str) -> Any:
         def holds() -> object:
             time.sleep(0.2)
             assert self.running(), f"all commands have ended before this happened: {what}"
             return condition()
 
-        wait_for(holds, what, WAIT_S)
+        return wait_for(holds, what, WAIT_S)
 
     def has_standby(self) -> bool:
         """Start a standby if there is none. On a busy machine, a standby may also take over without a fault."""
@@ -136,13 +137,11 @@ class RunWithStandby:
         """Wait until the leader has closed a new round and merged it. Return the time of the merge."""
 
         def merges() -> list[Event]:
-            elected = [e["unix_s"] for e in self.events("LeaderElected") if e["epoch"] >= int(self.leader()[2:]) + 1]
-            closed = self.events("RoundClosed", max(after_unix_s, elected[-1])) if elected else []
+            elected = self.events("LeaderElected")[int(self.leader()[2:]) :]  # its own election may be missing so far
+            closed = elected and self.events("RoundClosed", max(after_unix_s, elected[-1]["unix_s"]))
             return closed and self.events("VersionMerged", closed[0]["unix_s"])
 
-        found: list[Event] = []
-        self.wait(lambda: found.extend(merges()) or found, "a new version is merged")  # type: ignore[func-returns-value]
-        return float(found[0]["unix_s"])
+        return float(self.wait(merges, "a new version is merged")[0]["unix_s"])
 
     def finish(self, joins: bool) -> None:
         """Wait until the third machine works with the last leader. Then let the run end."""

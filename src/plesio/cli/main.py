@@ -14,7 +14,7 @@ import typer
 from plesio import extras
 from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, tasks
 from plesio.cli import runs as pool_runs
-from plesio.cli.options import TLS_HELP, check_folder, check_local, is_loopback, read_address
+from plesio.cli.options import TLS_HELP, StoreUrl, check_folder, check_local, is_loopback, read_address
 from plesio.cli.output import say
 from plesio.cli.scripts import ScriptCommand
 from plesio.errors import PlesioError, UserError
@@ -53,9 +53,7 @@ RUN_TOKEN_HELP = "A copy of the run's token file. Needed with HOST:PORT."
 HOST_HELP = "Name or address of a machine that starts runs. Repeat for more. Default: this machine."
 NODE_HELP = "Any name for a machine that joins runs. Repeat for more. Default: one certificate for all of them."
 DIR_HELP = "Keep the run in this shared folder, or at a URL such as s3://bucket/run. Any machine can resume from it."
-STORE_HELP = "Keep the journal in PostgreSQL: postgresql://USER@HOST:5432/DATABASE. The URL may name several hosts."
 STANDBY_HELP = "Train for the run in --dir, and take it over if its machine fails. Needs --store and --token-file."
-RunStore = Annotated[Optional[str], typer.Option(help=STORE_HELP, envvar="PLESIO_STORE")]
 MODULE_HELP = "SCRIPT is a module, as for `python -m`."
 ScriptArgs = {"allow_extra_args": True, "allow_interspersed_args": False}
 Script = Annotated[
@@ -98,7 +96,7 @@ def run(
     runs: Annotated[Path, typer.Option(help="Folder that holds all runs.")] = Path("runs"),
     name: Annotated[Optional[str], typer.Option(help="Name of this run. Default: date and time.")] = None,
     folder: Annotated[Optional[str], typer.Option("--dir", help=DIR_HELP)] = None,
-    store: RunStore = None,
+    store: StoreUrl = None,
     standby: Annotated[bool, typer.Option("--standby", help=STANDBY_HELP)] = False,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
@@ -184,7 +182,7 @@ def resume(
     folder: Annotated[str, typer.Argument(help="Folder or URL of the run, e.g. runs/20261121-093000.")],
     runs: Annotated[Path, typer.Option(help="With a URL: the folder that holds the working copy.")] = Path("runs"),
     script: Annotated[Optional[str], typer.Option(help="The run's script, if it has another path now.")] = None,
-    store: RunStore = None,
+    store: StoreUrl = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,

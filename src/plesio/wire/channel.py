@@ -295,7 +295,7 @@ async def connect(
     TlsRefused when one side does not trust the other's certificate, or when only one side uses TLS.
     """
     if is_list(host):
-        leader = await asyncio.to_thread(leader_search(host, port, token, role, kind, tls).find)
+        leader = await asyncio.wrap_future(leader_search(host, port, token, role, kind, tls).find_in_thread())
         made = await connect(*leader, token, role, kind, on_message, on_close, tls)
         leave_for_successor(made, host, port, token, tls, leader)
         return made

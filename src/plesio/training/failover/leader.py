@@ -15,6 +15,7 @@ from plesio.errors import Fenced
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.store import Store
+from plesio.journal.urls import own_host, url_of
 from plesio.training.core.state import DurableRun
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import StoredLog
@@ -51,6 +52,7 @@ class RunLeader:
     """Keeps the lease, the lease file and the store's copy of the history. Owned by the coordinator's event loop."""
 
     def __init__(self, run_dir: Path, journal: Journal[Fact, DurableRun]) -> None:
+        self.run_dir = run_dir
         self.journal = journal
         self.lease_file = LeaseFile(run_dir)
         self.logs = [StoredLog(journal.store, run_dir / name) for name in HISTORY if journal.store.shared]
@@ -68,7 +70,8 @@ class RunLeader:
         for log in self.logs:
             await log.restore()
         host, port = listener.getsockname()[:2]
-        host = socket.gethostname() if host in LOOPBACK else host
+        if host in LOOPBACK:
+            host = await asyncio.to_thread(own_host, url_of(self.run_dir))
         note = LeaderNote(name, host, port, self.secret, token_digest(token, self.secret))
         await self.journal.store.put_note(self.journal.epoch, NOTE, msgspec.json.encode(note))
 

@@ -45,6 +45,11 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
         self._committed = m.Committed("")
         self._last_s = 0.0  # how long the last upload took
 
+    def wait_for_lease(self) -> int:
+        if self.owner is None:
+            self.files.sizes(FOLDER)  # loading the storage's library takes seconds, which a take-over does not have
+        return LeaseFile(self.path).wait()
+
     def begin_lineage(self, name: str, digests: dict[str, str]) -> None:
         self._upload_journal(None)  # the next owner must not use this lineage's number again
         if not name:  # nothing is committed, and a first version on this disk may not be at the URL

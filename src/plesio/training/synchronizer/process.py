@@ -28,7 +28,6 @@ from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import Versions
-from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.followers.access import TOKEN_VARIABLE
 from plesio.training.followers.messages import ROLE as FOLLOWER
 from plesio.training.followers.publisher import WeightsPublisher
@@ -376,7 +375,7 @@ def main() -> None:
         token, incarnation = os.environ.pop("PLESIO_TOKEN"), os.environ["PLESIO_INCARNATION"]
         synchronizer = Synchronizer(run_dir, token, incarnation, keep, from_environment(serves=True))
         synchronizer.folder = folder_at(run_dir, keep)
-        synchronizer.epoch = LeaseFile(run_dir).wait()  # a standby's synchronizer waits here
+        synchronizer.epoch = synchronizer.folder.wait_for_lease()  # a standby's synchronizer waits here
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         secret, follow_token = os.environ.pop(m.SECRET_VARIABLE), os.environ.pop(TOKEN_VARIABLE)

@@ -42,6 +42,10 @@ class SnapshotFolder:
         self.path = path
         self.keep = keep
 
+    def wait_for_lease(self) -> int:
+        """Block until this machine leads the run. Return its epoch; 0 if the run cannot have a standby."""
+        return 0
+
     def begin_lineage(self, name: str, digests: dict[str, str]) -> None:
         """Provide the files for `read_frozen` and `read_or_earlier`. A local folder has them already."""
 

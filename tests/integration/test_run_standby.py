@@ -1,0 +1,189 @@
+"""Training runs whose journal is in a real PostgreSQL. chaos/standby/runs.py injects the faults."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.postgres import PASSWORD, Postgres
+from chaos.run_processes import Command, EventWatcher
+from chaos.waiting import free_port, wait_for
+from plesio.clock import SystemClock
+from plesio.errors import TokenRefused
+from plesio.journal.journal import Compaction
+from plesio.journal.urls import remember_store
+from plesio.training import coordinator
+from plesio.training import protocol as m
+from plesio.training.core import stimuli as s
+from plesio.training.core.spec import RunSpec
+from plesio.training.failover.lease_file import LeaseFile
+from plesio.training.reports.events import read_events
+from plesio.training.reports.history import fold
+from plesio.training.strategies.text import parse
+from plesio.wire import channel as wire
+from plesio.wire import token_file
+from tests.integration.test_s3_folders import URL, WAIT_S, Cloud, ended
+from tests.integration.test_s3_folders import cloud as cloud
+from tests.pages import ROOT, blocks
+
+pytestmark = pytest.mark.engines
+GUIDE = "".join(blocks("docs/guides/standby.md", "sh"))
+LEADER, STANDBY = (line.removeprefix("plesio ") for line in GUIDE.splitlines() if URL in line)
+
+
+def says(command: Command, text: str) -> None:
+    wait_for(lambda: text in command.errors.read_text() or command.process.poll() is not None, text, WAIT_S)
+    assert text in command.errors.read_text()
+
+
+def pin_lease(postgres: Postgres, run: str) -> None:
+    """Let the lease last until its holder releases it, so that a busy machine causes no take-over."""
+    postgres.sql(f"UPDATE plesio_heads SET expires_s = 1e12 WHERE starts_with(name, 'run-{run}-')")
+
+
+def test_a_run_on_s3_with_tls_is_handed_over_and_shows_no_secret(
+    postgres: Postgres, cloud: Cloud, typed_in: Callable[..., Any]
+) -> None:
+    root = cloud.root
+    typed_in(root, "cert", "certs", "--host", "a")
+    options = f"--learners 1 --tls ../certs/a.pem,../certs/a-key.pem,../certs/ca.pem --token-file {root}/token"
+
+    def start(machine: str, words: str) -> Command:
+        words = words.replace("0.0.0.0:7700", f"127.0.0.1:{free_port()}").replace("--token-file token", options)
+        return cloud.command(machine, words, hold=True, PLESIO_STORE=postgres.url)
+
+    leader = start("a", LEADER)
+    events = cloud.wait_for_commit("a", leader)
+    pin_lease(postgres, "first")
+    standby = start("b", STANDBY)
+    says(leader, "standbys of this run: 127.0.0.1")
+    for pid in set(standby.processes()) - {standby.process.pid}:
+        assert PASSWORD.encode() not in Path(f"/proc/{pid}/environ").read_bytes() + Path(f"/proc/{pid}/cmdline").read_bytes()
+    leader.process.terminate()
+    assert "handing the run over" in ended(leader, 0)
+    (root / "b/hold").unlink()
+    assert "has taken over the run" in ended(standby, 0)
+    cloud.check_result(events)
+    assert json.loads(cloud.fs.cat(f"{URL}/summary.json"))["learners"][0]["busy_s"] > 0, "the metrics of learner-0 are kept"
+    note = postgres.sql("SELECT blob FROM plesio_notes WHERE key = 'leader' AND starts_with(name, 'run-first-')")
+    assert isinstance(note, bytes) and token_file.read(root / "token").encode() not in note
+    local = [path.read_bytes() for path in root.rglob("*") if path.is_file() and path.name != "store"]
+    for content in (*local, *map(cloud.fs.cat, cloud.fs.find(URL))):
+        assert PASSWORD.encode() not in content and json.loads(note)["secret"].encode() not in content
+
+
+def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
+    postgres: Postgres, tmp_path: Path, typed_in: Callable[..., Any], request: pytest.FixtureRequest
+) -> None:
+    def start(name: str, words: str) -> Command:
+        command = Command(f"{name}-{free_port()}", words.split(), tmp_path, {})
+        request.addfinalizer(command.kill_all)
+        return command
+
+    (tmp_path / "hold").touch()
+    options = f"--store {postgres.url} --dir shared/two --token-file token --learners 1 {ROOT}/tests/scripts/held.py"
+    leader, events = start("leader", f"run {options}"), EventWatcher(tmp_path / "runs/two")
+    wait_for(lambda: events.of("VersionCommitted"), "the first commit", WAIT_S)
+    shutil.copytree(tmp_path / "shared", tmp_path / "copy", ignore=shutil.ignore_patterns("snapshot-*", "*.tmp"))
+    token_file.read_or_create(tmp_path / "other")
+    for right, wrong, message in [
+        ("shared/two", "copy/two", "cannot see the leader's snapshot"), ("shared/two", "empty/two", "sees no run"),
+        ("-file token", "-file other", "does not contain the run's token"), ("--dir shared/two", "", "--standby needs"),
+        (postgres.url, f"{postgres.url}?journal=none", "has no journal of the run"),
+    ]:  # fmt: skip
+        assert message in typed_in(tmp_path, "run", "--standby", *options.replace(right, wrong).split(), code=2)
+    assert "name the same database" in typed_in(tmp_path, "resume", "shared/two", "--runs", "c", code=2)
+    pin_lease(postgres, "two")
+    resume = f"resume shared/two --runs c --store {postgres.url}"
+    assert "is still running" in typed_in(tmp_path, *resume.split(), code=2)
+
+    standby = start("standby", f"run --standby {options}")
+    wait_for(lambda: len({event["name"] for event in events.of("MemberJoined")}) == 2, "the standby trains", WAIT_S)
+    says(leader, "standbys of this run")
+    os.kill(leader.wait_for_process("coordinator"), signal.SIGKILL)
+    wait_for(lambda: len(events.of("LeaderElected")) == 2, "the leader's coordinator is back", WAIT_S)
+    pin_lease(postgres, "two")
+    wait_for(lambda: standby.errors.read_text().count("is a standby") > 1, "the standby is connected again", WAIT_S)
+    wait_for(lambda: events.of("VersionMerged", "", events.of("LeaderElected")[1]["unix_s"] + 2), "a merge", WAIT_S)
+    leader.process.send_signal(signal.SIGINT)
+    assert "the run is stopped" in ended(leader, 0) and "the leader is stopping the run" in ended(standby, 0)
+    (tmp_path / "hold").unlink()
+    ended(start("resume", resume), 0)
+    units = json.loads((tmp_path / "shared/two/summary.json").read_text())["units"]
+    assert [units[key] for key in ("applied", "lost", "duplicated")] == [600, 0, 0]
+    assert "is finished" in typed_in(tmp_path, "run", "--standby", *options.split(), code=2)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(WAIT_S):
+        while not condition():
+            await asyncio.sleep(0.02)
+
+
+@contextlib.asynccontextmanager
+async def leading(postgres: Postgres, folder: Path) -> AsyncIterator[tuple[coordinator.RunCoordinator, int]]:
+    """Run a coordinator in a new folder. Yield it and its port."""
+    folder.mkdir()
+    remember_store(folder, postgres.url, folder.parent.name)
+    LeaseFile(folder).create()
+    leader = coordinator.RunCoordinator(folder, RunSpec(run="r", learners=1, schedule=parse("sync")), "t", SystemClock())
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        task = asyncio.create_task(leader.run(listener, "own", folder.name))
+        try:
+            await until(lambda: LeaseFile(folder).is_held() or task.done())
+            yield leader, listener.getsockname()[1]
+        finally:
+            leader.stopping.set()
+            await task
+
+
+@pytest.mark.parametrize("thin_bytes", [1 << 20, 2000])
+def test_a_successor_has_the_events_that_the_journal_has_deleted(
+    postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, thin_bytes: int
+) -> None:
+    monkeypatch.setattr(coordinator, "COMPACTION", Compaction(batches=7))
+
+    async def check() -> None:
+        async with leading(postgres, tmp_path / "a") as (first, _):
+            first.events.thin_bytes = first.events.thin_at_bytes = thin_bytes
+            for n in range(30):
+                first.inbox.put_nowait(s.Join(f"m{n}", "x", "model", 1))
+                await until(lambda seq=n + 2: first.events.written == seq)  # type: ignore[misc]
+        async with leading(postgres, tmp_path / "b") as (second, _):
+            assert len(await second.journal.since(0)) < 7
+
+    asyncio.run(check())
+    history = fold(read_events(tmp_path / "b"))
+    assert (len(history.joins), history.coordinator_starts, history.left_out > 0) == (30, 2, thin_bytes == 2000)
+
+
+def test_only_the_secret_in_the_database_makes_a_standby(postgres: Postgres, tmp_path: Path) -> None:
+    async def check() -> None:
+        async with leading(postgres, tmp_path / "a") as (leader, port):
+
+            async def send(token: str, role: str, message: Any) -> wire.Channel:
+                channel = await wire.connect("127.0.0.1", port, token, role, "control", lambda *_: None, lambda *_: None)
+                channel.send(m.encode(message))
+                return channel
+
+            secret, offer = leader.leader.secret, m.StandbyListening("10.0.0.9", 7700)
+            for token, role in (("t", "standby"), (secret, "launcher"), (secret, "synchronizer"), (secret, "learner")):
+                with pytest.raises(TokenRefused):
+                    await send(token, role, offer)
+            for attempt in (("t", "joiner", offer), ("t", "learner", offer), (secret, "standby", m.Stopping())):
+                await asyncio.wait_for((await send(*attempt)).wait_closed(), WAIT_S)
+            assert not leader.standbys and not leader.board.stopping
+            with contextlib.closing(await send(secret, "standby", offer)):
+                await until(lambda: list(leader.standbys.values()) == [("10.0.0.9", 7700)])
+
+    asyncio.run(check())

@@ -1,0 +1,86 @@
+"""The parts of a take-over that need no database: the stored history, the lease file, and the end of lost learners."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from plesio.errors import Fenced
+from plesio.journal.memory import MemoryStore
+from plesio.records import Version
+from plesio.training.core import facts as f
+from plesio.training.core import stimuli as s
+from plesio.training.failover.lease_file import LeaseFile
+from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
+from plesio.training.remote.uploads import RemoteSnapshots
+from plesio.training.remote.working_copy import Origin
+from plesio.training.reports.files import append, replace
+from plesio.training.synchronizer import snapshots
+from tests.unit.training.test_core_defences import A, B, Pair
+
+
+def test_the_store_has_every_complete_line_of_a_file_that_grows_and_is_thinned(tmp_path: Path) -> None:
+    path, copy = tmp_path / "events.jsonl", tmp_path / "standby/events.jsonl"
+    copy.parent.mkdir()
+
+    async def check() -> None:
+        store = MemoryStore()
+        epoch, log = await store.elect("a", 0), StoredLog(store, path)
+        changes = [(append, b"1\n"), (append, b"2\nhal"), (append, b"f\n"), (append, b"3\n" * TAIL_BYTES), (append, b"4\n")]
+        for change, data in (*changes, (replace, b"thinned\n"), (append, b"5\n")):
+            change(path, data)
+            await log.save(epoch)
+            await StoredLog(store, copy).restore()
+            assert copy.read_bytes() == path.read_bytes().removesuffix(b"hal")
+        await store.elect("b", 0)
+        append(path, b"6\n")
+        with pytest.raises(Fenced):
+            await log.save(epoch)
+
+    asyncio.run(check())
+
+
+def test_a_synchronizer_without_the_lease_neither_writes_nor_deletes(tmp_path: Path) -> None:
+    shared, lease = tmp_path / "shared", LeaseFile(tmp_path)
+    folder = RemoteSnapshots(tmp_path, snapshots.DEFAULT, Origin(f"file://{shared}"))
+    folder.files.write("old", b"")
+    lease.create()
+    lease.write(1, 1.0)
+    written = s.SnapshotWritten("y", Version(1, 1), "snapshot-1-1.safetensors", snapshots.digest(b"x"))
+    calls = [(folder.save, written, b"x"), (folder.write_result, "model.safetensors", b"x"), (folder.files.delete, "old")]
+    threads = [threading.Thread(target=call, args=args, daemon=True) for call, *args in calls]
+    for thread in threads:
+        thread.start()
+        thread.join(0.15)
+    assert [path.name for path in shared.iterdir()] == ["old"]
+    lease.write(1, math.inf)
+    for thread in threads:
+        thread.join(60)
+    assert {path.name for path in shared.iterdir()} == {"snapshots", "model.safetensors"}
+
+
+@pytest.mark.parametrize(("moved", "seconds", "ends"), [(True, 3, True), (False, 3, False), (False, 11, True)])
+def test_a_learner_of_a_lost_machine_is_ended_and_another_one_saves(moved: bool, seconds: int, ends: bool) -> None:
+    run = Pair("localsgd")
+    run.push(A)
+    run.push(B)
+    run.give(s.AllowStandbys(moved))
+    for _ in range(4 * seconds):
+        run.now_s += 0.25
+        run.give(s.Beat(B, 1, "x"))
+    assert [fact.name for fact in run.of(f.MemberEnded)] == [A] * ends
+    assert run.state.durable.first == (B if ends else A)
+
+
+def test_a_learner_can_look_for_the_leader_after_the_end_of_its_script() -> None:
+    program = (
+        "import asyncio, atexit, concurrent.futures.thread; from plesio.wire.channel import connect\n"
+        "atexit.register(asyncio.run, connect('127.0.0.1:1,127.0.0.1', 2, 't', 'learner', 'control', print, print))"
+    )
+    assert "none leads" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
