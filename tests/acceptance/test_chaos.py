@@ -10,6 +10,7 @@ from chaos import all_together, followers, locks, messages, runs, tasks, trainin
 from chaos.driver import Row
 from chaos.schedules import KINDS, schedule
 from chaos.standby import pool as standby_pool
+from chaos.standby import runs as standby_runs
 
 RUNS = range(4)
 
@@ -56,6 +57,13 @@ def test_the_histories_of_locks_counters_events_and_barriers_are_linearizable(se
 @pytest.mark.parametrize("seed", range(2))
 def test_followers_go_on_and_catch_up_whatever_dies(seed: int, tmp_path: Path) -> None:
     assert followers.run(seed, tmp_path)["problems"] == []
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize("seed", range(2))
+def test_a_run_survives_the_loss_of_its_leader_and_of_its_database(seed: int, tmp_path: Path) -> None:
+    row = standby_runs.run(seed, tmp_path)
+    assert len(row["recoveries"]) == 4 and not row["problems"], row
 
 
 @pytest.mark.engines

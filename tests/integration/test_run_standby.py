@@ -114,7 +114,7 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     wait_for(lambda: len(events.of("LeaderElected")) == 2, "the leader's coordinator is back", WAIT_S)
     pin_lease(postgres, "two")
     wait_for(lambda: standby.errors.read_text().count("is a standby") > 1, "the standby is connected again", WAIT_S)
-    wait_for(lambda: events.of("VersionMerged", "", events.of("LeaderElected")[1]["unix_s"] + 2), "a merge", WAIT_S)
+    wait_for(lambda: events.of("VersionMerged", "", events.of("LeaderElected")[1]["unix_s"]), "a merge", WAIT_S)
     leader.process.send_signal(signal.SIGINT)
     assert "the run is stopped" in ended(leader, 0) and "the leader is stopping the run" in ended(standby, 0)
     (tmp_path / "hold").unlink()

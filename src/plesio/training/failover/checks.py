@@ -8,7 +8,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-from plesio.errors import UserError
+from plesio.errors import Fenced, UserError
 from plesio.journal.journal import Journal
 from plesio.journal.leadership import LEASE_S
 from plesio.journal.store import Store
@@ -38,14 +38,13 @@ async def check_resume(url: str, spec: RunSpec, has_snapshots: bool, say: Say) -
     """Raise PlesioError unless the database has this run, and the run is stopped."""
     async with _opened(url, spec, say) as store:
         await _load(store, url, spec, has_snapshots)
-        before = await store.head()
-        if before.expires_s:  # the last leader has not released its lease
-            await asyncio.sleep(LEASE_S)
-            if (await store.head()).expires_s not in (0.0, before.expires_s):
-                raise UserError(
-                    f"the run is still running ({before.holder}); stop it there, or start a standby for it with "
-                    "`plesio run --standby`"
-                )
+        for pause_s in (0.0, 1.5 * LEASE_S):  # a leader that was killed has not released its lease
+            await asyncio.sleep(pause_s)
+            with contextlib.suppress(Fenced):  # only an election compares the lease with the store's clock
+                await store.elect("plesio resume", 0.001)
+                return
+        holder = (await store.head()).holder
+        raise UserError(f"the run is still running ({holder}); stop it there, or use `plesio run --standby`")
 
 
 async def check_standby(url: str, spec: RunSpec, files: RemoteFiles, token: str, say: Say) -> LeaderNote:

@@ -117,6 +117,8 @@ class FailoverSupervisor(Supervisor):
         if channel.role == "standby" and not self.leads() and not self.ending:
             channel.send(m.encode(m.StandbyListening(*self.sockets["coordinator"].getsockname()[:2])))
             self.say(f"this machine is a standby for the leader on {channel.peer}")
+        elif self._stops_run and self.ending and not self.finished.is_set():
+            self.send(m.Stopping())  # a restarted coordinator must know it, or a standby would continue the run
 
     def send(self, message: msgspec.Struct) -> None:
         if isinstance(message, m.MAY_SEND[self.role]):
@@ -163,7 +165,7 @@ class FailoverSupervisor(Supervisor):
         self._kill_servers()
         if not self.ending:
             self.ending = True
-            self.give_up(Fenced("another machine has taken over the run; to train here again, add --standby to `plesio run`"))
+            self.give_up(Fenced("another machine has taken over the run; to train here again, use `plesio run --standby`"))
 
     def _kill_servers(self) -> None:
         for name, listener in self.sockets.items():
