@@ -16,6 +16,7 @@ import msgspec
 from plesio.errors import StoreError
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
+from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.remote import journal_copies, owners
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.working_copy import NOTICES, Origin, origin_of
@@ -39,9 +40,15 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
     def __init__(self, path: Path, keep: snapshots.Keep, origin: Origin) -> None:
         super().__init__(path, keep)
         self.files = RemoteFiles(origin.url, self._say, PATIENCE_S)
+        self.files.before_change = LeaseFile(path).wait  # a displaced synchronizer waits until its command kills it
         self.owner = origin.owner
         self._committed = m.Committed("")
         self._last_s = 0.0  # how long the last upload took
+
+    def wait_for_lease(self) -> int:
+        if self.owner is None:
+            self.files.sizes(FOLDER)  # loading the storage's library takes seconds, which a take-over does not have
+        return LeaseFile(self.path).wait()
 
     def begin_lineage(self, name: str, digests: dict[str, str]) -> None:
         self._upload_journal(None)  # the next owner must not use this lineage's number again
