@@ -15,6 +15,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
+from chaos.postgres import Postgres
 from chaos.run_processes import Command, EventWatcher
 from chaos.waiting import free_port, wait_for
 from plesio.training.reports.events import parse_all
@@ -125,3 +126,15 @@ def test_a_storage_that_cannot_be_used_is_explained_before_anything_starts(cloud
     assert "check the credentials" in ended(cloud.command("a", RUN), 1)
     assert "check that the server runs" in ended(down, 1)
     assert not (cloud.root / "a/runs").exists()
+
+
+def test_a_killed_run_with_its_journal_in_postgres_resumes_on_another_machine(cloud: Cloud, postgres: Postgres) -> None:
+    first = cloud.command("a", RUN, hold=True, PLESIO_STORE=postgres.url)
+    events = cloud.wait_for_commit("a", first)
+    first.kill_all()
+    assert not events.of("RunFinished")
+    shutil.rmtree(cloud.root / "a")
+    assert "was started with --store" in ended(cloud.command("b", RESUME), 2)
+    ended(cloud.command("b", RESUME, PLESIO_STORE=postgres.url), 0)
+    cloud.check_result(events)
+    assert not [name for name, data in cloud.fs.cat(cloud.fs.find(URL)).items() if postgres.url.encode() in data]
