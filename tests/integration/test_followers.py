@@ -291,6 +291,9 @@ def test_another_model_is_refused_with_names_and_left_unchanged(start: Start) ->
 def test_a_missing_run_or_token_is_explained(start: Start, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="contains no run"):
         plesio.follow(tmp_path / "typo", timeout_s=0)
+    for wrong in ("http://trainer:7700", __file__):
+        with pytest.raises(UserError, match="name the run's folder, or its address"):
+            plesio.follow(wrong, timeout_s=0)
     with pytest.raises(UserError, match="requires a token"):
         plesio.follow("trainer:7700")
     with pytest.raises(UserError, match="no weights of 127.0.0.1:1 arrived"):

@@ -52,6 +52,8 @@ class FollowedRun:
     def __init__(self, name: str, token: str, tls: str | None) -> None:
         host, _, port = name.rpartition(":")
         remote = bool(host) and port.isdigit() and int(port) < 65535 and "/" not in name
+        if name.startswith(("http://", "https://", "tcp://")) or Path(name).is_file():
+            raise UserError(f"{name} cannot be followed; name the run's folder, or its address as HOST:PORT")
         if is_shared(name):
             raise UserError("a run cannot be followed at its --dir; name its HOST:PORT, or its working copy on its machine")
         self.name = name

@@ -120,7 +120,7 @@ class Downloader(threading.Thread):
             self._say("the run has closed the connection")
         except (OSError, WireError, AccessRefused) as error:
             if self.followed.folder is None and isinstance(error, AccessRefused):  # a folder's address can be outdated
-                advice = f"use the file {TOKEN_FILE} from the folder of the run that listens there now"
+                advice = f"give token_file= or --token-file the file {TOKEN_FILE} of the run that listens there now"
                 refused = TokenRefused(f"the run at {self.followed.name} refused the token; {advice}")
                 raise (refused if isinstance(error, TokenRefused) else error) from None
             self._say(f"the run does not answer ({str(error) or 'timeout'})")
