@@ -24,6 +24,7 @@ from chaos import run_verdict
 from chaos.driver import Row
 from chaos.postgres import PASSWORD
 from chaos.processes import descendants, log_file, send_signal
+from chaos.run_processes import EventWatcher
 from chaos.standby.sites import Sites, fault_order, recovery, seed_main, with_namespaces
 from chaos.waiting import wait_for
 from plesio.errors import Fenced
@@ -47,6 +48,7 @@ class RunWithStandby:
         self.strategy = STRATEGIES[seed % len(STRATEGIES)]
         self.shared, self.pace, self.token = (sites.folder / name for name in ("shared/run", "pace", "token"))
         self.copies: dict[str, Path] = {}  # command -> its working copy
+        self.watchers: dict[str, EventWatcher] = {}
         self.killed: set[str] = set()
 
     def start(self, letter: str) -> None:
@@ -83,7 +85,8 @@ class RunWithStandby:
         return max(self.copies, key=lambda name: ((self.copies[name] / "events.jsonl").exists(), int(name[2:])))
 
     def events(self, kind: str, after_unix_s: float = 0.0) -> list[Event]:
-        return [e for e in read_events(self.copies[self.leader()]) if e["type"] == kind and e["unix_s"] > after_unix_s]
+        name = self.leader()
+        return self.watchers.setdefault(name, EventWatcher(self.copies[name])).of(kind, after_unix_s=after_unix_s)
 
     def has_joined(self, learner: str) -> bool:
         return any(event["name"] == learner for event in self.events("MemberJoined"))
@@ -139,7 +142,8 @@ class RunWithStandby:
         def merges() -> list[Event]:
             elected = self.events("LeaderElected")[int(self.leader()[2:]) :]  # its own election may be missing so far
             closed = elected and self.events("RoundClosed", max(after_unix_s, elected[-1]["unix_s"]))
-            return closed and self.events("VersionMerged", closed[0]["unix_s"])
+            versions = [event["version"] for event in closed]
+            return [event for event in self.events("VersionMerged") if event["version"] in versions]
 
         return float(self.wait(merges, "a new version is merged")[0]["unix_s"])
 
