@@ -10,7 +10,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 PASSWORD = "secret-of-the-database"
@@ -100,6 +100,25 @@ class Postgres:
                     os.kill(int(stat.parent.name), number)
         server.send_signal(number)
 
+    @contextlib.contextmanager
+    def stalled(self) -> Iterator[None]:
+        """Let the commits of a single server wait for a synchronous standby that does not exist. Reads still work."""
+        import psycopg
+
+        self.sql("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        self.sql("SELECT pg_reload_conf()")
+        try:
+            with psycopg.connect(self.local_url, autocommit=True) as probe:  # the setting takes effect after a moment
+                write = b"PERFORM pg_logical_emit_message(true, '', ''), pg_sleep(0.02); COMMIT;"
+                probe.pgconn.send_query(b"DO $$ BEGIN LOOP %s END LOOP; END $$" % write)
+                waits = f"FROM pg_stat_activity WHERE pid = {probe.info.backend_pid} AND wait_event = 'SyncRep'"
+                self._wait_for(f"SELECT pg_terminate_backend(pid) {waits}", self.primary)
+                probe.close()
+            yield
+        finally:
+            self.sql("ALTER SYSTEM RESET synchronous_standby_names")
+            self.sql("SELECT pg_reload_conf()")
+
     def kill_primary(self) -> None:
         """Kill all processes of the primary."""
         segment = (self.folder / str(self.primary) / "postmaster.pid").read_text().splitlines()[6].split()[1]
@@ -126,7 +145,7 @@ class Postgres:
         (self.folder / "0" / "pg_hba.conf").write_text(access)
         if len(self.ports) > 1:
             self._run("sh", "-c", "cp -r 0 1 && touch 1/standby.signal")
-        self._start(f"--synchronous_standby_names={'*' * self._synchronous}")
+        self._start(*["--synchronous_standby_names=*"] * self._synchronous)
         if len(self.ports) > 1:
             self._start(f"--primary_conninfo=host={self.folder} port={self.ports[0]} user=plesio")
             self._wait_for("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'", 0)
@@ -136,9 +155,9 @@ class Postgres:
         done = subprocess.run([*self._prefix, *words], cwd=self.folder, capture_output=True, text=True, timeout=START_S)
         assert done.returncode == 0, done.stderr
 
-    def _start(self, option: str) -> None:
+    def _start(self, *more: str) -> None:
         index = len(self.servers)
-        words = ["setpriv", "--pdeathsig=QUIT", program("postgres"), "-D", str(index), "-p", str(self.ports[index]), option]
+        words = ["setpriv", "--pdeathsig=QUIT", program("postgres"), "-D", str(index), "-p", str(self.ports[index]), *more]
         with (self.folder / f"{index}.log").open("w") as log:
             self.servers.append(subprocess.Popen([*self._prefix, *words], cwd=self.folder, stdout=log, stderr=log))
         self._wait_for("SELECT 1", index)

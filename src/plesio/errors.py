@@ -32,6 +32,8 @@ class ModelMismatch(UserError):
 class AccessRefused(UserError):
     """The other side refused the connection; check the address, the token and the TLS settings."""
 
+    partial = False  # whether other addresses of a list did not answer, so that one of them may still accept this peer
+
 
 class TokenRefused(AccessRefused):
     """The coordinator refused the token; use the token of this run or pool."""
@@ -85,6 +87,12 @@ class Fenced(StoreError):
     """This coordinator may not write to the journal, because another coordinator is the leader."""
 
     exit_code = 75  # the coordinator was displaced; its run or pool has not failed
+
+
+class JournalRewound(Fenced):
+    """The database has lost writes that it had acknowledged; give it a synchronous standby."""
+
+    exit_code = 76
 
 
 class TaskFailed(PlesioError):

@@ -77,3 +77,65 @@ def test_the_journal_of_another_version_is_refused(postgres: Postgres) -> None:
                 await opened(stack, postgres.url, "old")
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("write", ["renew", "append", "note"])
+def test_an_election_fails_if_it_has_waited_for_a_write_of_the_leader(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, write: str
+) -> None:
+    monkeypatch.setattr("plesio.journal.postgres.GRACE_S", 1000.0, raising=False)
+
+    async def until(question: str) -> None:
+        await asyncio.to_thread(wait_for, lambda: postgres.sql(question), question)
+
+    async def scenario() -> None:
+        async with AsyncExitStack() as stack:
+            leader, standby = [await opened(stack, postgres.url, f"stall-{write}") for _ in "ab"]
+            await leader.elect("a", 1, 0)  # this lease expired in 1970
+            with postgres.stalled():
+                writing = asyncio.create_task(
+                    leader.renew(1, 1e-6) if write == "renew"
+                    else leader.append(1, 0, b"") if write == "append" else leader.put_note(1, "key", b"")
+                )  # fmt: skip
+                await until(f"SELECT count(*) {WAITING} AND application_name = 'plesio'")
+                electing = asyncio.create_task(standby.elect("b", 2))
+                await until("SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'SET epoch'")
+            await writing
+            with pytest.raises(Fenced, match="from renewing"):
+                await electing
+            await leader.renew(1, 0)
+            assert await standby.elect("b", 2) == 2, "a released lease needs no grace"
+
+    asyncio.run(scenario())
+
+
+def test_a_standby_that_has_lost_its_connection_gives_the_leader_a_grace(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("plesio.journal.postgres.GRACE_S", 1000.0, raising=False)
+
+    async def scenario() -> None:
+        async with AsyncExitStack() as stack:
+            store = await opened(stack, f"{postgres.url}?application_name=grace", "grace")
+            await store.elect("a", 1, 0)
+            postgres.sql("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'grace'")
+            with pytest.raises(Fenced, match="from renewing"):
+                await store.elect("b", 2)
+            assert await store.elect("a", 2) == 2
+
+    asyncio.run(scenario())
+
+
+def test_a_leader_whose_election_was_lost_cannot_write_with_the_epoch_of_another(postgres: Postgres) -> None:
+    async def scenario() -> None:
+        async with AsyncExitStack() as stack:
+            old, new = [await opened(stack, postgres.url, "twice") for _ in "ab"]
+            assert await old.elect("a", 0) == 1
+            postgres.sql("DELETE FROM plesio_heads WHERE name = 'twice'")
+            assert await new.elect("b", 0) == 1
+            writes = (old.renew(1, 9), old.append(1, 0, b""), old.put_note(1, "key", b""), old.put_snapshot(1, 0, b""))
+            for end in await asyncio.gather(*writes, return_exceptions=True):
+                assert isinstance(end, Fenced) and "lost the election" in str(end)
+            assert await new.append(1, 0, b"") == 1
+
+    asyncio.run(scenario())

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -122,6 +123,24 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     units = json.loads((tmp_path / "shared/two/summary.json").read_text())["units"]
     assert [units[key] for key in ("applied", "lost", "duplicated")] == [600, 0, 0]
     assert "is finished" in typed_in(tmp_path, "run", "--standby", *options.split(), code=2)
+
+
+def test_a_run_tells_of_a_visible_password_and_of_a_database_that_stalls_or_loses_batches(
+    postgres: Postgres, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    (tmp_path / "hold").touch()
+    words = f"run --store {postgres.url} --name lossy --learners 1 {ROOT}/tests/scripts/held.py"
+    leader, events = Command(f"lossy-{free_port()}", words.split(), tmp_path, {}), EventWatcher(tmp_path / "runs/lossy")
+    request.addfinalizer(leader.kill_all)
+    wait_for(lambda: events.of("VersionCommitted"), "the first commit", WAIT_S)
+    assert "can see the password" in leader.errors.read_text()
+    with postgres.stalled():
+        says(leader, "its disk and its synchronous standby")
+    says(leader, "the database works again")
+    postgres.sql("UPDATE plesio_heads SET last_seq = 0 WHERE starts_with(name, 'run-lossy-')")
+    (tmp_path / "hold").unlink()
+    said = ended(leader, 76)
+    assert re.search(r"the database lost \d+ acknowledged batches", said) and "has taken over" not in said
 
 
 async def until(condition: Callable[[], object]) -> None:

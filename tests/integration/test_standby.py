@@ -121,7 +121,7 @@ def test_wrong_uses_are_refused_without_the_password(
         (postgres.url.replace(PASSWORD, f"{PASSWORD}x"), 2, "password authentication failed"),
         (f"{postgres.url}x", 2, "does not exist"),
         (f"postgresql://me:{PASSWORD}@127.0.0.1:1/x", 1, "check that its primary runs"),
-        (f"{postgres.url}?journal=unused", 2, "has its own journal"),
+        (f"{postgres.url}?journal=unused", 2, "has its own journal; omit --store and unset PLESIO_STORE"),
     ):
         said = typed_in(tmp_path, "up", "--dir", ".", "--store", url, code=code)
         assert reason in said and PASSWORD not in said
@@ -138,3 +138,13 @@ def test_a_pool_waits_for_a_database_that_hangs_and_says_so(postgres: Postgres, 
         finally:
             postgres.signal(0, signal.SIGCONT)
         assert future.result(WAIT_S) == 6
+
+
+def test_a_pool_says_that_its_database_reads_but_does_not_commit(postgres: Postgres, tmp_path: Path) -> None:
+    output = (tmp_path / "a.out").read_text
+    with host(tmp_path, "a", f"{postgres.url}?journal=stalls", "joined the pool"), attach(tmp_path / "a") as client:
+        with postgres.stalled():
+            future = client.submit("math:gcd", 12, 18)
+            wait_for(lambda: "its disk and its synchronous standby" in output(), "the host says that it waits")
+        assert future.result(WAIT_S) == 6
+        wait_for(lambda: "the database works again" in output(), "the host says that the wait is over")

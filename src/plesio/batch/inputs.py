@@ -114,7 +114,7 @@ class Input:
 
     def _files(self) -> Iterator[BinaryIO]:
         for number, path in enumerate(self.paths):
-            self._number = number
+            self._file, self._number = None, number
             with self._open(path) as file:
                 yield file
 
@@ -151,8 +151,10 @@ class Input:
         if not total:
             return None
         read = sum(self.sizes[: self._number])
-        with contextlib.suppress(ValueError, OSError):  # `tell` fails if the file is closed.
+        try:
             read += self._file.tell() if self._file is not None else 0
+        except (ValueError, OSError):  # the file is closed, because it was read to its end
+            read += self.sizes[self._number]
         return min(1.0, read / total)
 
     def fingerprint(self) -> str:

@@ -146,6 +146,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     store, new = options.store or stores.url_of(run_dir), not resume and not options.standby
     if options.store:
         stores.check_url(store)
+        stores.warn_of_visible_password(store, say)
     if new and run_dir.exists():
         raise UserError(f"{run_dir} exists already; choose another --name, or continue it: `plesio resume {run_dir}`")
     if resume and not options.url:

@@ -62,13 +62,13 @@ class Journal(Generic[Fact, State]):
 
     async def take_over(self, candidate: Candidate) -> State:
         """Open a shared store, and fold its facts until this process is the leader. The caller then runs `keep_lease`."""
-        state, folded_epoch = self._fold.empty(), -1
+        state, folded_leader = self._fold.empty(), (-1, "")
 
         async def follow(head: Head) -> None:
-            nonlocal state, folded_epoch
+            nonlocal state, folded_leader
             # After a database has lost its newest blobs, a new leader writes other blobs with the same numbers.
-            if head.epoch != folded_epoch or head.last_seq < self.seq:
-                state, folded_epoch = await self._load_snapshot(), head.epoch
+            if (head.epoch, head.holder) != folded_leader or head.last_seq < self.seq:
+                state, folded_leader = await self._load_snapshot(), (head.epoch, head.holder)
             while self.seq < head.last_seq:
                 if not await self._fold_next(state, PAGE):
                     state, _ = await self.load()
@@ -81,7 +81,7 @@ class Journal(Generic[Fact, State]):
         self.epoch = await wait_to_lead(self.store, candidate, follow)
         self.lease = LeaderLease(self.store, self.epoch)
         await self._extend_lease()
-        folded_epoch += 1  # this process has written nothing yet
+        folded_leader = (folded_leader[0] + 1, candidate.name)  # this process has written nothing yet
         await follow(await self.store.head())
         return state
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from plesio.errors import Fenced, InternalError
+from plesio.errors import Fenced, InternalError, JournalRewound
 
 LEASE_S = 2.0  # a standby takes over when the leader of a shared journal has not renewed its lease for this long
 
@@ -48,6 +48,18 @@ class Head:
                 f"a snapshot cannot replace the blobs up to number {seq}: the last snapshot ends at {self.snapshot_seq}, "
                 f"and the last blob is {self.last_seq}; please report it"
             )
+
+    def check_continues(self, own: Head) -> None:
+        """Raise JournalRewound if this head lacks the election or a batch of `own`, which the store has acknowledged."""
+        if (count := own.last_seq - self.last_seq) > 0:
+            lost = f"{count} acknowledged batch{'es' * (count > 1)} of the journal"
+        elif self.epoch < own.epoch or (self.epoch == own.epoch and self.holder != own.holder):
+            lost = "the election of this coordinator"
+        else:
+            return
+        raise JournalRewound(
+            f"the database lost {lost}, probably in a promotion or with a restored backup; give it a synchronous standby"
+        )
 
     def check_leads(self, epoch: int) -> None:
         """Raise Fenced unless `epoch` is the leader's."""

@@ -52,11 +52,8 @@ async def wait_to_lead(store: Store, candidate: Candidate, follow: Callable[[Hea
     """
     said = ""
     while True:
-        asked_s = time.monotonic()
         head = await store.head()
         await follow(head)
-        if time.monotonic() - asked_s > LEASE_S / 2 and head.epoch and head.holder != candidate.name:
-            await asyncio.sleep(LEASE_S / 2)  # the store may have been down, so let the leader renew its lease first
         if head.epoch or not candidate.standby:
             with contextlib.suppress(Fenced):
                 return await store.elect(candidate.name, LEASE_S)

@@ -6,15 +6,19 @@ the database's primary. After `open`, every call waits until a primary answers. 
 
 from __future__ import annotations
 
+import time
+from dataclasses import replace
 from typing import Any
 
-from plesio.errors import UserError
-from plesio.journal.leadership import Head, last_deleted
+from plesio.errors import Fenced, UserError
+from plesio.journal.leadership import LEASE_S, Head, last_deleted
 from plesio.journal.postgres_session import PostgresSession, Rows
 from plesio.journal.sqlite import APPLICATION_ID, LAYOUT
 
+GRACE_S = 3.0  # after trouble with the database, the leader has this long to renew; connecting again takes up to 2.2 s
 NOW = "extract(epoch FROM clock_timestamp())::float8"
-LEADS = "name = %(name)s AND epoch = %(epoch)s AND epoch > 0"
+# A database that has lost an election grants its epoch again, so the holder is compared, too.
+LEADS = "name = %(name)s AND epoch = %(epoch)s AND holder = %(holder)s AND epoch > 0"
 SCHEMA = f"""
 DO $$ BEGIN
   IF to_regclass('plesio_heads') IS NOT NULL THEN RETURN; END IF;
@@ -32,10 +36,14 @@ DO $$ BEGIN
   ALTER TABLE plesio_blobs ALTER blob SET STORAGE EXTERNAL;
 END $$"""
 CREATE = f"INSERT INTO plesio_heads (name, layout) VALUES (%(name)s, {LAYOUT}) ON CONFLICT DO NOTHING"
-HEAD = f"SELECT epoch, holder, expires_s, last_seq, snapshot_seq, {NOW} FROM plesio_heads WHERE name = %(name)s"
+HEAD = f"SELECT epoch, holder, expires_s, last_seq, snapshot_seq, {NOW}, xmin::text FROM plesio_heads WHERE name = %(name)s"
+# Each write of the leader changes `xmin`, the version of the row. So an election fails if it has waited for such a write.
+# A repeated attempt elects nobody. It only waits until the database can write again, which is when the grace must begin.
 ELECT = """
-UPDATE plesio_heads SET epoch = epoch + 1, holder = %(holder)s, expires_s = %(expires_s)s
-WHERE name = %(name)s AND epoch = %(epoch)s AND expires_s = %(before_s)s RETURNING 1"""
+UPDATE plesio_heads SET epoch = CASE WHEN %(again)s THEN epoch ELSE epoch + 1 END,
+  holder = CASE WHEN %(again)s THEN holder ELSE %(holder)s END,
+  expires_s = CASE WHEN %(again)s THEN expires_s ELSE %(expires_s)s END
+WHERE name = %(name)s AND xmin::text = %(version)s RETURNING epoch"""
 RENEW = f"""
 UPDATE plesio_heads SET expires_s = CASE WHEN %(ttl_s)s > 0 THEN greatest(expires_s, {NOW} + %(ttl_s)s) ELSE 0 END
 WHERE {LEADS} RETURNING 1"""
@@ -55,7 +63,7 @@ WITH head AS (
 ), deleted AS (DELETE FROM plesio_blobs WHERE name IN (SELECT name FROM head) AND seq <= %(deleted)s)
 SELECT 1 FROM head"""
 GET_SNAPSHOT = "SELECT snapshot_seq, snapshot FROM plesio_heads WHERE name = %(name)s AND snapshot IS NOT NULL"
-AS_LEADER = f"WITH head AS (SELECT name FROM plesio_heads WHERE {LEADS} FOR NO KEY UPDATE)"
+AS_LEADER = f"WITH head AS (UPDATE plesio_heads SET last_seq = last_seq WHERE {LEADS} RETURNING name)"
 PUT_NOTE = f"""{AS_LEADER} INSERT INTO plesio_notes SELECT name, %(key)s, %(blob)s FROM head
 ON CONFLICT (name, key) DO UPDATE SET blob = excluded.blob RETURNING 1"""
 DELETE_NOTE = f"""{AS_LEADER}, deleted AS (DELETE FROM plesio_notes WHERE name IN (SELECT name FROM head) AND key = %(key)s)
@@ -77,6 +85,7 @@ class PostgresStore:
         self.name = name
         self._session = PostgresSession(url)
         self._renewals = PostgresSession(url)  # the transfer of a large blob must not delay a renewal
+        self._own = Head()  # the last election and the last append that the database has acknowledged to this object
 
     async def open(self) -> None:
         await self._session.open()
@@ -90,30 +99,35 @@ class PostgresStore:
                 )
 
     async def head(self) -> Head:
-        rows = await self._run(HEAD)
-        return Head(*rows[0][:-1]) if rows else Head()
+        return (await self._read_head())[0]
 
     async def elect(self, holder: str, ttl_s: float, now_s: float | None = None) -> int:
         while True:
-            if not (rows := await self._run(HEAD)):
+            old, clock_s, version = await self._read_head()
+            if not version:
                 await self._run(CREATE)
                 continue
-            old = Head(*rows[0][:-1])
-            new = old.elected(holder, ttl_s, rows[0][-1] if now_s is None else now_s)
-            if await self._run(ELECT, holder=holder, expires_s=new.expires_s, epoch=old.epoch, before_s=old.expires_s):
+            new = old.elected(holder, ttl_s, clock_s if now_s is None else now_s)
+            displaces = ttl_s > 0 and old.holder != holder and old.expires_s > 0
+            if displaces and time.monotonic() < self._session.troubled_s + GRACE_S:
+                raise Fenced(f"the database may have kept {old.holder!r} from renewing its lease; try again")
+            if await self._run(ELECT, holder=holder, expires_s=new.expires_s, version=version) == [(new.epoch,)]:
+                self._own = new
                 return new.epoch
+            self._session.troubled_s = time.monotonic()
 
     async def renew(self, epoch: int, ttl_s: float) -> None:
-        while not await self._renewals.run(RENEW, name=self.name, epoch=epoch, ttl_s=ttl_s):
-            (await self.head()).check_leads(epoch)
+        while not await self._renewals.run(RENEW, name=self.name, holder=self._own.holder, epoch=epoch, ttl_s=ttl_s):
+            await self._check_leads(epoch)
 
     async def append(self, epoch: int, expected_seq: int, blob: bytes) -> int:
         values = {"epoch": epoch, "seq": expected_seq + 1, "blob": blob}
         while True:
             ((added, again),) = await self._run(APPEND, **values)
             if added or (again and await self._run(CONFIRM, **values)):
+                self._own = replace(self._own, last_seq=expected_seq + 1)
                 return expected_seq + 1
-            (await self.head()).check_append(epoch, expected_seq)
+            (await self._check_leads(epoch)).check_append(epoch, expected_seq)
 
     async def read(self, from_seq: int, most: int = -1) -> list[tuple[int, bytes]]:
         return await self._run(READ, seq=from_seq, most=None if most < 0 else most)
@@ -123,14 +137,14 @@ class PostgresStore:
 
     async def put_snapshot(self, epoch: int, seq: int, blob: bytes, history_from: int | None = None) -> None:
         while not await self._run(PUT_SNAPSHOT, epoch=epoch, seq=seq, blob=blob, deleted=last_deleted(seq, history_from)):
-            (await self.head()).check_snapshot(epoch, seq)
+            (await self._check_leads(epoch)).check_snapshot(epoch, seq)
 
     async def get_snapshot(self) -> tuple[int, bytes] | None:
         return next(iter(await self._run(GET_SNAPSHOT)), None)
 
     async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
         while not await self._run(DELETE_NOTE if blob is None else PUT_NOTE, epoch=epoch, key=key, blob=blob or b""):
-            (await self.head()).check_leads(epoch)
+            await self._check_leads(epoch)
 
     async def get_note(self, key: str) -> bytes | None:
         return next((blob for (blob,) in await self._run(GET_NOTE, key=key)), None)
@@ -153,5 +167,20 @@ class PostgresStore:
         await self._session.close()
         await self._renewals.close()
 
+    async def _read_head(self) -> tuple[Head, float, str]:
+        """Return the head, the date on the database's clock, and the version of the row; '' if there is no row."""
+        asked_s = time.monotonic()
+        rows = await self._run(HEAD)
+        if time.monotonic() - asked_s > LEASE_S / 2:
+            self._session.troubled_s = time.monotonic()
+        return (Head(*rows[0][:-2]), rows[0][-2], rows[0][-1]) if rows else (Head(), 0.0, "")
+
+    async def _check_leads(self, epoch: int) -> Head:
+        own, head = self._own, await self.head()
+        head.check_continues(own)
+        head.check_leads(epoch)
+        assert epoch == own.epoch, "a leader writes through the store that has elected it"
+        return head
+
     async def _run(self, statement: str, **values: Any) -> Rows:
-        return await self._session.run(statement, name=self.name, **values)
+        return await self._session.run(statement, **{"name": self.name, "holder": self._own.holder} | values)

@@ -14,6 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from plesio.errors import StoreError, UserError
 from plesio.journal.leadership import LEASE_S
+from plesio.journal.outages import OVER, WAITING
 from plesio.journal.urls import redact
 
 PAUSE_S = 0.2  # between two attempts
@@ -41,6 +42,7 @@ class PostgresSession:
         self._url = url
         self._connection: psycopg.AsyncConnection[Any] | None = None
         self._turn = asyncio.Lock()
+        self.troubled_s = float("-inf")  # by time.monotonic(): when a statement last ended that the database had held up
         self._warning = ""
 
     async def open(self) -> None:
@@ -67,18 +69,27 @@ class PostgresSession:
                 try:
                     connection = self._connection or await self._connect()
                     asked_s = time.monotonic()
-                    return await self._attempt(connection, statement, values and values | {"again": again}, limit_s)
+                    rows = await self._attempt(connection, statement, values and values | {"again": again}, limit_s)
+                    break
                 except psycopg.Error as error:
                     if not isinstance(error, TRANSIENT) or isinstance(error, psycopg.errors.ProgramLimitExceeded):
                         advice = "check that the user may create and change the tables plesio_*"
                         raise StoreError(f"{self._problem(error)}; {advice}") from None
-                    if time.monotonic() - asked_s >= limit_s and error.sqlstate is None:
+                    if late := time.monotonic() - asked_s >= limit_s and error.sqlstate is None:
                         limit_s *= 2  # the answer may be large, or the link slow
                     if not said and time.monotonic() - began_s > SAY_S:
                         said = True
-                        print(f"{self._problem(error)}; waiting for it", file=sys.stderr, flush=True)
+                        hangs = late or isinstance(error, psycopg.errors.LockNotAvailable)
+                        reason = "a statement does not finish" if hangs else _reason(error)
+                        advice = "check its primary, its disk and its synchronous standby"
+                        print(f"{WAITING} {redact(self._url)}: {reason}; {advice}", file=sys.stderr, flush=True)
                 again = True
                 await asyncio.sleep(PAUSE_S)
+        if again:
+            self.troubled_s = time.monotonic()
+        if said:
+            print(OVER, file=sys.stderr, flush=True)
+        return rows
 
     async def close(self) -> None:
         """Disconnect. Idempotent."""
@@ -117,9 +128,12 @@ class PostgresSession:
             timer.cancel()
 
     def _problem(self, error: psycopg.Error) -> str:
-        lines = str(error).splitlines() or [type(error).__name__]
-        line = next((line for line in lines if any(part in line for part in REFUSALS)), lines[0])
-        return f"cannot use the database {redact(self._url)}: {line.rpartition('failed: ')[2]}"
+        return f"cannot use the database {redact(self._url)}: {_reason(error)}"
+
+
+def _reason(error: psycopg.Error) -> str:
+    lines = str(error).splitlines() or [type(error).__name__]
+    return next((line for line in lines if any(part in line for part in REFUSALS)), lines[0]).rpartition("failed: ")[2]
 
 
 def _break(connection: psycopg.AsyncConnection[Any]) -> None:

@@ -32,10 +32,12 @@ class Store(Protocol):
         """Make `holder` the leader. Return a new epoch, which is higher than all earlier ones; the first is 1.
 
         The store refuses writes with older epochs from now on. An epoch is never granted twice, not even after a power cut.
+        If a database loses an election nevertheless, the writes of that leader raise JournalRewound.
 
         The leader's lease runs until `now_s + ttl_s`. By default, `now_s` is the date on the store's own clock.
         Raises Fenced, and changes nothing, while the lease of another holder runs. A leader whose lease has expired still
         leads until another one is elected. `lease.wait_to_lead` repeats this call until it succeeds.
+        A shared store also raises Fenced for a few seconds after trouble that may have kept the leader from renewing.
 
         `ttl_s=0` is for coordinators that all run on one machine: each call replaces the leader at once.
         """

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import re
 import socket
+import sys
+from collections.abc import Callable
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Literal
@@ -41,6 +43,12 @@ def check_url(url: str) -> None:
     if re.search(r"[@/].*@", url.partition("://")[2]):  # the driver would print a part of the password as the host
         raise UserError("the URL of --store is ambiguous; in names and passwords, write %40 for @ and %2F for /")
     extras.require("--store", "postgres", "psycopg")
+
+
+def warn_of_visible_password(url: str, say: Callable[[str], None]) -> None:
+    """Warn if the URL has a password and is on this process's command line."""
+    if any(url in word for word in sys.argv) and (url.rpartition("@")[0].count(":") > 1 or "password=" in url):
+        say("warning: other users of this machine can see the password of --store; put the URL into PLESIO_STORE instead")
 
 
 def split_name(url: str, default: str = "") -> tuple[str, str]:
@@ -89,7 +97,7 @@ def remember_store(folder: Path, url: str, name: str) -> None:
     check_url(url)
     database, name = split_name(url, name)
     if (folder / EMBEDDED).exists():
-        raise UserError(f"{folder} has its own journal, which --store would ignore; omit --store, or use a new folder")
+        raise UserError(f"{folder} has its own journal; omit --store and unset PLESIO_STORE, or use a new folder")
     if (before := split_name(url_of(folder), name)[1]) != name:
         raise UserError(f"{folder} belongs to the journal {before!r}, not to {name!r}; use a new folder")
     separator = "&" if "?" in database.rpartition("@")[2] else "?"

@@ -9,23 +9,23 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from plesio.errors import UserError
+from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.lease import POLL_S, Candidate, wait_for_store
+from plesio.journal.outages import report_outages
 from plesio.journal.store import Store
-from plesio.journal.urls import open_store, own_host, remember_store, store_of, url_of
+from plesio.journal.urls import open_store, own_host, remember_store, store_of, url_of, warn_of_visible_password
 from plesio.pool.address import LEADER
 from plesio.wire import token_file
 from plesio.wire.addresses import LeaderFile
 
 JOURNAL = "pool"  # the name of a pool's journal if its URL names none
 TOKEN_NOTE = "token"
-SILENT_S = 3.0  # the user is told when the database has not answered for this long
 
 
 def derived(token: str, purpose: str) -> str:
@@ -56,8 +56,7 @@ def prepare(folder: Path, url: str, token_path: Path, standby: bool, say: Callab
     (folder / LEADER).unlink(missing_ok=True)
     if risk:
         say(f"warning: {risk}")
-    if any(url in word for word in sys.argv) and (url.rpartition("@")[0].count(":") > 1 or "password=" in url):
-        say("warning: other users of this machine can see the password of --store; put the URL into PLESIO_STORE instead")
+    warn_of_visible_password(url, say)
 
 
 async def check_token(store: Store, token: str) -> bool:
@@ -85,19 +84,18 @@ def candidate_at(folder: Path, host: str, port: int, standby: bool) -> Candidate
 
 async def track_leader(folder: Path, token: str, own: Candidate, local: str, say: Callable[[str], None]) -> None:
     """Write each new leader into the folder, and tell the user. `local`: the address of this host's own coordinator."""
-    store, epoch, checked = store_of(folder), -1, False
+    store = store_of(folder)
     await wait_for_store(store, say)
+    await run_until(asyncio.Event(), _track(store, folder, token, own, local, say), report_outages(folder, store, say))
+
+
+async def _track(store: Store, folder: Path, token: str, own: Candidate, local: str, say: Callable[[str], None]) -> None:
+    epoch, holder, checked = -1, "", False
     while True:
-        asking = asyncio.ensure_future(store.head())
-        if not (await asyncio.wait([asking], timeout=SILENT_S))[0]:
-            say(f"waiting for the database, which does not answer; see {folder / 'logs' / 'coordinator.log'}")
-            await asking
-            risk = await store.risk()
-            say(f"the database answers again{risk and '; warning: '}{risk}")
-        head = await asking
+        head = await store.head()
         checked = checked or await check_token(store, token)
-        if head.epoch != epoch:
-            epoch, address = head.epoch, head.holder.partition(" ")[0]
+        if (head.epoch, head.holder) != (epoch, holder):
+            epoch, holder, address = head.epoch, head.holder, head.holder.partition(" ")[0]
             if head.holder == own.name:
                 LeaderFile(folder / LEADER).write(epoch, local)
                 say(f"this machine leads the pool (epoch {epoch})")

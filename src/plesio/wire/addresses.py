@@ -83,7 +83,10 @@ class LeaderSearch:
         finally:
             done.set()
         reasons = "; ".join(f"{host}:{port}: {errors[host, port]}" for host, port in self._addresses)
-        raise next((e for e in errors.values() if isinstance(e, AccessRefused)), WireError(f"none leads: {reasons}"))
+        if refusals := [error for error in errors.values() if isinstance(error, AccessRefused)]:
+            refusals[0].partial = len(refusals) < len(errors)
+            raise refusals[0]
+        raise WireError(f"none leads: {reasons}")
 
     def find_in_thread(self) -> Future[HostPort]:
         """Run `find` in a new thread. asyncio's executor refuses work in `atexit`, where a learner sends its last push."""

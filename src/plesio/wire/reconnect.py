@@ -1,6 +1,7 @@
 """Connect again after a lost connection, on an event loop or in a blocking thread.
 
-AccessRefused always ends the retries, because no retry helps against a wrong token, protocol version or TLS setting.
+AccessRefused ends the retries, because no retry helps against a wrong token, protocol version or TLS setting.
+But a peer that was accepted before goes on while only a part of its list refuses it: such an address may have a new owner.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from plesio.errors import WireError
+from plesio.errors import AccessRefused, WireError
 from plesio.wire import channel as wire
 from plesio.wire.tls import Tls
 
@@ -37,6 +38,11 @@ class ReconnectPauses:
         return pause_s
 
 
+def is_final(error: Exception, accepted: bool) -> bool:
+    """Return whether an error ends the retries. `accepted`: whether this peer has been connected before."""
+    return isinstance(error, AccessRefused) and not (accepted and error.partial)
+
+
 async def keep_connected(
     host: str, port: int, token: str, role: str, on_connected: Callable[[wire.Channel], None],
     on_message: wire.OnMessage, kind: str = "control", on_lost: Callable[[], None] = lambda: None,
@@ -49,14 +55,17 @@ async def keep_connected(
     `on_failed` is called after each failed attempt to connect. An exception from it ends the retries.
     `address`: returns the host and port for the next attempt, if they can change.
     """
-    pauses = ReconnectPauses()
+    pauses, accepted = ReconnectPauses(), False
     while True:
         host, port = address() if address is not None else (host, port)
         try:
             channel = await wire.connect(host, port, token, role, kind, on_message, lambda *_: None, tls)
-        except (OSError, WireError) as error:
+        except (OSError, WireError, AccessRefused) as error:
+            if is_final(error, accepted):
+                raise
             on_failed(error)
         else:
+            accepted = True
             pauses.reset()
             try:
                 with contextlib.suppress(WireError):  # raised if the connection is already lost again
@@ -69,18 +78,21 @@ async def keep_connected(
 
 
 def connect_and_serve(
-    connect: Callable[[], Connection], serve: Callable[[Connection], Result], on_lost: Callable[[Exception], None]
-) -> Result:
+    connect: Callable[[], Connection], serve: Callable[[Connection], Result], on_lost: Callable[[Exception], None],
+    accepted: bool = False,
+) -> Result:  # fmt: skip
     """Call `connect`, then `serve`, and return its result. If one of them fails, wait and begin again. For blocking sockets.
 
-    `on_lost` is called after each failure. An exception from it ends the retries.
+    `on_lost` is called after each failure. An exception from it ends the retries. `accepted`: see `is_final`.
     """
     pauses = ReconnectPauses()
     while True:
         try:
-            connection = connect()
+            connection, accepted = connect(), True
             pauses.reset()
             return serve(connection)
-        except (OSError, WireError) as error:
+        except (OSError, WireError, AccessRefused) as error:
+            if is_final(error, accepted):
+                raise
             on_lost(error)
         time.sleep(pauses.next_s())

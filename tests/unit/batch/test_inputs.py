@@ -144,3 +144,10 @@ def test_reading_parquet_without_pyarrow_names_what_to_install(tmp_path: Path, m
     monkeypatch.setitem(__import__("sys").modules, "pyarrow", None)
     with pytest.raises(UserError, match=r"plesio\[data\]"):
         read(find(str(path)))
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.csv", "a.jsonl.gz"])
+def test_the_fraction_that_was_read_grows_to_one(tmp_path: Path, name: str) -> None:
+    source = find(str(make(tmp_path, name)))
+    fractions = [source.fraction() or 0.0 for _ in source.read(START, 10)]
+    assert fractions == sorted(fractions) and source.fraction() == 1.0

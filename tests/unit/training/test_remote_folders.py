@@ -66,6 +66,24 @@ def test_a_displaced_owner_can_neither_commit_nor_write_the_model(tmp_path: Path
     assert load(third, report) == b"right" and not (tmp_path / "shared/model.safetensors").exists()
 
 
+def test_an_owner_that_is_displaced_between_two_attempts_leaves_the_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files, "RETRY_S", 0.0)
+    old, model = machine(tmp_path, "a"), tmp_path / "shared/model.safetensors"
+    model.mkdir()  # so that the first attempt fails
+
+    def take_over(text: str) -> None:
+        if "retries" in text:
+            model.rmdir()
+            machine(tmp_path, "b").write_result(model.name, b"right")
+
+    old.files.say = take_over
+    with pytest.raises(Fenced):
+        old.write_result(model.name, b"wrong")
+    assert model.read_bytes() == b"right"
+
+
 def test_a_displaced_leader_replaces_neither_a_snapshot_nor_frozen_parameters(tmp_path: Path) -> None:
     old, new, third = (machine(tmp_path, name, in_store=True) for name in "abc")
     snapshots.write_frozen(new.path, b"right frozen")
@@ -116,7 +134,8 @@ def test_a_living_owner_keeps_the_run(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_a_run_cannot_change_the_place_of_its_journal(tmp_path: Path, in_store: bool) -> None:
     copy = WorkingCopy(shared(tmp_path), tmp_path, print)
     commands.create(copy, b"{}", in_store)
-    with pytest.raises(UserError, match="was started with"), commands.using(copy, True, False, not in_store):
+    advice = "was started with --store" if in_store else "was started without --store.* unset PLESIO_STORE"
+    with pytest.raises(UserError, match=advice), commands.using(copy, True, False, not in_store):
         pass
 
 

@@ -46,7 +46,7 @@ def dial(
     """Connect to the pool and send the message that `hello` returns. Retry until the pool answers.
 
     Returns None if `closed()` becomes true. Raises AccessRefused if the pool refuses the client, and WireError after
-    `timeout_s` seconds. With timeout_s=None, there is no limit.
+    `timeout_s` seconds. A client that connects again passes timeout_s=None, which sets no limit.
     """
     began_s, warned = time.monotonic(), False
 
@@ -66,7 +66,7 @@ def dial(
         if to.restart is not None:
             to.restart()
 
-    return connect_and_serve(attempt, lambda welcome: welcome, on_failed)
+    return connect_and_serve(attempt, lambda welcome: welcome, on_failed, accepted=timeout_s is None)
 
 
 def _introduce(channel: BlockingChannel, hello: ClientUp) -> tuple[int, list[Any]]:

@@ -33,7 +33,7 @@ from plesio.pool.worker.slot_process import SlotProcess
 from plesio.processes import logs
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
-from plesio.wire.reconnect import ReconnectPauses
+from plesio.wire.reconnect import ReconnectPauses, is_final
 from plesio.wire.tls import Tls, load
 
 HOST_TAG = (("@host", 1.0),)  # the tag of the slot that `NodeSettings.own` adds
@@ -98,7 +98,8 @@ class WorkerNode:
         self._pauses = ReconnectPauses()
         self._joined_s, self._flaps = -FLAP_S, 0
         self._unreachable = False  # was the user told that the coordinator does not answer?
-        self._refused: AccessRefused | None = None
+        self._accepted = False  # whether the node has ever been connected
+        self._refused: Exception | None = None
 
     def _slot(self, name: str, tags: tuple[tuple[str, float], ...], memory_bytes: int) -> SlotProcess:
         name = f"{self.settings.name}.{name}"
@@ -155,14 +156,14 @@ class WorkerNode:
             for message in self.unsent:
                 self._send(message)
             self.unsent.clear()
-            self._unreachable = False
+            self._accepted, self._unreachable = True, False
             self._pauses.reset()
             self._say_joined()
-        except AccessRefused as error:
-            self._refused, self.leaving = error, True
-        except (OSError, WireError) as error:
+        except (OSError, WireError, AccessRefused) as error:
             self.channel = None
-            if not self._unreachable and time.monotonic() >= self.quiet_until_s:
+            if is_final(error, self._accepted):
+                self._refused, self.leaving = error, True
+            elif not self._unreachable and time.monotonic() >= self.quiet_until_s:
                 self.say(f"no pool answers at {self._where} ({error}); trying again")
                 self._unreachable = True
 

@@ -22,7 +22,7 @@ from plesio.training.learner.bulk import STATE_BYTES
 from plesio.training.reports.follow import RunFolder
 from plesio.training.synchronizer import snapshots
 from plesio.wire import channel as wire
-from plesio.wire.reconnect import ReconnectPauses
+from plesio.wire.reconnect import ReconnectPauses, is_final
 from plesio.wire.resumable import Assembler, MessagePart
 
 CHECK_S = 0.2  # seconds between two looks at the locks of the shared folder
@@ -48,6 +48,7 @@ class Downloader(threading.Thread):
         self._incoming = Assembler(STATE_BYTES)
         self._images: dict[m.Stream, tuple[m.WeightsLabel, memoryview]] = {}  # the newest weights of this connection
         self._published_s = 0.0
+        self._accepted = False  # whether this thread has ever been connected
         self._over = False  # whether the synchronizer has said that the run is finished
         self._files = RunFolder(followed.folder or Path())
 
@@ -106,6 +107,7 @@ class Downloader(threading.Thread):
             channel = await wire.connect(
                 to.host, to.port, to.token, m.ROLE, "bulk", self._on_frame, lambda *_: None, to.tls
             )
+            self._accepted = True
             try:
                 self._say("")
                 self._images.clear()
@@ -119,7 +121,7 @@ class Downloader(threading.Thread):
                 pauses.reset()
             self._say("the run has closed the connection")
         except (OSError, WireError, AccessRefused) as error:
-            if self.followed.folder is None and isinstance(error, AccessRefused):  # a folder's address can be outdated
+            if self.followed.folder is None and is_final(error, self._accepted):  # a folder's address can be outdated
                 advice = f"give token_file= or --token-file the file {TOKEN_FILE} of the run that listens there now"
                 refused = TokenRefused(f"the run at {self.followed.name} refused the token; {advice}")
                 raise (refused if isinstance(error, TokenRefused) else error) from None

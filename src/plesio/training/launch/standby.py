@@ -17,9 +17,11 @@ from collections.abc import Callable
 
 import msgspec
 
-from plesio.errors import Fenced, UserError
+from plesio.errors import Fenced, JournalRewound, UserError
 from plesio.journal.leadership import LEASE_S
+from plesio.journal.outages import report_outages
 from plesio.journal.urls import store_of
+from plesio.processes import logs
 from plesio.processes.launcher import Exit
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
@@ -34,6 +36,7 @@ from plesio.wire.addresses import HostPort, stop_listening
 
 CHECK_S = 0.1
 HEAD_S = 0.5  # how often the command asks the store which machine leads
+TAKEN_OVER = "another machine has taken over the run; to train here again, use `plesio run --standby`"
 
 
 class FailoverSupervisor(Supervisor):
@@ -64,6 +67,7 @@ class FailoverSupervisor(Supervisor):
         await self.store.open()
         try:
             self.spawn(self._watch_store((await self.store.head()).epoch))
+            self.spawn(report_outages(self.plan.run_dir, self.store, self.say))
             await super().run()
         finally:
             await self.store.close()
@@ -152,20 +156,23 @@ class FailoverSupervisor(Supervisor):
             epoch = self.lease_file.epoch()
             if epoch or self.leader is None:
                 head = await self.store.head()
-                if head.holder != self.name and head.epoch > (epoch or first_epoch):
+                if head.holder != self.name and head.epoch >= (epoch or first_epoch + 1):
                     self._step_down()
 
     def _on_exit(self, child: ManagedProcess, ended: Exit) -> None:
         if child.name == "coordinator" and ended.code == Fenced.exit_code:
             self._step_down()
+        elif child.name == "coordinator" and ended.code == JournalRewound.exit_code:
+            reason = logs.last_line(self.plan.run_dir / "logs" / "coordinator.log")
+            self._step_down(JournalRewound(f"{reason}. Unless a standby takes over, continue with `plesio resume`"))
         super()._on_exit(child, ended)
 
-    def _step_down(self) -> None:
+    def _step_down(self, error: Fenced | None = None) -> None:
         self.displaced = True
         self._kill_servers()
         if not self.ending:
             self.ending = True
-            self.give_up(Fenced("another machine has taken over the run; to train here again, use `plesio run --standby`"))
+            self.give_up(error or Fenced(TAKEN_OVER))
 
     def _kill_servers(self) -> None:
         for name, listener in self.sockets.items():

@@ -87,8 +87,8 @@ def _restore(copy: WorkingCopy, take_over: bool, in_store: bool) -> None:
     """Own the URL, and bring the working copy to its state. The caller holds the lock of the working copy."""
     url, former = copy.files.url, origin_of(copy.run_dir)
     if in_store != (copy.files.read(IN_STORE) is not None):
-        advice = "without --store; remove that option" if in_store else "with --store; name the same database again"
-        raise UserError(f"{url} was started {advice}")
+        advice = "omit that option and unset PLESIO_STORE" if in_store else "name the same database again"
+        raise UserError(f"{url} was started {'without' if in_store else 'with'} --store; {advice}")
     if not in_store:
         copy.own(owners.acquire(copy.files, take_over, former.owner.id if former and former.owner else ""))
     copy.attach()

@@ -55,7 +55,7 @@ class RemoteFiles:
         self.url = url.rstrip("/")
         self.say = say
         self.patience_s = patience_s
-        self.before_change: Callable[[], object] = lambda: None  # may block; called before each write and deletion
+        self.before_change: Callable[[], object] = lambda: None  # may block or raise; precedes each attempt of a change
         self._opened: tuple[Any, str] | None = None
 
     def sizes(self, folder: str = "") -> dict[str, int]:

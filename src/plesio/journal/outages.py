@@ -1,0 +1,33 @@
+"""Tells the user of a command when its coordinator waits for the database.
+
+Only the coordinator knows this, because a database that cannot commit may still answer the reads of the command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+from plesio.journal.store import Store
+
+WAITING, OVER = "waiting for the database", "the database works again"  # how the lines in the coordinator's log begin
+POLL_S = 0.5
+
+
+async def report_outages(folder: Path, store: Store, say: Callable[[str], None]) -> None:
+    """Repeat from the coordinator's log when an outage begins and ends, until cancelled. `store` must be open."""
+    log, waits = folder / "logs" / "coordinator.log", False
+    offset = log.stat().st_size if log.exists() else 0
+    while True:
+        await asyncio.sleep(POLL_S)
+        lines: list[str] = []
+        with contextlib.suppress(OSError), log.open("rb") as file:
+            file.seek(offset if offset <= log.stat().st_size else 0)  # a long log is cut
+            lines, offset = file.read().decode(errors="replace").splitlines(), file.tell()
+        for line in lines:
+            if line.startswith(OVER if waits else WAITING):
+                risk = await store.risk() if waits else ""  # a promoted server may have no standby
+                say(f"{line}; warning: {risk}" if risk else line)
+                waits = not waits
