@@ -87,7 +87,7 @@ def test_lightning_divides_a_limit_of_batches_so_that_its_schedule_ends_with_the
 @pytest.mark.slow
 def test_lightning_validates_with_several_loaders_and_a_restarted_learner_skips_past_epochs(tmp_path: Path) -> None:
     first, second = train(tmp_path, "counted_lightning.py", "dict", "kill", strategy="localsgd(every=1)")
-    assert "steps [6, 6, 6, 6], validations 4" in first and "steps [0, 0, " in second
+    assert "steps [6, 6, 6, 6], validations 4" in first and re.search(r"steps \[0, 0, \d, [1-6]\]", second)
 
 
 @pytest.mark.slow

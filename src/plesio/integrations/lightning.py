@@ -132,11 +132,12 @@ class PlesioStrategy(SingleDeviceStrategy):
             self._ignoring.enter_context(script.ignoring_steps())
         if all(loader.at_end() for loader in self._loaders) if batches is None else batch_idx + 1 >= batches:
             trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-        if isinstance(trainer.val_check_interval, float) and trainer.val_check_batch is not None:
-            share = trainer.num_training_batches / script.learners
-            part = trainer.val_check_interval
+        share, interval = trainer.num_training_batches / script.learners, trainer.val_check_interval
+        if isinstance(interval, float) and trainer.val_check_batch is not None:
             # inf: validate after the last batch
-            trainer.val_check_batch = math.inf if part == 1.0 else max(1, int(share * part))
+            trainer.val_check_batch = math.inf if interval == 1.0 else max(1, int(share * interval))
+        elif isinstance(interval, int) and trainer.check_val_every_n_epoch and interval >= share:
+            trainer.val_check_batch = math.inf  # this learner's epochs may never reach the interval
         if self.run.finished or 0 < trainer.max_steps <= self.run.step:
             trainer.should_stop = True
 

@@ -218,6 +218,28 @@ def test_a_learner_that_comes_back_takes_the_remaining_steps_of_zipped_loaders(l
     assert len({max(samples) for number, samples in steps if number == 3}) > 4, "`cycle` repeats too few batches"
 
 
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_second_loop_within_the_training_loop_uses_up_no_batch(workers: int) -> None:
+    learner = learners(lambda: [DataLoader(numbers(), 2 * BATCH, shuffle=True, num_workers=workers)])[0]
+    loader, seen = learner.loaders[0], []
+    for batch, _ in zip(loader, loader, strict=True):  # as for mixup
+        next(iter(loader))
+        learner.train()
+        seen += values([batch])
+    assert sorted(seen) == list(range(SAMPLES)) and not learner.script.equal_parts
+
+
+@pytest.mark.parametrize("base", [0, 3])
+def test_a_script_that_keeps_the_iterator_of_a_first_look_trains_all_its_batches(base: int) -> None:
+    dealer = Dealer()
+    learner = Learner(dealer, 0, DataLoader(numbers(), BATCH, shuffle=True, num_workers=1), base=base)
+    kept = iter(learner.loaders[0])
+    next(kept)
+    for _ in range(2):
+        list(trained(learner))
+    assert sorted(dealer.done) == list(itertools.product(range(2), range(SAMPLES // BATCH)))
+
+
 def test_one_step_to_warm_up_leaves_the_rest_of_the_epoch_to_the_next_loop() -> None:
     learner = learners(lambda: [DataLoader(numbers(), BATCH, shuffle=True)])[0]
     first = list(itertools.islice(trained(learner), BATCH))

@@ -42,6 +42,7 @@ class PreparedLoader:
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
         self._optimizers_made = 0  # value of `PreparedScript.optimizers_made` when the newest training loop began
+        self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._epoch = 0
         self._missed = script.steps // script.learners if script.late else 0  # how many batches a late learner skips
         self.trains = False  # whether the script is known to train with this loader
@@ -79,6 +80,20 @@ class PreparedLoader:
             self._divided = False
             yield from self._loader
             return None
+        if self._passing and self._open is not None:  # a loop within the loop, e.g. to show some samples
+            got, activity = self._got, self._script.activity
+            for batch in self._loader:
+                yield batch
+                if self._got is got and self._script.activity != activity:
+                    break  # the script trains only with this loop, so it has merely kept an old iterator
+            else:
+                return None
+            self._open.close()
+        self._open = self._divided_pass()
+        yield from self._open
+        return ENDED
+
+    def _divided_pass(self) -> Generator[Any, None, None]:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
         self._optimizers_made = self._script.optimizers_made
@@ -92,7 +107,6 @@ class PreparedLoader:
                 self._passing = False
                 if self._script.activity == before:
                     self._divided, self._got = former
-        return ENDED
 
     def is_cycled(self) -> bool:
         """Return whether `itertools.cycle` loops over this loader now. It then repeats the batches of this one pass."""

@@ -126,7 +126,7 @@ class PreparedScript:
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = False
         self.handles_end = False  # whether the script itself checks that the run is over
-        self._ignoring = 0  # how many blocks of `ignoring_steps` are open; each loader can have one
+        self._ignoring = False
         self._known_steps = 0
         # The number of steps that all learners had taken when this learner joined.
         self._first_step = engine.arrivals.steps
@@ -271,13 +271,12 @@ class PreparedScript:
     @contextmanager
     def ignoring_steps(self) -> Iterator[None]:
         """Ignore all optimizer steps within this block."""
-        self._hooked.skipping = True
-        self._ignoring += 1
+        self._hooked.skipping = self._ignoring = True
         try:
             yield
         finally:
-            self._ignoring -= 1
-            self._hooked.skipping = self._ignoring > 0 or self.engine.arrivals.run_over
+            self._ignoring = False
+            self._hooked.skipping = self.engine.arrivals.run_over
             self.engine.replica.drop_gradients()
 
     def log(self, values: dict[str, Any]) -> None:
