@@ -6,7 +6,6 @@ import contextlib
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -34,12 +33,6 @@ def program(name: str) -> str:
     return str(found)
 
 
-def free_ports(count: int) -> list[int]:
-    """Return different ports that are free now."""
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
 class Postgres:
     """Owns the servers during a `with` block. `prefix`: the words that run a command on the machine with address `host`."""
 
@@ -48,7 +41,7 @@ class Postgres:
     ) -> None:
         self.host = host
         self.primary = 0  # the index of the primary in `ports` and `servers`
-        self.ports = free_ports(1 + standby)
+        self.ports = [free_port() for _ in range(1 + standby)]
         self.servers: list[subprocess.Popen[bytes]] = []
         self._prefix = list(prefix)
         self._synchronous = standby and synchronous

@@ -81,6 +81,14 @@ def connections_to(pid: int, port: int) -> int:
     return len(own & {f"socket:[{row[9]}]" for row in rows if row[2].endswith(f":{port:04X}") and row[3] == "01"})
 
 
+def visible_text(pid: int) -> str:
+    """Return the arguments and the environment of a process; '' if it has ended."""
+    try:
+        return "".join((PROC / str(pid) / name).read_text(errors="replace") for name in ("cmdline", "environ"))
+    except OSError:
+        return ""
+
+
 def with_environment(variable: str) -> list[int]:
     """Return the processes, except this one, that have an environment variable beginning with this text, e.g. 'NAME=val'."""
     found, wanted = [], variable.encode()

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from chaos.postgres import PASSWORD, Postgres
+from chaos.processes import visible_text
 from chaos.run_processes import Command, EventWatcher
 from chaos.waiting import free_port, wait_for
 from plesio.clock import SystemClock
@@ -68,7 +69,7 @@ def test_a_run_on_s3_with_tls_is_handed_over_and_shows_no_secret(
     standby = start("b", STANDBY)
     says(leader, "standbys of this run: 127.0.0.1")
     for pid in set(standby.processes()) - {standby.process.pid}:
-        assert PASSWORD.encode() not in Path(f"/proc/{pid}/environ").read_bytes() + Path(f"/proc/{pid}/cmdline").read_bytes()
+        assert PASSWORD not in visible_text(pid)
     leader.process.terminate()
     assert "handing the run over" in ended(leader, 0)
     (root / "b/hold").unlink()

@@ -58,7 +58,8 @@ def test_a_wrong_address_is_refused(site: Site) -> None:
 def test_a_map_and_a_training_run_each_survive_the_death_of_a_node(site: Site) -> None:
     port = free_port()
     site.environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)}
-    printed(site.start(f"{NODE} --head --port {port} --include-dashboard false", "head"), "Ray runtime started")
+    head = f"{NODE} --head --port {port} --ray-client-server-port {port + 1} --include-dashboard false"
+    printed(site.start(head, "head"), "Ray runtime started")
     site.environment["RAY_ADDRESS"] = f"127.0.0.1:{port}"
     up = site.up("--ray 2 --gpus-per-worker 1 --listen 0.0.0.0:0")
     site.wait_for_slots(1)  # only now add a node: Ray would attach the command to any node of this machine

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chaos.postgres import Postgres
-from chaos.processes import children, command_line, descendants, is_running, log_file, parent, send_signal
+from chaos.processes import children, descendants, is_running, log_file, parent, send_signal, visible_text
 from chaos.waiting import free_port, wait_for
 from tests.placers.pools import MARK, Site, open_site, printed
 
@@ -31,7 +31,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     with open_site(tmp_path) as site:
         (keys / "sshd").write_text(
             f"ListenAddress 127.0.0.1:{port}\nHostKey {keys}/host\nAuthorizedKeysFile {keys}/user.pub\nStrictModes no\n"
-            f"PidFile none\nSetEnv {MARK}={site.mark('hosts')} PYTHONPATH={os.environ.get('PYTHONPATH', '')}\n"
+            f"PidFile none\nSetEnv HOME={keys} {MARK}={site.mark('hosts')} PYTHONPATH={os.environ.get('PYTHONPATH', '')}\n"
         )
         (keys / "known").write_text("known " + (keys / "host.pub").read_text())
         (keys / "config").write_text(
@@ -104,7 +104,7 @@ def test_workers_get_their_options_and_the_token_is_in_no_argument_environment_o
     token_file = site.folder / "runs/pool/token"
     token = token_file.read_text().strip()
     for pid in site.processes("hosts") + descendants(up.process.pid):
-        assert token not in command_line(pid) + Path(f"/proc/{pid}/environ").read_text(errors="replace")
+        assert token not in visible_text(pid)
     files = [path for path in site.folder.rglob("*") if path.is_file()]
     assert [path for path in files if token.encode() in path.read_bytes()] == [token_file]
 

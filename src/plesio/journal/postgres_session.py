@@ -17,6 +17,7 @@ from plesio.journal.leadership import LEASE_S
 from plesio.journal.urls import redact
 
 PAUSE_S = 0.2  # between two attempts
+OPEN_RETRIES = 2  # the timeout of a connection is short, and a busy server can miss it
 SAY_S = 3.0  # the user is told about a statement that has failed for this long
 SLOWEST_BYTES_PER_S = 5e6  # a large statement gets more time than the lease, according to this rate
 DEFAULTS = {"connect_timeout": 2, "application_name": "plesio", "keepalives_idle": 5, "keepalives_interval": 1}
@@ -46,6 +47,10 @@ class PostgresSession:
     async def open(self) -> None:
         """Connect. Raises UserError if the URL is wrong, and StoreError if no primary answers."""
         try:
+            for _ in range(OPEN_RETRIES):
+                with contextlib.suppress(psycopg.errors.ConnectionTimeout):
+                    await self._connect()
+                    return
             await self._connect()
         except psycopg.ProgrammingError:  # its message may contain the password
             raise UserError("the URL of --store is malformed; write postgresql://USER@HOST:5432/DATABASE") from None
