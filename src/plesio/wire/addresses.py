@@ -85,20 +85,6 @@ class LeaderSearch:
         reasons = "; ".join(f"{host}:{port}: {errors[host, port]}" for host, port in self._addresses)
         raise next((e for e in errors.values() if isinstance(e, AccessRefused)), WireError(f"none leads: {reasons}"))
 
-    def find_in_thread(self) -> Future[HostPort]:
-        """Run `find` in a new thread. asyncio's executor refuses work in `atexit`, where a learner sends its last push."""
-        found: Future[HostPort] = Future()
-        found.set_running_or_notify_cancel()
-
-        def search() -> None:
-            try:
-                found.set_result(self.find())
-            except Exception as error:  # the edge of this thread; the caller raises the error
-                found.set_exception(error)
-
-        threading.Thread(target=search, name="plesio-leader-search", daemon=True).start()
-        return found
-
     def watch(self, leader: HostPort, epoch: int, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
         """Call `leave` from another thread when a successor of this leader answers. Stop when `closed()` is true."""
 
@@ -144,6 +130,21 @@ class LeaderFile:
             return 0, ("", 0)
         host, _, port = address.rpartition(":")
         return int(epoch), (host, int(port))
+
+
+def find_in_thread(find: Callable[[], HostPort]) -> Future[HostPort]:
+    """Run `find` in a new thread. asyncio's executor refuses work in `atexit`, where a learner sends its last push."""
+    found: Future[HostPort] = Future()
+    found.set_running_or_notify_cancel()
+
+    def search() -> None:
+        try:
+            found.set_result(find())
+        except Exception as error:  # the edge of this thread; the caller raises the error
+            found.set_exception(error)
+
+    threading.Thread(target=search, name="plesio-leader-search", daemon=True).start()
+    return found
 
 
 def _in_threads(ask: Callable[[HostPort], None], addresses: list[HostPort]) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 from plesio.errors import PlesioError, TlsRefused, WireError
-from plesio.wire.addresses import is_list
+from plesio.wire.addresses import find_in_thread, is_list
 from plesio.wire.blocking import leader_search
 from plesio.wire.frames import BEFORE_AUTH, FrameReader, Limits, header
 from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROTOCOL_VERSION, ClientHandshake, set_options
@@ -295,7 +295,7 @@ async def connect(
     TlsRefused when one side does not trust the other's certificate, or when only one side uses TLS.
     """
     if is_list(host):
-        leader = await asyncio.wrap_future(leader_search(host, port, token, role, kind, tls).find_in_thread())
+        leader = await asyncio.wrap_future(find_in_thread(leader_search(host, port, token, role, kind, tls).find))
         made = await connect(*leader, token, role, kind, on_message, on_close, tls)
         leave_for_successor(made, host, port, token, tls, leader)
         return made

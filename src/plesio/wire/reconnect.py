@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from plesio.errors import WireError
 from plesio.wire import channel as wire
+from plesio.wire.addresses import PROBE_S, is_list
 from plesio.wire.tls import Tls
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
@@ -65,7 +66,7 @@ async def keep_connected(
             finally:
                 channel.close()
             on_lost()
-        await asyncio.sleep(pauses.next_s())
+        await asyncio.sleep(min(pauses.next_s(), PROBE_S if is_list(host) else LONGEST_PAUSE_S))  # a standby leads soon
 
 
 def connect_and_serve(
