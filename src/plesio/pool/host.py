@@ -28,6 +28,7 @@ from plesio.pool.address import HostSettings, disk_problem, leader_host, reachab
 from plesio.pool.coordinator import PoolCoordinator
 from plesio.pool.core.transaction import Policies
 from plesio.pool.http_process import WebSettings, become_web_server
+from plesio.pool.placers.process import PlacerProcess
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.processes import logs
 from plesio.processes.forked import ForkedProcess
@@ -42,10 +43,13 @@ STOP_S = 5.0  # how long a child process may take to end after SIGTERM, before i
 class PoolHost:
     """The main process of a pool. It owns the coordinator's process, the HTTP process, and this machine's node.
 
-    `say`: a function that prints a message for the user.
+    `say`: a function that prints a message for the user. `placer`: starts workers on other machines.
     """
 
-    def __init__(self, settings: HostSettings, say: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self, settings: HostSettings, say: Callable[[str], None] | None = None, placer: PlacerProcess | None = None
+    ) -> None:
+        self.placer = placer
         self.settings = settings
         self.say = say or (lambda message: None)
         self.listener = socket.socket(fileno=settings.listener)
@@ -104,14 +108,20 @@ class PoolHost:
         if self.tracker is not None:
             self.tracker.start()
             self.node.quiet_until_s = time.monotonic() + ELECTION_S
+        if self.placer is not None:
+            self.placer.start(self._close_listeners)
         try:
             self.node.run()
         finally:
+            if self.placer is not None:
+                self.placer.stop(lambda: self.node.hurry)
             if self.tracker is not None:
                 self.tracker.stop(STOP_S)
             if self.web is not None:
                 self.web.stop(STOP_S)
             self.coordinator.stop(STOP_S)
+        if self.placer is not None and self.placer.refusal:
+            raise UserError(self.placer.refusal)
         if self.failed:
             raise UserError(_last_log_line(self.failed))
 
@@ -123,6 +133,8 @@ class PoolHost:
                 self.say(f"the HTTP process ended ({describe_exit(code)}) and restarts: {_last_log_line(self.web)}")
                 self.web.start()
             return False
+        if self.placer is not None and pid == self.placer.process.pid:
+            return self.placer.ended(code, self.node.leaving)
         if self.tracker is not None and pid == self.tracker.pid:
             self.tracker.ended()
             if code == UserError.exit_code or (code > 0 and self.tracker.restarts.exhausted):

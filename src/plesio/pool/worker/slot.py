@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import msgspec
 
 from plesio.errors import CannotSend, Stopped, TransferFailed
-from plesio.pool import exceptions
+from plesio.pool import exceptions, traces
 from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
@@ -102,7 +102,10 @@ class WorkerSlot:
         signal.signal(signal.SIGUSR1, self._on_stop)
         signal.signal(signal.SIGALRM, self._on_alarm)
         threading.Thread(target=self._flush_while_running, name="early-results", daemon=True).start()
-        connect_and_serve(self.connect, lambda _: self._work(), self._on_lost)
+        try:
+            connect_and_serve(self.connect, lambda _: self._work(), self._on_lost)
+        finally:
+            traces.flush()
 
     def _on_lost(self, error: Exception) -> None:
         if self.channel is not None:
@@ -237,6 +240,8 @@ class WorkerSlot:
         try:
             function = self.functions.get(item.fn)
             args, kwargs = decode_call(item.args, self.shares, self.inputs_of(item))
+            if traces.KEYWORD in kwargs:
+                function = traces.traced(function, kwargs.pop(traces.KEYWORD), item, self.settings.slot)
             if item.timeout_s > 0:
                 self.status.begin(id, time.monotonic() + item.timeout_s)
                 signal.setitimer(signal.ITIMER_REAL, item.timeout_s)
