@@ -12,6 +12,8 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from chaos.waiting import free_port
+
 PASSWORD = "secret-of-the-database"
 START_S = 120.0
 NOBODY = 65534
