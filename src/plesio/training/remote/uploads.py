@@ -40,7 +40,7 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
     def __init__(self, path: Path, keep: snapshots.Keep, origin: Origin) -> None:
         super().__init__(path, keep)
         self.files = RemoteFiles(origin.url, self._say, PATIENCE_S)
-        self.files.before_change = self._check_leads
+        self.files.before_change = LeaseFile(path).wait  # a displaced synchronizer waits until its command kills it
         self.owner = origin.owner
         self._committed = m.Committed("")
         self._last_s = 0.0  # how long the last upload took
@@ -88,10 +88,11 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
 
     def write_result(self, name: str, data: bytes) -> None:
         super().write_result(name, data)
+        self.files.before_change = self._check_leads  # a result's name has no digest, so a retry could replace a newer one
         self.files.write(name, data)
 
     def _check_leads(self) -> None:
-        LeaseFile(self.path).wait()  # with a database, a displaced synchronizer waits until its command kills it
+        LeaseFile(self.path).wait()
         owners.check(self.files, self.owner)
 
     def _upload_journal(self, report: s.SnapshotWritten | None) -> None:
