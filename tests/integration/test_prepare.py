@@ -15,7 +15,7 @@ from plesio.records import PushId, Span
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.units import ids_in
 from plesio.training.launch.supervisor import Plan, Supervisor
-from plesio.training.prepared.dealt import DealtLoader
+from plesio.training.prepared.order import BatchOrder
 from plesio.training.reports.events import read_events
 from plesio.training.strategies.text import parse
 
@@ -72,12 +72,12 @@ def test_two_learners_compute_what_one_process_computes_on_the_joined_batches(tm
     model, optimizers, loader = script.build(kind)
     schedulers = [torch.optim.lr_scheduler.LinearLR(o, 1.0, 0.1, script.EPOCHS * len(loader)) for o in optimizers]
     (dataset,) = [e["dataset"] for e in read_events(tmp_path / "run") if e["type"] == "DatasetDeclared"]
-    dealt = DealtLoader(loader, None)  # type: ignore[arg-type]  only its samples are used
+    order = BatchOrder(loader)
     x, y = loader.dataset.tensors
     done = 0
     for pushes in rounds(tmp_path):
         for units in zip(*pushes, strict=True):
-            samples = [index for unit in units for index in dealt.samples(unit, dataset["seed"])]
+            samples = [index for epoch, batch in units for index in order.batches(dataset["seed"], epoch)[batch]]
             script.loss_of(model, x[samples], y[samples]).backward()
             done += len(units)
         for optimizer in optimizers:

@@ -224,11 +224,8 @@ class DealtLoader(PreparedLoader):
         return self._order.batches(self._script.engine.participant.units.seed, epoch)
 
     def _samples_of(self, unit: UnitId) -> Any:
-        return self.samples(unit, self._script.engine.participant.units.seed)
-
-    def samples(self, unit: UnitId, seed: int) -> Any:
-        """Return the samples of a unit. They are the same on all learners that use this seed."""
-        found = self._order.batches(seed, unit[0])
+        """Return the samples of a unit. They are the same on all learners."""
+        found = self._batches(unit[0])
         return found[unit[1] % len(found)]
 
 
