@@ -339,6 +339,7 @@ def test_from_pretrained_reads_the_folder_of_plesio_follow(start: Start, tmp_pat
     from transformers import AutoModelForCausalLM, GPT2Config
 
     source = AutoModelForCausalLM.from_config(GPT2Config(vocab_size=32, n_positions=8, n_embd=8, n_layer=1, n_head=1))
+    source.generation_config.max_new_tokens = 3
     run = start(source)
     run.step()
     (tmp_path / "t").touch(0o600)
@@ -347,7 +348,8 @@ def test_from_pretrained_reads_the_folder_of_plesio_follow(start: Start, tmp_pat
         typed_in(tmp_path, "follow", run.address, "--token-file", "t", "--out", "o", "--once", "--json")["version"] == 1
     )
     for folder in ("o", "o/latest"):
-        assert torch.equal(flat(AutoModelForCausalLM.from_pretrained(folder)), flat(source) + 1)
+        found = AutoModelForCausalLM.from_pretrained(folder)
+        assert torch.equal(flat(found), flat(source) + 1) and found.generation_config.max_new_tokens == 3
     assert "would replace it" in typed_in(tmp_path, "follow", run.address, "--out", "o/latest", code=2)
 
 

@@ -120,6 +120,8 @@ def test_only_a_run_that_trains_is_up_and_has_learners(tmp_path: Path) -> None:
     assert read("learner_tokens_per_second", 1000.0 + STALE_S) == {}
     shutil.rmtree(tmp_path / "live")
     assert "live" not in read("run_up") and len(said) == 1
+    (tmp_path / "finished/owners").mkdir()
+    assert "finished" not in read("run_up") | read("run_finished") and len(said) == 2 and "HOST:PORT" in said[1]
 
 
 def test_the_dashboard_and_the_guide_use_metrics_and_labels_that_exist(tmp_path: Path) -> None:

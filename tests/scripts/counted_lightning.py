@@ -41,6 +41,7 @@ class Model(lightning.LightningModule):
 
     def validation_step(self, batch, index):
         self.validations += 1
+        self.log("falling", 0.0 if run.replaying else -float(self.current_epoch))  # a replay measures one model each time
 
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), 0.01)
@@ -51,6 +52,7 @@ class Model(lightning.LightningModule):
 model, limited = Model(), "limit" in sys.argv
 lightning.Trainer(
     max_epochs=4, strategy=strategy, limit_train_batches=12 if limited else None, logger=False,
+    callbacks=[lightning.pytorch.callbacks.EarlyStopping("falling", patience=1)],
     enable_checkpointing=False, enable_progress_bar=False, num_sanity_val_steps=0, val_check_interval=12 if limited else 1.0,
 ).fit(model, loader(40) if limited else {"few": loader(5), "many": loader(12)}, loader(1))  # fmt: skip
 print(f"steps {model.steps}, validations {model.validations}, schedule at {model.lr_schedulers().last_epoch}")

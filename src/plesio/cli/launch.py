@@ -163,6 +163,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         spec, leader = _find_leader(spec, store, options)
     elif new and store:
         asyncio.run(checks.check_new(store, spec, say))
+        if copy is None:
+            say("this run cannot have a standby, because only this machine has its snapshots; --dir names a shared folder")
     if copy is not None and new:
         remote.create(copy, msgspec.json.encode(spec), bool(store))
     with writing_to(run_dir, "make it writable" if resume else "choose another folder with --runs"):
@@ -220,7 +222,7 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
     if files.read(SPEC_FILE) is None:
         raise UserError(f"this machine sees no run in {files.url}; start the leader first, with a --dir that both share")
     if files.read(remote.IN_STORE) is None:
-        raise UserError(f"{files.url} was started without --store, so it cannot have a standby; start a new run")
+        raise UserError(f"{files.url} was started without --store or without --dir; a run with a standby needs both")
     spec = read_spec(Path(), options.url)
     leader = asyncio.run(checks.check_standby(store, spec, files, token, say))
     if is_loopback(read_address(options.listen, "--listen")[0]) and not is_loopback(leader.host):

@@ -121,7 +121,7 @@ def serve(
     finally:
         withdraw(folder)
     ended = "this host has ended; a standby, if any, leads the pool" if url else "the pool has ended"
-    say(f"{ended}; its waiting tasks are kept; start it again with `plesio up --dir {given_folder}`")
+    say(f"{ended}; its waiting tasks are kept; start it again with the same command")
 
 
 def _read_store(store: str | None, standby: bool, folder: Path) -> str:

@@ -129,12 +129,13 @@ def describe(status: Status) -> str:
     epoch = max((x.epoch for x in status.learners), default=0)
     losses = [x.loss for x in status.learners if math.isfinite(x.loss) and x.state != "gone"]
     number = status.version.number if status.version else 0
+    learners = max(status.live, status.effective)  # a learner of the last round may have left
     parts = [
         f"epoch {epoch}" if epoch else "",
         f"{status.merged_tokens} of {status.target} tokens" if status.target else f"{status.merged_tokens} tokens",
         f"loss {sum(losses) / len(losses):.4g}" if losses else "",
         f"held-out loss {status.losses[-1][1]:.4g}" if status.losses else "",
-        f"round {number} ({status.strategy}) with {status.effective} of {plural(status.live, 'learner')}"
+        f"round {number} ({status.strategy}) with {status.effective} of {plural(learners, 'learner')}"
         if number and status.live
         else "",
         f"{plural(status.faults, 'fault')} survived" if status.faults else "",

@@ -126,6 +126,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         if script is None:
             return
         self._set_rank()
+        self._keep_patience()
         trainer = self.lightning_module.trainer
         self._ignoring.close()
         if (batches := self._equal_part()) == 0:  # the epoch was over before this learner joined
@@ -154,6 +155,11 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._complete_epoch()
         if self.run.script is not None:
             self.run.script.engine.settle()
+
+    def _keep_patience(self) -> None:
+        """Keep EarlyStopping from counting the epochs that this learner only replays."""
+        for callback in self.lightning_module.trainer.early_stopping_callbacks if self.run.replaying else ():
+            callback.wait_count = -1
 
     def _complete_epoch(self) -> None:
         for loader in self._loaders:

@@ -16,6 +16,7 @@ from plesio.metrics.catalog import METRICS, PREFIX, Reading, of_pool, of_run
 from plesio.pool.client import Client
 from plesio.training.launch import run_lock
 from plesio.training.protocol import Status
+from plesio.training.remote.owners import is_shared
 from plesio.training.reports.follow import RunFolder
 from plesio.training.viewer import Target, Viewer
 
@@ -94,6 +95,7 @@ class RunsOnDisk:
         self.folder = folder.resolve()
         self.say = say
         self._runs: dict[tuple[Path, int], RunFolder | None] = {}  # keys: see `_find`; None: the files are damaged
+        self._shared: set[Path] = set()
 
     def read(self, unix_s: float) -> Iterator[Reading]:
         """Yield the metrics of all runs. A run with damaged files counts as down, and does not hide the others."""
@@ -111,8 +113,16 @@ class RunsOnDisk:
             alive = run is not None and not abandoned and unix_s - run.written_unix_s < STALE_S
             yield from of_run(folder.name, status, alive)
 
+    def _is_local(self, folder: Path) -> bool:
+        """Return False for a run's --dir. Its files are copies, which arrive late and are replaced after a take-over."""
+        if is_shared(str(folder)) and folder not in self._shared:
+            self._shared.add(folder)
+            self.say(f"{folder} is a run's --dir, and has no metrics; name the run's HOST:PORT, or its working copy")
+        return folder not in self._shared
+
     def _find(self) -> Iterator[tuple[Path, int]]:
         """Yield each run's folder and the time of its start, because a new run can get the name of a deleted one."""
         for path in [*self.folder.glob("run.json")] or sorted(self.folder.glob("*/run.json")):
             with contextlib.suppress(OSError):
-                yield path.parent, path.stat().st_mtime_ns
+                if self._is_local(path.parent):
+                    yield path.parent, path.stat().st_mtime_ns

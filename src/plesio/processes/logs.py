@@ -16,6 +16,7 @@ from typing import Any
 
 LIMIT_BYTES = 16 << 20
 LOOK_S = 5.0  # time between two checks of the logs' sizes
+LOG_VARIABLE = "PLESIO_LOG"  # environment variable: the log of a process that a launcher has started
 _COPY_BYTES = 1 << 20
 
 
@@ -87,6 +88,23 @@ async def keep_small(folder: Path, limit_bytes: int = LIMIT_BYTES, look_s: float
             with contextlib.suppress(OSError):
                 if log.stat().st_size > limit_bytes:
                     await asyncio.to_thread(cut, log, limit_bytes)
+
+
+def warn(text: str) -> None:
+    """Print a warning. Also keep it for the parent process, because the user sees the logs of only some processes."""
+    print(f"plesio: {text}", file=sys.stderr)
+    if log := os.environ.get(LOG_VARIABLE):
+        with contextlib.suppress(OSError), open(f"{log}.warnings", "a", encoding="utf-8") as file:
+            file.write(text + "\n")
+
+
+def take_warnings(log: Path) -> list[str]:
+    """Return and delete what the process with this log has passed to `warn`."""
+    path, lines = Path(f"{log}.warnings"), []
+    with contextlib.suppress(OSError):
+        lines = path.read_text(errors="replace").splitlines()
+        path.unlink()
+    return lines
 
 
 def last_line(log: Path) -> str:

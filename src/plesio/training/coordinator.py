@@ -113,7 +113,7 @@ class RunCoordinator:
 
     async def _lead(self, batches: list[Batch[Fact]], listener: socket.socket, secret: str, name: str) -> None:
         await self.leader.begin(name, listener, self.token)
-        self.events.open(batches, self.journal.seq)
+        self.events.open(batches, self.journal.seq, self.gather)
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)
         effects = core.recover(self.state, self.clock.now_s())

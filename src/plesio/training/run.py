@@ -105,6 +105,14 @@ class Run:
             self.script.handles_end = True
         return self._engine is not None and self._engine.arrivals.run_over
 
+    @property
+    def replaying(self) -> bool:
+        """True while a learner that has joined late goes through the epochs that the run has finished.
+
+        Its model does not change meanwhile. So skip early stopping then: `if run.replaying: continue`.
+        """
+        return self.script is not None and self.script.replaying
+
     def prepare(self, *objects: Any, evaluate: Callable[..., float] | None = None) -> Any:
         """Join the run with a script's models, optimizers and loaders. Use the returned objects, in the same order.
 
@@ -117,18 +125,22 @@ class Run:
         from torch.utils.data import DataLoader
 
         from plesio.training.prepared.accelerated import number_process
-        from plesio.training.prepared.checkpoints import save_whole_files
+        from plesio.training.prepared.checkpoints import save_whole_files, steps_taken
         from plesio.training.prepared.objects import prepare_loaders, sort
         from plesio.training.prepared.script import PreparedScript
         from plesio.training.prepared.seeds import separate
 
-        models, optimizers, loaders = sort(objects, first=not self._prepared)
+        models, optimizers, loaders = sort(objects, first=not self._prepared, alone=self.alone)
         if self.alone:
-            if not self._prepared:
+            if optimizers:  # a script that trains alone may train one model after the other
+                self._steps_alone = 0
                 optimizers[-1].register_step_post_hook(lambda *_: setattr(self, "_steps_alone", self._steps_alone + 1))
         elif self.script is None:
+            loaded = steps_taken(optimizers)
             engine = self._join(models, optimizers, evaluate)
-            self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders))
+            self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), loaded)
+            self.script.plateaus.install()
+            atexit.register(self.script.at_exit)
             save_whole_files()
             separate(self.index, engine.push_log.base.number if engine.push_log.base is not None else 0)
             number_process(self.index, self.first)

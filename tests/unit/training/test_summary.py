@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from plesio.cli.launch import _closing_lines
 from plesio.training.reports.history import fold
 from plesio.training.reports.summary import summarise
@@ -33,3 +35,19 @@ def test_a_run_whose_script_took_no_step_does_not_look_like_a_success(tmp_path: 
         "effective_participants": {"mean": 2.0}, "recovery_s": [], "wall_s": 6.0, "best_version": None, "incidents": [],
     }  # fmt: skip
     assert any("has not called `optimizer.step()`" in line for line in _closing_lines(summary, tmp_path))
+
+
+@pytest.mark.parametrize(("reason", "faults"), [("left", 0), (None, 2)])
+def test_a_resume_is_a_fault_only_after_a_crash_and_its_pause_does_not_count(reason: str | None, faults: int) -> None:
+    spans = {"returned": [], "partial": []}
+    ended = [{"type": "MemberEnded", "unix_s": 1.0, "name": "a", "generation": 1, "reason": reason, **spans}]
+    events = [
+        {"type": "CoordinatorStarted", "unix_s": 0.5, "by_user": True},
+        {"type": "RunStarted", "unix_s": 0.5, "spec": {"run": "r"}},
+        joined(1, "x"),
+        *(ended if reason else ()),
+        {"type": "CoordinatorStarted", "unix_s": 100.0, "by_user": True},
+        {"type": "RolledBack", "unix_s": 102.0, "to": [1, 0], "reheld": [], "voided": [], **spans},
+    ]
+    summary = summarise(fold(events), [])
+    assert (summary["faults"], summary["wall_s"]) == (faults, 2.5)

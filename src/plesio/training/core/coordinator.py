@@ -233,8 +233,10 @@ def _grant_waiting(tx: RunTransaction) -> None:
             continue  # the learner knows already that no unit is free
         else:
             denied[name] = (asked.generation, asked.request)
-        assert tx.durable.dataset is not None
-        tx.order(e.GrantUnits(name, asked.generation, asked.request, spans, over, tx.durable.dataset.seed))
+        dataset = tx.durable.dataset
+        assert dataset is not None
+        dealt = tx.durable.data_epoch * dataset.units + tx.durable.cursor
+        tx.order(e.GrantUnits(name, asked.generation, asked.request, spans, over, dataset.seed, dealt))
 
 
 def _contains_all(tx: RunTransaction, asked: s.AskUnits) -> Version | None:

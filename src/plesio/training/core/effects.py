@@ -46,12 +46,14 @@ class GrantUnits(ToLearner, frozen=True):
 
     `over`: a version that contains all units up to your `until_epoch`; do not wait for more units. If `over` is None and
     `spans` is empty, push your unsent work, and wait. `seed`: the seed with which all learners shuffle the samples.
+    `dealt`: how many units of all data epochs have been leased so far.
     """
 
     request: int
     spans: tuple[Span, ...]
     over: Version | None = None
     seed: int = 0
+    dealt: int = 0
 
 
 class EvaluatePart(ToLearner, frozen=True):

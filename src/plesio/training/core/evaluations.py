@@ -39,6 +39,8 @@ class Evaluation(msgspec.Struct):
 def answer(evaluations: dict[str, Evaluation], asked: s.AskPart) -> e.EvaluatePart:
     """Record the part that a learner has measured, and answer with its next part or with the result."""
     found = evaluations.get(asked.evaluation)
+    if found is None and asked.parts == 1 and asked.done is None:  # a mere question must not displace results
+        return e.EvaluatePart(asked.name, asked.generation, asked.evaluation, 0)
     if found is None:
         while len(evaluations) >= KEPT:
             del evaluations[next(iter(evaluations))]

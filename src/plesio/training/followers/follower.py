@@ -246,7 +246,7 @@ def follow(
     `tls`: CERT,KEY,CA if the run uses TLS; by default, a task or a learner uses its own files.
     `committed`: take only versions that are on the run's disk.
     `timeout_s`: how long to wait for the run, and for its first version; None: no limit.
-    Raises ModelMismatch if the run trains another model, and UserError if no version arrives in time.
+    Raises ModelMismatch if the names or shapes of the weights differ, and UserError if no version arrives in time.
     """
     for model in models:
         if not isinstance(model, torch.nn.Module):

@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from plesio.errors import PlesioError, UserError, WireError
+from plesio.processes import logs
 from plesio.processes.launcher import SEED_VARIABLE, Exit, ProcessSpec
 from plesio.processes.local import LocalLauncher
 from plesio.processes.restarts import RestartPolicy, describe_exit
@@ -58,6 +59,7 @@ class ManagedProcess(msgspec.Struct):
     restarts: RestartPolicy = msgspec.field(default_factory=RestartPolicy)
     started_s: float = 0.0
     done: bool = False
+    warnings: list[str] = []  # of a learner whose script has ended
 
     @property
     def learner(self) -> bool:
@@ -235,7 +237,10 @@ class ProcessGroup:
             reason = "left" if ended.code == 0 else "killed" if ended.code < 0 else "exited"
             self._report_end(s.ProcessEnded(child.name, child.incarnation, reason))
         if child.learner and (ended.code == 0 or self.finished.is_set()):
-            child.done = True
+            child.done, child.warnings = True, logs.take_warnings(self.run_dir / "logs" / f"{child.name}.log")
+            for text in child.warnings:
+                if not any(text in other.warnings for other in self.learners if other is not child):
+                    self.say(f"warning from {child.name}: {text}")
             if all(c.done for c in self.learners):
                 self.on_all_done()
             return

@@ -131,8 +131,18 @@ class Supervisor(ProcessGroup):
         return self.learner_process(child, spec.script, spec.argv, env, self.plan.slowdowns.get(child.name, 1.0))
 
     def on_all_done(self) -> None:
-        if not self.finished.is_set() and not self.ending:
+        if self.finished.is_set() or self.ending:
+            return
+        if all(any(text.startswith(m.ENDED_IN_REPLAY) for text in child.warnings) for child in self.learners):
+            self.spawn(self._stop_unfinished())
+        else:
             self.spawn(self._conclude())
+
+    async def _stop_unfinished(self) -> None:
+        """Commit the run's work, and end with an error, because no script has reached the run's current epoch."""
+        await self._drain()
+        advice = f"change the script as the warning says, and continue with `plesio resume {self.run_dir}`"
+        self.give_up(UserError(f"the run is not finished: in every learner, {m.ENDED_IN_REPLAY}; {advice}"))
 
     async def _finish_without_hung(self) -> None:
         """Ask the coordinator to finish the run whenever some scripts have ended, and all others pause for too long."""

@@ -55,6 +55,7 @@ class LearnerEngine:
         self._loss: float | None = None  # the loss that the script has logged since its last step
         self.came_late = False  # whether the run had begun before this learner joined
         self.finished = False  # whether the user's model is the run's final version
+        self.exit_requested = False
 
     def join(self) -> None:
         """Join the run, and load its newest version into the model. Raises UserError if the run refuses the learner."""
@@ -64,6 +65,7 @@ class LearnerEngine:
 
     def request_exit(self) -> None:
         """End the script at its next call of plesio. A signal handler may call this."""
+        self.exit_requested = True
         self.participant.events.put((SystemExit(0), None))
 
     def leave(self) -> None:
@@ -186,6 +188,10 @@ class LearnerEngine:
             participant.handle_next(ASK_AGAIN_S)
         self.meter.leave()
         return answer
+
+    def share(self, name: str, values: tuple[float, ...]) -> None:
+        """Leave numbers with the coordinator, unless it has some under this name. `ask_part(name, 1)` returns them."""
+        self.participant.connection.send(s.AskPart(self.settings.name, self.push_log.generation, name, 1, 0, 1.0, values))
 
     def end_unit(self) -> None:
         """Record that the user's loop has finished its current unit."""

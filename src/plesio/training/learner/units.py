@@ -20,6 +20,7 @@ class LeasedUnits:
         self.none_free = False  # the coordinator has answered the open request: no unit is free for now
         self.over: Version | None = None  # a version trained on all units up to the requested epoch; None: unknown
         self.seed = 0  # the seed with which all learners shuffle the samples
+        self.dealt = 0  # see GrantUnits
         self.open_request: int | None = None
         self._requests = 0
 
@@ -33,7 +34,7 @@ class LeasedUnits:
         """Add the units that the coordinator has granted. Returns whether this message ends the open request."""
         if message.request != self.open_request:
             return False
-        self.seed, self.over = message.seed, message.over
+        self.seed, self.over, self.dealt = message.seed, message.over, max(self.dealt, message.dealt)
         self.none_free = not message.spans
         if self.none_free and self.over is None:
             return False

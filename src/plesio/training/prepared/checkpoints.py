@@ -13,6 +13,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
+
 
 def save_whole_files() -> None:
     """Make `torch.save` replace a file in one step, because other learners may save or load it at the same time."""
@@ -33,6 +35,20 @@ def save_whole_files() -> None:
                 os.unlink(part)
 
     torch.save = save_and_rename
+
+
+def steps_taken(optimizers: list[Optimizer]) -> int:
+    """Return how many steps the optimizers' state has seen. SGD does not count its steps, so it gets WARM_UP + 1."""
+    states = (state for optimizer in optimizers for state in optimizer.state.values())
+    return max((int(state.get("step", (WARM_UP + 1) * ("momentum_buffer" in state))) for state in states), default=0)
+
+
+def is_of_this_run(steps: int, steps_of_run: int) -> bool:
+    """Return whether an optimizer that has seen `steps` steps before `run.prepare` comes from a checkpoint of this run.
+
+    A roll-back can leave a checkpoint somewhat ahead of its run. With far more steps, it is from an earlier training.
+    """
+    return WARM_UP < steps <= 2 * steps_of_run
 
 
 class KeepState:

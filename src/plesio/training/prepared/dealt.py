@@ -10,15 +10,22 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
+from plesio.processes import logs
 from plesio.records import Dataset
 from plesio.training.core.units import UnitId
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import BatchOrder, load
 from plesio.training.prepared.script import PreparedScript
+from plesio.training.protocol import ENDED_IN_REPLAY
 
 MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
 UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume that it only reads the data
 TRIAL = 0.1  # a script may leave one loop after this part of its batches, e.g. to warm up; the next loop gets the rest
+REPLAY_ADVICE = (
+    f"{ENDED_IN_REPLAY}, so this learner trains no more. A learner that joins late begins with the first epoch, and its "
+    "model does not change until the run's current one. If the script stops early, add `if run.replaying: continue` "
+    "before it checks for that. If it skips epochs because of a checkpoint, load the optimizer's state, too"
+)
 
 
 class DealtLoader(PreparedLoader):
@@ -74,6 +81,15 @@ class DealtLoader(PreparedLoader):
             return False
         return not self._script.engine.has_next(self._dataset(), self._until)
 
+    def check_replay(self) -> None:
+        """When the script has ended, warn if it has only replayed some of the epochs that the run has begun."""
+        script, engine = self._script, self._script.engine
+        if not script.replaying or engine.exit_requested or engine.arrivals.run_over:
+            return
+        fewest = 2 if script.counts_steps else 1  # `run.step` can end a script in its first pass, and rightly so
+        if self._epoch >= fewest and engine.participant.units.dealt > self._epoch * self._share * script.learners:
+            logs.warn(REPLAY_ADVICE)
+
     def _part(self) -> Generator[Any, None, None]:
         self._review_last_pass()
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
@@ -121,7 +137,7 @@ class DealtLoader(PreparedLoader):
     def _deal(self, seen: set[int], unused: Callable[[], bool]) -> Iterator[Any]:
         """Yield the epoch's batches for this learner. End early if the script does not train with them."""
         script, engine, dataset = self._script, self._script.engine, self._dataset()
-        if script.late and script.checkpoints.ignored:  # the script resumes a checkpoint: begin with the run's epoch
+        if script.late and script.resumed:  # the script resumes a checkpoint: begin with the run's epoch
             unit = engine.next_unit(dataset, 1)
             if unit is not None:
                 self._epoch = unit[0]

@@ -26,7 +26,7 @@ class Sorted(NamedTuple):
     loaders: list[DataLoader[Any]]
 
 
-def sort(objects: Sequence[Any], *, first: bool) -> Sorted:
+def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
     """Sort the arguments of `run.prepare`. Raises UserError if they do not fit. `first`: whether it is the first call."""
     objects = [unwrap(found) for found in objects]
     for found in objects:
@@ -40,8 +40,11 @@ def sort(objects: Sequence[Any], *, first: bool) -> Sorted:
     if first and not (models and optimizers):
         missing = "the model's optimizer" if models else "a model"
         raise UserError(f"run.prepare(...) also needs {missing}; for example: run.prepare(model, optimizer, loader)")
-    if not first and (models or optimizers):
-        raise UserError("run.prepare(...) got models or optimizers twice; give all of them to the first call")
+    if not first and (models or optimizers) and not alone:
+        raise UserError(
+            "run.prepare(...) got models or optimizers in a second call, but a run is one training; give all of them to the "
+            "first call. For folds or a search of settings, start one run for each training"
+        )
     return Sorted(models, optimizers, [found for found in objects if isinstance(found, DataLoader)])
 
 

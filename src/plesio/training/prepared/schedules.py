@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import gc
-import sys
 import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
+
+from plesio.processes import logs
+
+SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
 
 
 class RunProgress(Protocol):
@@ -48,6 +51,7 @@ class Following:
         self.calls = 0
         self.early = 0
         self.done = 0  # how many steps the scheduler has taken to follow the run
+        self.zero_since: int | None = None  # the value of `done` since which all learning rates are 0
         self.warned = False
 
     def called(self) -> int:
@@ -59,16 +63,26 @@ class Following:
             self.early = 1
         return self.due()
 
-    def check_end(self, scheduler: Any) -> None:
-        """Warn if the schedule ends early: it was made for one learner's steps, but counts all learners' steps."""
-        end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)
-        if not self.warned and self.scale < self.script.learners and end and self.calls < end < 0.95 * self.done - 1:
+    def early_end(self, scheduler: Any) -> int | None:
+        """Return the schedule's last step if it has ended although it was made for one learner's steps. Warn once.
+
+        Such a schedule was made before `run.prepare`, so it counts all learners' steps.
+        """
+        if self.scale >= self.script.learners or not self.calls:
+            return None
+        is_zero = not any(group["lr"] for group in scheduler.optimizer.param_groups)
+        self.zero_since = (self.zero_since or self.done) if is_zero and self.done > self.calls else None
+        end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None) or self.zero_since
+        if not end or self.calls >= end:
+            return None
+        if not self.warned and end < 0.95 * self.done - SLACK:
             self.warned = True
-            print(
-                f"plesio: {type(scheduler).__name__} has reached its end, but the script trains on. It was made before "
-                "run.prepare(...), so it counts all learners' steps; make it afterwards to count one learner's steps",
-                file=sys.stderr,
+            logs.warn(
+                f"{type(scheduler).__name__} reached its end after {end} steps of all learners together, and the script "
+                "trained on with the last learning rate. The scheduler was made before run.prepare(...); if your script "
+                "counts its own steps, make the scheduler afterwards, so that it counts one learner's steps, too"
             )
+        return int(end)
 
     def due(self) -> int:
         """Return how often the scheduler must step to reach the position of the run."""
@@ -84,14 +98,17 @@ _classes: dict[type, Any] = {}  # the reverse of `_following_classes`
 _stepping: list[LRScheduler] = []  # the scheduler whose `step` runs now; it may step further schedulers
 
 
-def follow(script: RunProgress, scale: int) -> None:
+def follow(script: RunProgress, scale: int, resumed: bool = False) -> None:
     """Make the schedulers of the script's optimizers follow the run: those that exist now, and all later ones.
 
     `scale`: how many steps of the run count as one for the schedulers that exist now.
+    `resumed`: whether these come from a checkpoint of this run, so that they have taken some of its steps.
     """
     for found in gc.get_objects():
         if issubclass(type(found), LRScheduler):
             _follow(found, script, scale)
+    for scheduler, following in _following.items() if resumed else ():
+        following.done = scheduler.last_epoch
     for kind in (LRScheduler, SequentialLR, ChainedScheduler):  # the last two do not call `__init__` of the first
         call_for_new(kind, lambda made: _follow(made, script, script.learners))
 
@@ -154,9 +171,10 @@ def catch_up() -> None:
 
 
 def _step(scheduler: Any, times: int) -> None:
-    """Step a scheduler `times` times. Leave out steps after the last one of OneCycleLR, because it refuses them."""
-    last = getattr(scheduler, "total_steps", None)
-    _following[scheduler].check_end(scheduler)
+    """Step a scheduler `times` times. OneCycleLR would refuse steps after its end, and a cosine would rise again."""
+    last, end = getattr(scheduler, "total_steps", None), _following[scheduler].early_end(scheduler)
+    if last is None and end is not None and hasattr(scheduler, "T_max"):
+        last = end + 1
     _stepping.append(scheduler)
     try:
         for _ in range(times):

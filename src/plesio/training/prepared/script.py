@@ -22,7 +22,8 @@ from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.batches import size_of, tokens_in
-from plesio.training.prepared.checkpoints import KeepState
+from plesio.training.prepared.checkpoints import KeepState, is_of_this_run
+from plesio.training.prepared.plateaus import Plateaus
 from plesio.training.prepared.schedules import call_for_new, catch_up, follow, parameters_of
 
 # The largest number of optimizers that a script may create for the run's models after it has joined.
@@ -72,6 +73,10 @@ class BatchSource(Protocol):
     def is_cycled(self) -> bool: ...
 
 
+class DealtSource(BatchSource, Protocol):
+    def check_replay(self) -> None: ...
+
+
 class LossFinder:
     """A forward hook that counts the samples or tokens in the model's inputs, and finds the loss in its output.
 
@@ -103,11 +108,13 @@ class PreparedScript:
     `own_steps`: the number of this learner's optimizer steps since its process started. `between_passes`: the script is not
     in a loop over its training data now.
     `late`: the run had begun before this learner joined, and the script must not train yet.
+    `replaying`: see Run.replaying. `loaded`: how many steps the script's optimizers had seen before it joined.
     """
 
     def __init__(
-        self, engine: LearnerEngine, models: list[torch.nn.Module], optimizers: list[Optimizer], index: int, loads: bool
-    ) -> None:
+        self, engine: LearnerEngine, models: list[torch.nn.Module], optimizers: list[Optimizer], index: int, loads: bool,
+        loaded: int = 0,
+    ) -> None:  # fmt: skip
         self.engine = engine
         self.models = models
         self.optimizers = optimizers
@@ -115,7 +122,7 @@ class PreparedScript:
         self.loads = loads  # whether the script has a prepared loader
         self.loaders = 0  # how many loaders were prepared
         self.originals: list[DataLoader[Any]] = []  # the loaders given to `run.prepare` since the last optimizer step
-        self.dealt: BatchSource | None = None  # the loader whose batches the coordinator assigns
+        self.dealt: DealtSource | None = None  # the loader whose batches the coordinator assigns
         self.sources: set[BatchSource] = set()  # the loaders that are in a pass, and gave a batch since the last step
         self.zips: bool | None = None  # whether another loader can end a loop over `dealt`; None: not known yet
         self.equal_parts = False  # see DealtLoader
@@ -142,7 +149,9 @@ class PreparedScript:
         self._loss: Any = None
         self._loss_s = 0.0  # when a loss was last copied from a GPU
         base = engine.push_log.base
-        self.late = base is not None and base.number > 0
+        self.late = self.replaying = base is not None and base.number > 0
+        self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
+        self.plateaus = Plateaus(self)
         self.checkpoints = KeepState(lambda: self.late)
         if self.late:
             self.checkpoints.watch(models, optimizers)
@@ -155,7 +164,7 @@ class PreparedScript:
             trained = [p for p in model.parameters() if p.requires_grad]
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
                 parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
-        follow(self, 1 if loads else self.learners)
+        follow(self, 1 if loads else self.learners, self._loaded)
         call_for_new(Optimizer, self._on_new_optimizer)
 
     @property
@@ -163,6 +172,16 @@ class PreparedScript:
         """How many learners the run was started with."""
         spec = self.engine.arrivals.spec
         return spec.learners if spec is not None else 1
+
+    @property
+    def resumed(self) -> bool:
+        """Whether this learner joined late, and its script has loaded a checkpoint. Its loop does not begin with epoch 0."""
+        return self._loaded or self.checkpoints.ignored
+
+    @property
+    def counts_steps(self) -> bool:
+        """Whether the script has read `run.step`. It may then end its loop without regard to the epochs."""
+        return self._step is not None
 
     @property
     def epochs(self) -> int:
@@ -239,6 +258,10 @@ class PreparedScript:
             self.zips = any(source.is_cycled() == (source is self.dealt) for source in sources)
             if self.zips:
                 self.use_equal_parts("trains with several DataLoaders in one loop")
+
+    def at_exit(self) -> None:
+        if self.dealt is not None:
+            self.dealt.check_replay()
 
     def count(self, samples: int) -> None:
         """Count the samples (for texts: the tokens) that the script uses for its next step."""
@@ -330,6 +353,8 @@ class PreparedScript:
                 self._hooked.skipping = self.engine.arrivals.run_over
             self.engine.replica.reset_buffers()
             return
+        self.replaying = False
+        self.plateaus.check()
         if counts:
             self.engine.step(weight, self._number(), ends_unit=True)
         elif self.engine.replica.kind != "local":

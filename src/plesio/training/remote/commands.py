@@ -74,6 +74,7 @@ def create(copy: WorkingCopy, spec: bytes, in_store: bool = False) -> None:
     files = copy.files
     if found := files.sizes():
         advice = f", or continue it: `plesio resume {files.url}`" if SPEC in found else ""
+        advice += ". If the run is live, add --standby to be its standby" * (SPEC in found and in_store)
         raise UserError(f"{files.url} exists already; choose another --dir{advice}")
     owner = owners.claim(files, 1)
     if in_store:

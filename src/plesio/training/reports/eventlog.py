@@ -47,11 +47,15 @@ class EventLog:
         self.trouble = ""  # why facts are missing in the file; '' if none are missing
         self._start_line = ""  # a CoordinatorStarted line, to be written before the next facts
 
-    def open(self, batches: Iterable[Batch[Fact]], newest: int) -> None:
-        """When the coordinator starts, add missing facts. `batches`: the journal's entries; `newest`: its last number."""
+    def open(self, batches: Iterable[Batch[Fact]], newest: int, by_user: bool = False) -> None:
+        """When the coordinator starts, add missing facts. `batches`: the journal's entries; `newest`: its last number.
+
+        `by_user`: whether the user has just started or resumed the run.
+        """
         self.written = min(last_seq(self.path), newest)  # after a power cut, the journal may lack its last entries
         self.catch_up(batches)
-        self._start_line = json.dumps({"type": "CoordinatorStarted", "unix_s": time.time(), "pid": os.getpid()}) + "\n"
+        started = {"type": "CoordinatorStarted", "unix_s": time.time(), "pid": os.getpid(), "by_user": by_user}
+        self._start_line = json.dumps(started) + "\n"
         if not self.trouble:
             self._append("")
 

@@ -79,14 +79,17 @@ class RunHistory(msgspec.Struct, forbid_unknown_fields=True):
     setbacks: list[Event] = []
     incidents: list[Event] = []  # the newest incidents
     jumped_s: float = 0.0  # by how many seconds the machine's clock was changed during the run
+    paused_s: float = 0.0  # the time from each stop to the next `plesio resume`
+    live: set[str] = set()  # the learners that have joined, and have not ended
+    resuming: bool = False  # whether the run was stopped in order and resumed, and its synchronizer is not back yet
     units: UnitCount = msgspec.field(default_factory=UnitCount)
     left_out: int = 0  # how many lines thinning has removed from events.jsonl
     skip: int = 0  # how many of the next events to skip, because this history already contains them
 
     @property
     def wall_s(self) -> float:
-        """Seconds from the first event to the end of the run; to the newest event if the run has not finished."""
-        return max(0.0, self.ended_unix_s - self.started_unix_s - self.jumped_s)
+        """Seconds from the first event to the run's end, or to its newest event. The time before a resume does not count."""
+        return max(0.0, self.ended_unix_s - self.started_unix_s - self.jumped_s - self.paused_s)
 
     @property
     def merged_tokens(self) -> int:
@@ -122,6 +125,7 @@ def fold(events: Iterable[Event], history: RunHistory | None = None) -> RunHisto
         unix_s = event["unix_s"]
         history.started_unix_s = history.started_unix_s or unix_s
         if history.finished is None:
+            history.paused_s += max(0.0, unix_s - history.ended_unix_s) if event.get("by_user") and history.spec else 0.0
             history.ended_unix_s = max(history.ended_unix_s, unix_s)
         handler = _HANDLERS.get(event["type"])
         if handler is not None:
@@ -143,7 +147,8 @@ def _run_started(history: RunHistory, event: Event) -> None:
 
 def _coordinator_started(history: RunHistory, event: Event) -> None:
     history.coordinator_starts += 1
-    if history.coordinator_starts > 1:
+    history.resuming = history.coordinator_starts > 1 and event.get("by_user", False) and not history.live
+    if history.coordinator_starts > 1 and not history.resuming:
         _add_fault(history, ObservedFault(event["unix_s"], "coordinator", "was started again"))
 
 
@@ -158,6 +163,7 @@ def _dataset_declared(history: RunHistory, event: Event) -> None:
 
 def _member_joined(history: RunHistory, event: Event) -> None:
     name, generation, process = event["name"], event["generation"], process_of(event["incarnation"])
+    history.live.add(name)
     history.joins[name] = history.joins.get(name, 0) + 1
     if name in history.newest_process and history.newest_process[name][1] == process:
         history.first_generation[name, generation] = history.newest_process[name][0]
@@ -168,6 +174,7 @@ def _member_joined(history: RunHistory, event: Event) -> None:
 
 def _member_ended(history: RunHistory, event: Event) -> None:
     history.units.end_member(event)
+    history.live.discard(event["name"])
     if history.finished is None and event["reason"] in FAULTY_ENDS:
         name = event["name"]
         _add_fault(history, ObservedFault(event["unix_s"], name, FAULTY_ENDS[event["reason"]], learner=name))
@@ -219,7 +226,8 @@ def _rolled_back(history: RunHistory, event: Event) -> None:
     history.rolled_back += rounds
     history.open_pushes = {}
     history.evaluations = [e for e in history.evaluations if e.number <= number]
-    if event.get("planned"):
+    resumed, history.resuming = history.resuming and not rounds, False
+    if event.get("planned") or resumed:
         return
     what = f"was lost; {rounds} rounds were rolled back, {count(event['returned'])} units were returned"
     _add_fault(history, ObservedFault(event["unix_s"], "synchronizer", what))

@@ -27,6 +27,8 @@ class StatusBoard:
         self.losses: deque[tuple[int, float]] = deque(maxlen=500)
         self.faults = 0
         self.elections = 0
+        self._left = False  # whether a learner has left in order, and none has joined or pushed since
+        self._resuming = False  # whether the run was resumed after such a stop, and its synchronizer is not back yet
         self.closed_control_bytes = 0
         self.stopping = False  # whether the user is stopping the run
         self.trouble = ""  # why files in the run's folder are incomplete; '' if they are complete
@@ -42,15 +44,21 @@ class StatusBoard:
                 self.effective = fact.contributors
             elif isinstance(fact, f.ContributionAccepted):
                 self.pushed_unix_s[fact.contribution.contributor] = unix_s
+                self._left = False
+            elif isinstance(fact, f.MemberJoined):
+                self._left = False
             elif isinstance(fact, f.Evaluated):
                 self.losses.append((fact.version.number, fact.loss))
             elif isinstance(fact, f.RolledBack):
-                self.faults += not fact.planned
+                self.faults += not (fact.planned or self._resuming)
+                self._resuming = False
             elif isinstance(fact, f.MemberEnded):
                 self.faults += fact.reason != "left"
+                self._left = fact.reason == "left"
             elif isinstance(fact, LeaderElected):
                 self.elections += 1
-                self.faults += self.elections > 1
+                self._resuming = self._left
+                self.faults += self.elections > 1 and not self._resuming
 
     def restore(self, faults: int, losses: Iterable[tuple[int, float]]) -> None:
         """Set the number of faults and the held-out losses. The first line of a thinned events.jsonl contains both."""

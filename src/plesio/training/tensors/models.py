@@ -63,9 +63,11 @@ def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
     """Return the configurations of models from the library transformers, as the bytes of files, named 'file.<file name>'."""
     found = {}
     for number, model in enumerate(models):
-        to_json = getattr(getattr(model, "config", None), "to_json_string", None)
-        if to_json is not None:
-            name = f"config-{number}.json" if number else "config.json"
+        for kind in ("config", "generation_config"):
+            to_json = getattr(getattr(model, kind, None), "to_json_string", None)
+            if to_json is None:
+                continue
+            name = f"{kind}-{number}.json" if number else f"{kind}.json"
             found[FILE + name] = torch.frombuffer(bytearray(to_json().encode()), dtype=torch.uint8)
     return found
 
