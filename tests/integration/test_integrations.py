@@ -48,6 +48,7 @@ def test_a_trainer_ends_its_schedule_with_the_data_and_saves_once(tmp_path: Path
     steps = 3 * 24 // 2 // 2  # 24 batches in an epoch; two batches in a step; two learners
     assert len(first["saves"]) == 3 and second["saves"] == []
     assert first["saves"][-1] == first["log"][-1]["step"]
+    assert [entry["epoch"] for entry in first["log"] if "eval_loss" in entry] == [1, 2, 3]
     assert len(logged(first, "eval_loss")) == 3 and not logged(second, "eval_loss")
     for result in (first, second):
         rates = logged(result, "learning_rate")
@@ -68,6 +69,17 @@ def test_a_killed_trainer_continues_at_the_step_of_the_run(tmp_path: Path) -> No
     assert second["log"][0]["step"] > 5
     assert min(first["step"], second["step"]) >= 100
     assert logged(second, "learning_rate")[1] <= 1e-2 * (1 - 10 / 100)
+
+
+@pytest.mark.slow
+def test_a_trainer_that_takes_over_keeps_the_best_checkpoint_and_no_epoch_is_added(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setenv("KILL_FIRST", "1")
+    best = ("metric_for_best_model='loss'", "greater_is_better=True", "save_total_limit=2")  # so the first epoch is the best
+    restarted, _ = train(tmp_path, "trainer.py", str(tmp_path), "num_train_epochs=5", *best, strategy="sync")
+    kept = Path(json.loads((tmp_path / "1.json").read_text())["best"])
+    assert json.loads((kept / "trainer_state.json").read_text())["epoch"] == 1
+    assert json.loads((tmp_path / "runs/run/summary.json").read_text())["units"]["applied"] == 5 * 24
+    assert "plesio: " not in restarted
 
 
 @pytest.mark.slow

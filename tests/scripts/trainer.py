@@ -2,6 +2,7 @@
 
 The first argument is a folder for the results; the others are the fields of TrainingArguments, such as max_steps=5. With
 the word `kill`, the second learner kills itself at step 10, and the first one waits until it is back.
+With KILL_FIRST in the environment, the first learner kills itself when its third epoch begins.
 """
 
 from __future__ import annotations
@@ -36,6 +37,12 @@ class Watch(TrainerCallback):
         if self.run.index == 1 and (self.out / "killed").exists():
             (self.out / "returned").touch()
 
+    def on_epoch_begin(self, args, state, control, **kwargs) -> None:  # type: ignore[no-untyped-def]
+        dies = "KILL_FIRST" in os.environ and self.run.index == 0 and len(self.saves) == 2
+        if dies and not (self.out / "killed").exists():
+            (self.out / "killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
     def on_step_end(self, args, state, control, **kwargs) -> None:  # type: ignore[no-untyped-def]
         if self.kill and self.run.index == 1 and state.global_step == 10 and not (self.out / "killed").exists():
             (self.out / "killed").touch()
@@ -68,7 +75,9 @@ def main(out: str, *words: str) -> None:
     trainer.train()
     trainer.save_model(f"{out}/model")
     with open(f"{out}/{run.index}.json", "w") as file:
-        json.dump({"log": trainer.state.log_history, "saves": watch.saves, "step": run.step}, file)
+        state = trainer.state
+        found = {"log": state.log_history, "saves": watch.saves, "step": run.step, "best": state.best_model_checkpoint}
+        json.dump(found, file)
 
 
 if __name__ == "__main__":

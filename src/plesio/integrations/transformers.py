@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import sys
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -130,6 +133,7 @@ class RunFlow(DefaultFlowCallback):
         self.epochs = 0  # how many epochs have begun
         self.stepped = False  # whether the model was trained in this epoch
         self.needs_result = False  # whether every learner needs the results of evaluations, e.g. to stop early
+        self.knows_best = False  # whether the Trainer's state names the best checkpoint that any learner has saved
 
     @property
     def evaluates(self) -> bool:
@@ -140,6 +144,7 @@ class RunFlow(DefaultFlowCallback):
             isinstance(callback, EarlyStoppingCallback) for callback in self.callbacks
         ):
             self.needs_result = True
+        self.knows_best = self.run.first and not self.run.replaying
         args.eval_on_start = args.eval_on_start and self.evaluates
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -152,6 +157,8 @@ class RunFlow(DefaultFlowCallback):
             state.global_step -= 1
             return control
         self.stepped = True
+        if hasattr(kwargs["train_dataloader"].dataset, "__len__"):  # the Trainer has divided by all learners' batches
+            state.epoch = min(self.epochs, self.epochs - 1 + (state.epoch - self.epochs + 1) * self.run.learners)
         self._apply(args, state, control, sys.maxsize)
         counts_steps = args.max_steps > 0 or args.num_train_epochs % 1
         if self.run.finished or (counts_steps and self.run.step >= state.max_steps):
@@ -166,6 +173,9 @@ class RunFlow(DefaultFlowCallback):
         ends = control.should_training_stop or self._in_last_epoch(state)
         if not self.stepped and not ends:  # this epoch was over before the learner joined
             return control
+        if not control.should_training_stop:
+            state.epoch = float(self.epochs)
+        self._adopt_best(args, state)
         super().on_epoch_end(args, state, control, **kwargs)
         if ends:
             assert self.run.script is not None
@@ -185,11 +195,27 @@ class RunFlow(DefaultFlowCallback):
             participant = self.run.script.engine.participant
             participant.report_loss(metrics["eval_loss"], metrics.get("eval_runtime", 0.0))
 
+    def _adopt_best(self, args: Any, state: Any) -> None:
+        """When this learner takes over the saving, read which checkpoint is the best. Otherwise it would delete that one."""
+        if self.knows_best or not self.run.first:
+            return
+        self.knows_best = True
+        spec = None if self.run.script is None else self.run.script.engine.arrivals.spec
+        assert spec is not None
+        files = {path.stat().st_mtime: path for path in Path(args.output_dir).glob("checkpoint-*/trainer_state.json")}
+        for _, path in sorted((x for x in files.items() if x[0] >= spec.started_unix_s), reverse=True):
+            with contextlib.suppress(ValueError):  # the former learner may have died while it wrote this file
+                saved = json.loads(path.read_text())
+                for name in ("best_metric", "best_global_step", "best_model_checkpoint"):
+                    setattr(state, name, saved.get(name))
+                return
+
     def _in_last_epoch(self, state: Any) -> bool:
         return self.epochs >= int(state.num_train_epochs)
 
     def _apply(self, args: Any, state: Any, control: Any, max_steps: int) -> None:
         """Apply the Trainer's rules for the end of a step, as if the training ended after `max_steps`."""
+        self._adopt_best(args, state)
         planned, state.max_steps = state.max_steps, max_steps
         super().on_step_end(args, state, control)
         state.max_steps = planned

@@ -225,7 +225,7 @@ class Run:
 
         self._evaluations += 1
         name = str(self._evaluations)
-        if self._engine is not None and self._engine.came_late and self.first:
+        if self._engine is not None and self._engine.participant.came_late and self.first:
             # measure again: the run's result can be that of an older model, but this learner saves the newest one
             name += " " + self._engine.settings.incarnation
         began_s = time.monotonic()

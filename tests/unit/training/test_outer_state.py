@@ -9,6 +9,7 @@ from torch import Tensor
 from plesio.codecs import Packet, accumulate, decode, parse
 from plesio.records import Version
 from plesio.training.core.effects import CloseRound
+from plesio.training.learner.replica import Replica
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.presets import DiLoCo, Sync
 from plesio.training.synchronizer.outer_state import OuterState
@@ -118,3 +119,14 @@ def test_learners_keep_up_with_the_server_s_model(downlink: str) -> None:
         accumulate(Packet.from_bytes(data), learner, 1.0)
         assert torch.equal(learner, state.shadow)
     assert float((state.theta - learner).norm()) < 3 * 3000**0.5, "some steps' worth"
+
+
+def test_a_model_without_an_optimizer_is_averaged_without_momentum() -> None:
+    policy, target = torch.nn.Linear(2, 1), torch.nn.Linear(2, 1)
+    layout = Replica([policy, target], [torch.optim.SGD(policy.parameters(), 0.1)], None).layout
+    state = OuterState("none")
+    state.load(pack_state(layout, torch.zeros(6), {}))
+    packets = [parse("none").encode(torch.ones(6), parse("none").init(torch.ones(6)))[0]] * 3
+    for _ in range(4):
+        _, sent = merged(state, packets, DiLoCo(every=4))
+    assert sent[3:].tolist() == [-4.0] * 3 and sent[:3].max() < -6.0

@@ -138,7 +138,7 @@ def _join(tx: RunTransaction, stimulus: s.Join) -> None:
     beats.base = None  # a learner that joins has not loaded a version yet
     tx.order(e.Admit(name, member.generation, member.incarnation))
     tx.order(e.WelcomeLearner(name, member.generation, durable.spec, durable.lineage))
-    tx.order(e.SetFirst(name, member.generation, name == durable.first))
+    recovery.tell_first(tx, member)
 
 
 def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Member:
@@ -152,7 +152,7 @@ def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Membe
     known, first = list(durable.members), durable.members.get(durable.first)
     tx.emit(f.MemberJoined(name, generation, stimulus.incarnation))
     if first is not None and first.live and first.name != durable.first:
-        tx.order(e.SetFirst(first.name, first.generation, False))
+        recovery.tell_first(tx, first)
     for other in known:
         if other not in durable.members:
             tx.order(e.Forget(other))
@@ -169,7 +169,7 @@ def _report_base(tx: RunTransaction, stimulus: s.ReportBase) -> None:
     if member is None:
         return
     durable = tx.durable
-    tx.order(e.SetFirst(member.name, member.generation, member.name == durable.first))  # in case a SetFirst was lost
+    recovery.tell_first(tx, member)  # in case a SetFirst was lost
     if durable.finished:
         tx.order(recovery.end_effect(durable))
     elif stimulus.base.lineage < durable.lineage and durable.merged is not None:
@@ -251,6 +251,10 @@ def _leave(tx: RunTransaction, stimulus: s.Leave) -> None:
     if member is not None and member.live and member.generation == stimulus.generation:
         tx.heartbeats(member.name).beat(tx.now_s)
         tx.volatile.leaving[member.name] = member.generation
+        if stimulus.epochs > 0 and member.name == tx.durable.first and not tx.volatile.script_epochs:
+            tx.volatile.script_epochs = stimulus.epochs
+            for other in tx.durable.live_members:
+                recovery.tell_first(tx, other)
     else:
         tx.order(e.Goodbye(stimulus.name, stimulus.generation))
 

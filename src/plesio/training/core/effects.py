@@ -28,9 +28,13 @@ OTHER_MODEL = "brings another model than this run trains"  # learners recognize 
 
 
 class SetFirst(ToLearner, frozen=True):
-    """To a learner: `first` says whether you are the learner that prints and saves for the run."""
+    """To a learner: `first` says whether you are the learner that prints and saves for the run.
+
+    `epochs`: the first learner's script has ended by itself after this many data epochs; 0 if it has not.
+    """
 
     first: bool
+    epochs: int = 0
 
 
 class RefuseJoin(Effect, frozen=True):

@@ -26,7 +26,12 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
         volatile.donor = ""
     successor = tx.durable.members.get(tx.durable.first)
     if successor is not None and successor.live and successor.name != first:
-        tx.order(e.SetFirst(successor.name, successor.generation, True))
+        tell_first(tx, successor)
+
+
+def tell_first(tx: RunTransaction, member: Member) -> None:
+    """Tell a learner whether it saves for the run, and whether the first learner's script has ended."""
+    tx.order(e.SetFirst(member.name, member.generation, member.name == tx.durable.first, tx.volatile.script_epochs))
 
 
 def allow_standbys(tx: RunTransaction, stimulus: s.AllowStandbys) -> None:

@@ -68,7 +68,12 @@ class AskUnits(FromLearner, frozen=True):
 
 
 class Leave(FromLearner, frozen=True):
-    """A learner that has sent all its work asks to leave. It waits for the answer, Goodbye, for a limited time."""
+    """A learner that has sent all its work asks to leave. It waits for the answer, Goodbye, for a limited time.
+
+    `epochs`: if the script has ended by itself, for how many data epochs it has trained; else 0.
+    """
+
+    epochs: int = 0
 
 
 class ConnectionClosed(FromLearner, frozen=True):

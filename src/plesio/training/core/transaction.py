@@ -25,6 +25,7 @@ class VolatileRun(msgspec.Struct):
     denied_requests: dict[str, tuple[int, int]] = {}  # by learner: (generation, number) of a request that got no units
     admitting: set[str] = set()  # new learners that the next synchronous round waits for
     leaving: dict[str, int] = {}  # learners that asked to leave, each with its generation
+    script_epochs: int = 0  # see SetFirst.epochs
     all_ended: bool = False  # whether every learner's script has ended by itself
     donor: str = ""  # the learner that was asked to upload a state file
     quorum_s: float | None = None  # when the round under way reached its quorum; None: not yet

@@ -53,14 +53,14 @@ class LearnerEngine:
         self.replica = self.participant.replica
         self.meter = self.participant.meter
         self._loss: float | None = None  # the loss that the script has logged since its last step
-        self.came_late = False  # whether the run had begun before this learner joined
+        self.epochs_trained = 0  # see Leave.epochs
         self.finished = False  # whether the user's model is the run's final version
         self.exit_requested = False
 
     def join(self) -> None:
         """Join the run, and load its newest version into the model. Raises UserError if the run refuses the learner."""
         self.participant.join()
-        self.came_late = self.push_log.base is not None and self.push_log.base.number > 0
+        self.participant.came_late = self.push_log.base is not None and self.push_log.base.number > 0
         self.meter.phase, self.meter.left_s = "training", time.monotonic()
 
     def request_exit(self) -> None:
@@ -78,7 +78,7 @@ class LearnerEngine:
             if not self._push_rest() and self.replica.kind == "local":
                 participant.push_residual()
             participant.handle_until(lambda: not self.push_log.in_flight or participant.may_exit, until_s - LEAVE_S / 2)
-            participant.connection.leave(s.Leave(self.settings.name, self.push_log.generation))
+            participant.connection.leave(s.Leave(self.settings.name, self.push_log.generation, self.epochs_trained))
             participant.handle_until(lambda: participant.may_exit, until_s)
         participant.stop()
 

@@ -71,6 +71,7 @@ class Participant:
         self.final_version: Version | None = None  # the run's last version, once the run is over
         self.evaluation: e.EvaluatePart | None = None  # the newest answer to a request for a part of an evaluation
         self.first = settings.name == "learner-0"  # whether this learner prints and saves for the run
+        self.came_late = False  # whether the run had begun before this learner joined
         self.leaving = False
         self.may_exit = False  # whether the coordinator has allowed this learner to leave
         self.rejoins = 0
@@ -207,7 +208,8 @@ class Participant:
 
     def _first_changed(self, message: e.SetFirst, _: Any) -> None:
         if message.generation == self.push_log.generation:
-            self.first = message.first
+            self.units.epochs = message.epochs if self.came_late else 0
+            self.first = message.first and not self.units.epochs  # it would overwrite what the first learner has saved
 
     def _part_dealt(self, message: e.EvaluatePart, _: Any) -> None:
         self.evaluation = message

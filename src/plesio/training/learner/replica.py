@@ -42,7 +42,7 @@ class Replica:
         self.buffers = tensors.kept
         self.base_buffers = buffers.copy(self.buffers)
         self._marks: dict[str, float] | None = None  # the result of `buffers.marks` at the last `load`
-        self.layout = Layout.of(tensors.trained, buffers.describe(self.buffers), tensors.aliases)
+        self.layout = Layout.of(tensors.trained, buffers.describe(self.buffers), tensors.aliases, tensors.untrained)
         self.parameters: list[Tensor] = list(tensors.trained.values())
         frozen = {
             id(t): name[len(buffers.FROZEN) :] for name, t in self.buffers.items() if name.startswith(buffers.FROZEN)

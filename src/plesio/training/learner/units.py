@@ -20,6 +20,7 @@ class LeasedUnits:
         self.none_free = False  # the coordinator has answered the open request: no unit is free for now
         self.over: Version | None = None  # a version trained on all units up to the requested epoch; None: unknown
         self.seed = 0  # the seed with which all learners shuffle the samples
+        self.epochs = 0  # if not 0, a late learner's script must end after this many epochs; see SetFirst
         self.dealt = 0  # see GrantUnits
         self.open_request: int | None = None
         self._requests = 0

@@ -54,7 +54,7 @@ def is_of_this_run(steps: int, steps_of_run: int) -> bool:
 class KeepState:
     """A hook for `load_state_dict`. A learner that joins late keeps the run's state, and ignores the checkpoint.
 
-    `ignored`: whether the script has tried to load a checkpoint. Such a script does not begin its loop with epoch 0.
+    `ignored`: whether the script has tried to load a model's checkpoint. Its loop then does not begin with epoch 0.
     """
 
     def __init__(self, late: Callable[[], bool]) -> None:
@@ -64,14 +64,14 @@ class KeepState:
     def __call__(self, owner: Any, state: dict[str, Any], prefix: str = "", *_: Any) -> Any:
         if not self.late():
             return None
-        if not self.ignored:
-            print("plesio: this learner joined late; it keeps the run's model, not the checkpoint's", file=sys.stderr)
-        self.ignored = True
-        if isinstance(owner, Optimizer):
+        if isinstance(owner, Optimizer):  # this is no sign of a checkpoint: accelerate reloads every optimizer's own state
             # load the learning rate, because the script also loads the schedule's position from the checkpoint
             own = owner.state_dict()
             groups = zip(own["param_groups"], state["param_groups"], strict=True)
             return {**own, "param_groups": [{**saved, "params": group["params"]} for group, saved in groups]}
+        if not self.ignored:
+            print("plesio: this learner joined late; it keeps the run's model, not the checkpoint's", file=sys.stderr)
+        self.ignored = True
         state.update({prefix + name: value for name, value in owner.state_dict().items()})
         return None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
@@ -21,6 +22,10 @@ from plesio.training.protocol import ENDED_IN_REPLAY
 MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
 UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume that it only reads the data
 TRIAL = 0.1  # a script may leave one loop after this part of its batches, e.g. to warm up; the next loop gets the rest
+FIRST_ENDED = (
+    "the script of the first learner has ended, so this learner ends, too. It joined late, so it does not know the earlier "
+    "epochs, for example for early stopping. The first learner's log has the script's last output"
+)
 REPLAY_ADVICE = (
     f"{ENDED_IN_REPLAY}, so this learner trains no more. A learner that joins late begins with the first epoch, and its "
     "model does not change until the run's current one. If the script stops early, add `if run.replaying: continue` "
@@ -81,14 +86,24 @@ class DealtLoader(PreparedLoader):
             return False
         return not self._script.engine.has_next(self._dataset(), self._until)
 
-    def check_replay(self) -> None:
-        """When the script has ended, warn if it has only replayed some of the epochs that the run has begun."""
+    def at_exit(self) -> None:
+        """Tell the engine how far the script has trained. Warn if it has only replayed a part of the run's epochs."""
         script, engine = self._script, self._script.engine
-        if not script.replaying or engine.exit_requested or engine.arrivals.run_over:
+        if engine.exit_requested or engine.arrivals.run_over:
             return
+        if not script.replaying and not script.equal_parts:
+            # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
+            engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
         fewest = 2 if script.counts_steps else 1  # `run.step` can end a script in its first pass, and rightly so
-        if self._epoch >= fewest and engine.participant.units.dealt > self._epoch * self._share * script.learners:
+        behind = engine.participant.units.dealt > self._epoch * self._share * script.learners
+        if script.replaying and self._epoch >= fewest and behind:
             logs.warn(REPLAY_ADVICE)
+
+    def check_step(self) -> None:
+        """End a late learner's script if it trains for longer than the first learner's script has."""
+        if 0 < self._script.engine.participant.units.epochs <= self._epoch and not self._script.equal_parts:
+            print(f"plesio: {FIRST_ENDED}", file=sys.stderr)
+            raise SystemExit(0)
 
     def _part(self) -> Generator[Any, None, None]:
         self._review_last_pass()

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.training.prepared.batches import tokens_in
-from plesio.training.prepared.order import BatchOrder, load
+from plesio.training.prepared.order import BatchOrder, is_endless, load
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import mix
 
@@ -171,6 +171,8 @@ class SplitLoader(PreparedLoader):
             why = (
                 "a DataLoader can only read its data in order"
                 if in_order
+                else "a DataLoader draws its samples without end"
+                if is_endless(self._loader)
                 else "this script trains with a second DataLoader"
             )
             print(
@@ -188,9 +190,7 @@ class SplitLoader(PreparedLoader):
                 part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count)
                 yield part
             return
-        try:
-            len(loader)
-        except TypeError:
+        if is_endless(loader):
             yield load(loader, self._order.endless(index, count))
             return
         found = self._order.batches(mix(self._script.engine.participant.units.seed, self._number), epoch)

@@ -14,6 +14,7 @@ from plesio.errors import UserError
 from plesio.training.prepared.accelerated import AcceleratedLoader
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.loader import SplitLoader
+from plesio.training.prepared.order import is_endless
 from plesio.training.prepared.schedules import unwrap
 from plesio.training.prepared.script import PreparedScript
 
@@ -68,12 +69,7 @@ def prepare_loaders(loaders: Sequence[DataLoader[Any]], script: PreparedScript) 
 
 def _can_be_dealt(loader: DataLoader[Any]) -> bool:
     """Return whether the loader knows its length, and can load its batches in any order."""
-    if isinstance(loader.dataset, IterableDataset):
-        return False
-    try:
-        return len(loader) > 0
-    except TypeError:
-        return False
+    return not isinstance(loader.dataset, IterableDataset) and not is_endless(loader) and len(loader) > 0
 
 
 def _in_order(loader: DataLoader[Any]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from typing import Any
 from zlib import crc32
 
@@ -14,6 +14,17 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from plesio.training.prepared.seeds import mix, reseed, shared
+
+MANY_SAMPLES = 10_000_000
+
+
+def is_endless(loader: DataLoader[Any]) -> bool:
+    """Return whether a loader has no length, or draws its samples so often that the script will never finish an epoch."""
+    try:
+        samples = len(loader) * (loader.batch_size or 1)
+    except TypeError:
+        return True
+    return samples > MANY_SAMPLES and isinstance(loader.dataset, Sized) and samples > 10 * len(loader.dataset)
 
 
 class BatchOrder:
@@ -38,7 +49,7 @@ class BatchOrder:
         return self._batches[2]
 
     def endless(self, index: int, count: int) -> Iterator[Any]:
-        """Yield the samples of the batches index, index + count and so on, for a sampler that does not know its length."""
+        """Yield the samples of the batches index, index + count and so on, for a loader that `is_endless`."""
         return itertools.islice(self._sampler(), index, None, count)
 
     def checksum(self) -> int:

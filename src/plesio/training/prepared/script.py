@@ -74,7 +74,8 @@ class BatchSource(Protocol):
 
 
 class DealtSource(BatchSource, Protocol):
-    def check_replay(self) -> None: ...
+    def check_step(self) -> None: ...
+    def at_exit(self) -> None: ...
 
 
 class LossFinder:
@@ -261,7 +262,7 @@ class PreparedScript:
 
     def at_exit(self) -> None:
         if self.dealt is not None:
-            self.dealt.check_replay()
+            self.dealt.at_exit()
 
     def count(self, samples: int) -> None:
         """Count the samples (for texts: the tokens) that the script uses for its next step."""
@@ -353,6 +354,8 @@ class PreparedScript:
                 self._hooked.skipping = self.engine.arrivals.run_over
             self.engine.replica.reset_buffers()
             return
+        if self.dealt is not None:
+            self.dealt.check_step()
         self.replaying = False
         self.plateaus.check()
         if counts:

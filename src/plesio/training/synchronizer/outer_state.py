@@ -172,8 +172,22 @@ class OuterState:
         # From now on, each learner's optimizer has its own state. The saved one is outdated, and would triple downloads.
         self.optimizer, self.served = without_state(self.optimizer), None
         rule = Outer() if order.averaging else strategy.outer
+        averaged = self._averaged_untrained(packets, order.factors)
         self.step(rule, packets, order.factors, order.contributors, order.chance)
+        for parameter, value, momentum in averaged:
+            parameter.copy_(value)
+            momentum.zero_()
         return self._encode_change()
+
+    def _averaged_untrained(self, packets: Sequence[Packet], factors: Sequence[float]) -> list[tuple[Tensor, ...]]:
+        """Return (view of theta, its value after plain averaging, view of the momentum) for each untrained parameter.
+
+        The script moves a target network or a moving average towards its model. With momentum, it would overshoot.
+        """
+        if self.layout is None or not self.layout.untrained:
+            return []
+        views = map(self.layout.untrained_views, (self.theta, self._average(packets, factors), self.momentum))
+        return [(parameter, parameter - delta, momentum) for parameter, delta, momentum in zip(*views, strict=True)]
 
     def step(
         self, rule: Outer, packets: Sequence[Packet], factors: Sequence[float], contributors: int, chance: float = 0.0

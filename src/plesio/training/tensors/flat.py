@@ -27,7 +27,9 @@ class Layout:
         dtype: torch.dtype,
         buffers: str = "",
         aliases: Mapping[str, str] = MappingProxyType({}),
+        untrained: Sequence[str] = (),
     ) -> None:
+        self.untrained = list(untrained)  # see ModelTensors
         self.buffers = buffers  # the model's buffers, as `buffers.describe` returns them
         self.aliases = dict(aliases)  # further names of the same tensors; see ModelTensors
         self.names = list(names)
@@ -38,9 +40,10 @@ class Layout:
 
     @classmethod
     def of(
-        cls, parameters: Mapping[str, Tensor], buffers: str = "", aliases: Mapping[str, str] = MappingProxyType({})
-    ) -> Layout:
-        """Return the layout of these parameters. `buffers`: see `buffers.describe`. `aliases`: see ModelTensors.
+        cls, parameters: Mapping[str, Tensor], buffers: str = "", aliases: Mapping[str, str] = MappingProxyType({}),
+        untrained: Sequence[str] = (),
+    ) -> Layout:  # fmt: skip
+        """Return the layout of these parameters. `buffers`: see `buffers.describe`. The others: see ModelTensors.
 
         Raises UserError if there are no parameters, or if their dtypes differ.
         """
@@ -51,7 +54,7 @@ class Layout:
             found = ", ".join(sorted(str(d) for d in dtypes))
             raise UserError(f"the model's parameters have several dtypes ({found}); convert them, e.g. model.float()")
         shapes = [tuple(p.shape) for p in parameters.values()]
-        return cls(list(parameters), shapes, dtypes.pop(), buffers, aliases)
+        return cls(list(parameters), shapes, dtypes.pop(), buffers, aliases, untrained)
 
     def signature(self) -> str:
         """Return a digest of the layout. Models with equal names, shapes and dtypes have equal digests."""
@@ -61,7 +64,7 @@ class Layout:
         """Return the layout as text, to be stored in a state file."""
         dtype = str(self.dtype).removeprefix("torch.")
         found = {"names": self.names, "shapes": self.shapes, "dtype": dtype, "buffers": self.buffers}
-        return json.dumps({**found, "aliases": self.aliases})
+        return json.dumps({**found, "aliases": self.aliases} | ({"untrained": self.untrained} if self.untrained else {}))
 
     @classmethod
     def from_json(cls, text: str) -> Layout:
@@ -73,6 +76,7 @@ class Layout:
             getattr(torch, raw["dtype"]),
             raw["buffers"],
             raw["aliases"],
+            raw.get("untrained", ()),
         )
 
     def bound(self, codec: Codec) -> Codec:
@@ -86,6 +90,11 @@ class Layout:
             found.append(flat[at : at + size].view(shape))
             at += size
         return found
+
+    def untrained_views(self, flat: Tensor) -> list[Tensor]:
+        """Return the `views` of the parameters in `untrained`."""
+        wanted = set(self.untrained)
+        return [view for name, view in zip(self.names, self.views(flat), strict=True) if name in wanted]
 
     def gather(self, tensors: Sequence[Tensor], out: Tensor) -> Tensor:
         """Copy the parameters' tensors into `out`, a flat vector of shape (numel,), and return it."""
