@@ -134,6 +134,7 @@ bench: setup
 	$(BIN)/python benchmarks/bench_churn.py
 	$(BIN)/python benchmarks/bench_rl.py
 	$(BIN)/python benchmarks/bench_follow.py
+	$(BIN)/python benchmarks/bench_serving.py
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_tls.py
 	$(LINKS) --out $(RESULTS)/links_text
 	$(LINKS) --task images --out $(RESULTS)/links_images

@@ -111,7 +111,7 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.ports = {port: str(free_port()) for port in ("7700", "7710", "7780", "7790", "7791")}
+        self.ports = {port: str(free_port()) for port in ("7700", "7710", "7780", "7790", "7791", "8000")}
         self.terminals: list[Terminal] = []
         self.background: list[Terminal] = []  # those whose end the reader does not wait for
         self.program = ""

@@ -41,17 +41,23 @@ class Prepared(msgspec.Struct, frozen=True):
 _functions = Functions()
 
 
-@functools.cache
-def prepare(fn: str, batched: bool) -> Prepared:
-    """Import a function, or create the instance of a class. Raises NotImportable, UserError, or what `setup` raises."""
-    before = modules.loaded_names()
+def instantiate(fn: str) -> Any:
+    """Import a function, or create the instance of a class. Raises NotImportable, or what `setup` raises."""
     found: Any = _functions.get(fn)
     if isinstance(found, type):
         found = found()
         if hasattr(found, "setup"):
             found.setup()
-        if hasattr(found, "batch"):
-            found, batched = found.batch, True
+    return found
+
+
+@functools.cache
+def prepare(fn: str, batched: bool) -> Prepared:
+    """Return what a map calls. Raises UserError if that cannot be called, and the errors of `instantiate`."""
+    before = modules.loaded_names()
+    found = instantiate(fn)
+    if isinstance(_functions.get(fn), type) and hasattr(found, "batch"):
+        found, batched = found.batch, True
     if not callable(found):
         raise UserError(f"{fn!r} is a class whose instances have neither batch(records) nor __call__(record)")
     call = found if inspect.isroutine(found) or isinstance(found, type) else found.__call__
@@ -140,7 +146,7 @@ class _Work:
 
     def call_each(self, call: Callable[[Any], Any]) -> None:
         """Call the function on one record after the other."""
-        read, write, lines = records.READERS[self.form], _write, self.lines
+        read, write, lines = records.READERS[self.form], to_json, self.lines
         for position, raw in enumerate(self.raws):
             record = value = _MISSING
             try:
@@ -152,7 +158,7 @@ class _Work:
                 self._add_dead(position, kind if value is _MISSING else records.RESULT, error)
 
     def call_together(self, call: Callable[[Any], Any], positions: range) -> None:
-        """Call the function once with several records. If this call raises, call it again for each record separately."""
+        """Call the function once with several records; see `call_batch`."""
         read, readable, batch = records.READERS[self.form], [], []
         for position in positions:
             try:
@@ -160,16 +166,12 @@ class _Work:
                 readable.append(position)
             except USER_ERRORS as error:
                 self._add_dead(position, records.UNREADABLE, error)
-        try:
-            values = _as_list(call(batch), len(batch)) if batch else []
-        except USER_ERRORS:
-            values = [_call_on_one(call, record) for record in batch]
-        for position, value in zip(readable, values, strict=True):
-            if isinstance(value, _Raised):
+        for position, value in zip(readable, call_batch(call, batch) if batch else [], strict=True):
+            if isinstance(value, Raised):
                 self._add_dead(position, records.RAISED, value.error)
                 continue
             try:
-                self.lines.append(_write(value))
+                self.lines.append(to_json(value))
             except USER_ERRORS as error:
                 self._add_dead(position, records.RESULT, error)
 
@@ -179,17 +181,26 @@ class _Work:
         self.dead.append([position, line])
 
 
-class _Raised(msgspec.Struct):
+class Raised(msgspec.Struct):
     """Takes the place of a record's result in a list, if the function raised an exception for this record."""
 
     error: BaseException
 
 
-def _call_on_one(call: Callable[[Any], Any], record: Any) -> Any:
+def call_batch(call: Callable[[Any], Any], batch: list[Any]) -> Sequence[Any]:
+    """Return a result or Raised for each record. If the batched function raises, call it for each record separately."""
     try:
-        return _as_list(call([record]), 1)[0]
+        return _as_list(call(batch), len(batch))
+    except USER_ERRORS:
+        return [call_one(lambda record: _as_list(call([record]), 1)[0], record) for record in batch]
+
+
+def call_one(call: Callable[[Any], Any], record: Any) -> Any:
+    """Return the function's result, or Raised."""
+    try:
+        return call(record)
     except USER_ERRORS as error:
-        return _Raised(error)
+        return Raised(error)
 
 
 def _as_list(values: Any, count: int) -> Sequence[Any]:
@@ -209,7 +220,7 @@ def _to_plain(value: Any) -> Any:
     raise TypeError(f"a {type(value).__name__} cannot be written as JSON; return plain values, such as a dict")
 
 
-_write = msgspec.json.Encoder(enc_hook=_to_plain).encode
+to_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
 
 
 def describe(error: BaseException) -> str:

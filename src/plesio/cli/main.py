@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from plesio import extras
-from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, services, tasks
+from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, serve, services, tasks
 from plesio.cli import runs as pool_runs
 from plesio.cli.options import TLS_HELP, StoreUrl, check_folder, check_local, is_loopback, read_address
 from plesio.cli.output import say
@@ -304,7 +304,7 @@ def cert(
     make(folder, host or [], node or [], days)
 
 
-for command in (follow.follow, pool.up, pool.worker, pool.submit, map.map_, tasks.locks, services.rabbitmq):
+for command in (follow.follow, serve.serve, pool.up, pool.worker, pool.submit, map.map_, tasks.locks, services.rabbitmq):
     app.command(name=command.__name__.rstrip("_"))(command)
 app.add_typer(tasks.app, name="tasks")
 app.add_typer(pool_runs.app, name="runs")

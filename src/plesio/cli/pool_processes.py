@@ -85,8 +85,8 @@ def serve(
             if url and http_address is not None:  # HTTP clients need the same token for all hosts of the pool
                 tokens.write(folder / HTTP_TOKEN, derived(token, HTTP_TOKEN))
             http_token = "" if http_address is None else tokens.read_or_create(folder / HTTP_TOKEN)
-            web = None if http_address is None else _listen(http_address, "--http")
-            listener = _listen(address, public=placer is not None)
+            web = None if http_address is None else open_listener(http_address, "--http")
+            listener = open_listener(address, public=placer is not None)
             host, port = listener.getsockname()[:2]
             record = RunningPool(
                 host=reachable_host(host), port=port, pid=os.getpid(), started=start_ticks(os.getpid()), embedded=False,
@@ -111,7 +111,7 @@ def serve(
         say("workers and clients follow a standby only if they list all hosts: HOST:PORT,HOST:PORT")
     address_record = {"host": host, "port": port, "token_file": str(token_path), "pid": os.getpid()}
     if web is not None:
-        address_record |= {"http": _url(web, bool(files)), "http_token_file": str(folder / HTTP_TOKEN)}
+        address_record |= {"http": url_of_listener(web, bool(files)), "http_token_file": str(folder / HTTP_TOKEN)}
         say(f"HTTP interface at {address_record['http']}; its token is in {given_folder / HTTP_TOKEN}")
         web.detach()
     if as_json:
@@ -153,12 +153,12 @@ def _read_http(text: str) -> tuple[str, int]:
     return read_address(text if ":" in text else f"127.0.0.1:{text}", "--http")
 
 
-def _url(listener: socket.socket, with_tls: bool) -> str:
+def url_of_listener(listener: socket.socket, with_tls: bool) -> str:
     host, port = listener.getsockname()[:2]
     return f"{'https' if with_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
 
 
-def _listen(address: tuple[str, int] | None, option: str = "--listen", public: bool = False) -> socket.socket:
+def open_listener(address: tuple[str, int] | None, option: str = "--listen", public: bool = False) -> socket.socket:
     """Open a listening socket. If `address` is None, use the default port or, if that is in use, any free port.
 
     `public`: whether other machines must reach this default address.
@@ -169,7 +169,7 @@ def _listen(address: tuple[str, int] | None, option: str = "--listen", public: b
         return socket.create_server((host, port), family=family, backlog=BACKLOG)
     except OSError as error:
         if address is None and port:
-            return _listen((host, 0))
+            return open_listener((host, 0))
         if error.errno == errno.EADDRINUSE:
             raise PortInUse(f"{host}:{port} is already in use; choose another with {option} HOST:PORT") from error
         why = str(error.strerror).partition(" (")[0]

@@ -33,6 +33,9 @@ class Guard:
     `on_refused`: called with the client's address and a reason if a token is wrong or missing. No reason contains a token.
     """
 
+    max_requests = MAX_REQUESTS
+    token_place = "the file http-token in the pool's folder"
+
     def __init__(
         self,
         app: App,
@@ -62,7 +65,11 @@ class Guard:
                 self._check(scope)
                 await self._serve(scope, receive, send)
         except Refusal as refusal:
-            await refusal.answer()(scope, receive, send)
+            await self.refuse(refusal, scope, receive, send)
+
+    async def refuse(self, refusal: Refusal, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request with an error."""
+        await refusal.answer()(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         body = bytearray()
@@ -76,21 +83,21 @@ class Guard:
             self.body_bytes -= len(body)
 
     def _check(self, scope: Scope) -> None:
-        scheme, _, token = _header(scope, b"authorization").partition(b" ")
+        scheme, _, token = header(scope, b"authorization").partition(b" ")
         if scheme.lower() != b"bearer" or not hmac.compare_digest(token.strip(), self._token):
             reason = "the token is wrong" if scheme else "there is no token"
             self.on_refused(scope["client"][0] if scope.get("client") else "an unknown peer", f"HTTP: {reason}")
-            mend = "send `Authorization: Bearer TOKEN`; the token is in the file http-token in the pool's folder"
+            mend = f"send `Authorization: Bearer TOKEN`; the token is in {self.token_place}"
             refusal = Refusal(401, "unauthorized", f"{reason}; {mend}")
             refusal.headers["WWW-Authenticate"] = 'Bearer realm="plesio"'
             raise refusal
         self.on_accepted(scope.get("client"))
-        if self.requests >= MAX_REQUESTS:
-            raise busy(f"more than {MAX_REQUESTS} requests run now; try again in a moment")
+        if self.requests >= self.max_requests:
+            raise busy(f"more than {self.max_requests} requests run now; try again in a moment")
 
     async def _read(self, scope: Scope, receive: Receive, body: bytearray) -> bool:
         """Read the whole body of a request into `body`. Return False if the client disconnects first."""
-        length = _header(scope, b"content-length")
+        length = header(scope, b"content-length")
         if length.isdigit() and int(length[:20]) > MAX_BODY_BYTES:
             raise _too_large()
         try:
@@ -130,7 +137,8 @@ class Guard:
     def _with_timeout(self, send: Send) -> Send:
         async def send_or_cancel(message: Message) -> None:
             try:
-                await asyncio.wait_for(send(message), self.send_s)
+                async with asyncio.timeout(self.send_s):
+                    await send(message)
             except TimeoutError:
                 raise asyncio.CancelledError from None  # end the request, as if the client had disconnected
 
@@ -154,7 +162,7 @@ async def _disconnected(receive: Receive) -> None:
         pass
 
 
-def _header(scope: Scope, name: bytes) -> bytes:
+def header(scope: Scope, name: bytes) -> bytes:
     return next((value for key, value in scope["headers"] if key == name), b"")
 
 

@@ -10,9 +10,12 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 IDLE_S = 30  # seconds without a running request after which a connection is closed
 
 
-class IdleTimeoutProtocol(H11Protocol):
-    """The protocol of one HTTP connection, which closes itself when it is idle."""
+class IdleTimeout(asyncio.Protocol):
+    """Makes one of uvicorn's protocols close its connection when it is idle."""
 
+    loop: asyncio.AbstractEventLoop
+    transport: asyncio.Transport
+    cycle: Any
     idle_s: float = IDLE_S
     _last: Any = ()  # the connection's newest request when `_check` last ran
 
@@ -30,3 +33,7 @@ class IdleTimeoutProtocol(H11Protocol):
             return
         self._last = self.cycle
         self.loop.call_later(self.idle_s, self._check)
+
+
+class IdleTimeoutProtocol(IdleTimeout, H11Protocol):
+    """The protocol of one connection to a pool's HTTP process."""

@@ -6,6 +6,7 @@ import socket
 import ssl
 import sys
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import uvicorn
@@ -14,6 +15,7 @@ from plesio.errors import PlesioError
 from plesio.pool.client.embedded import attach
 from plesio.pool.http_process import WebSettings
 from plesio.web.app import build
+from plesio.web.guard import Guard
 from plesio.web.idle_connections import IDLE_S, IdleTimeoutProtocol
 from plesio.web.listener import HttpListener
 
@@ -22,25 +24,29 @@ MAX_CONNECTIONS = 1024
 UNSENT_MS = 30_000  # a connection is closed if the client accepts no data for this many milliseconds
 
 
-def serve(settings: WebSettings) -> None:
-    """Serve the pool over HTTP until SIGTERM. Raises UserError or WireError if no pool runs in the folder."""
-    listener = HttpListener(settings.listener)
+def configure(app: Guard, listener: HttpListener, tls: str, **options: Any) -> uvicorn.Config:
+    """Return uvicorn's settings for this app. `tls`: CERT,KEY[,CA] or ''. `options`: further settings."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         # This option also applies to each connection that the listener accepts.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNSENT_MS)
-    client = attach(settings.folder, patient=False)
-    cert, key = (settings.tls.split(",") + [""])[:2] if settings.tls else (None, None)
-    app = build(client, settings.token, Path(settings.folder))
+    cert, key = (tls.split(",") + [""])[:2] if tls else (None, None)
     app.on_accepted = listener.trust
     config = uvicorn.Config(
-        app, loop="asyncio", http=IdleTimeoutProtocol, ws="none", access_log=False,
-        log_level="error", server_header=False, proxy_headers=False, timeout_keep_alive=IDLE_S,
-        limit_concurrency=MAX_CONNECTIONS, timeout_graceful_shutdown=SHUTDOWN_S, ssl_certfile=cert, ssl_keyfile=key,
+        app, loop="asyncio", ws="none", access_log=False, log_level="error", server_header=False, proxy_headers=False,
+        timeout_keep_alive=IDLE_S, ssl_certfile=cert, ssl_keyfile=key, **options,
     )  # fmt: skip
     config.load()
     if config.ssl is not None:
         config.ssl.minimum_version = ssl.TLSVersion.TLSv1_3
-    uvicorn.Server(config).run(sockets=[listener])
+    return config
+
+
+def serve(settings: WebSettings) -> None:
+    """Serve the pool over HTTP until SIGTERM. Raises UserError or WireError if no pool runs in the folder."""
+    listener = HttpListener(settings.listener)
+    app = build(attach(settings.folder, patient=False), settings.token, Path(settings.folder))
+    limits = {"limit_concurrency": MAX_CONNECTIONS, "timeout_graceful_shutdown": SHUTDOWN_S}
+    uvicorn.Server(configure(app, listener, settings.tls, http=IdleTimeoutProtocol, **limits)).run(sockets=[listener])
 
 
 def main() -> None:

@@ -1,0 +1,143 @@
+"""`plesio serve`: answer requests for a model over HTTP."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal, Optional
+
+import typer
+
+from plesio import extras
+from plesio.cli.options import AsJson, Requires, client_maker, is_loopback, read_address, read_amounts, writing_to
+from plesio.cli.output import print_json, say
+from plesio.errors import UserError
+from plesio.serving.sources import check_exists, is_code, is_run
+
+if TYPE_CHECKING:
+    from plesio.serving.messages import ReplicaSettings
+    from plesio.serving.placement import ReplicaPlacement
+
+MODEL_HELP = "A folder or the name of a model of transformers; a run; or FILE.py:NAME, as for `plesio map`."
+FOLLOW_HELP = "A run's folder or HOST:PORT. Serve each of its committed versions, without a restart."
+UPDATE_HELP = "What a running generation does when a new version arrives. A stream always finishes."
+TOKENIZER_HELP = "The tokenizer's folder or name, if MODEL has none. A run has none."
+SAMPLES_HELP = "A JSONL file of typical records, on which --int8 and --prune are measured. Only for FILE.py:NAME."
+ON_HELP = "HOST:PORT of a pool whose workers run the replicas. They must see MODEL under the same name."
+TLS_HELP = "CERT,KEY,CA: serve HTTPS; with --on, also encrypt the connections to the pool and the replicas."
+MAX_SAMPLES = 16
+
+
+def serve(
+    model: Annotated[str, typer.Argument(help=MODEL_HELP)],
+    replicas: Annotated[int, typer.Option(help="How many processes run the model.", min=1)] = 1,
+    listen: Annotated[
+        str, typer.Option(help="HOST:PORT for HTTP. 0.0.0.0:8000 admits other machines.")
+    ] = "127.0.0.1:8000",
+    name: Annotated[
+        Optional[str], typer.Option(help="The model's name in requests. Default: the end of MODEL.")
+    ] = None,
+    tokenizer: Annotated[str, typer.Option(help=TOKENIZER_HELP)] = "",
+    follow: Annotated[str, typer.Option(help=FOLLOW_HELP)] = "",
+    follow_token_file: Annotated[
+        Optional[Path], typer.Option(help="A copy of RUN/follow-token, for HOST:PORT.")
+    ] = None,
+    on_update: Annotated[Literal["finish", "restart"], typer.Option(help=UPDATE_HELP)] = "finish",
+    int8: Annotated[bool, typer.Option("--int8", help="Store the weights of linear layers in 8 bits.")] = False,
+    prune: Annotated[
+        float, typer.Option(help="Set this share of the smallest weights to zero.", min=0, max=0.99)
+    ] = 0.0,
+    samples: Annotated[Optional[Path], typer.Option(help=SAMPLES_HELP)] = None,
+    engine: Annotated[Literal["builtin", "vllm"], typer.Option(help="What generates text.")] = "builtin",
+    batch_tokens: Annotated[int, typer.Option(help="The most tokens in a batch, padding included.", min=1)] = 2048,
+    max_batch: Annotated[int, typer.Option(help="The most records or generations in a batch.", min=1)] = 64,
+    max_queue: Annotated[int, typer.Option(help="The most unfinished requests; further ones get 429.", min=1)] = 512,
+    to: Annotated[Optional[str], typer.Option("--on", help=ON_HELP)] = None,
+    token_file: Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
+    require: Requires = None,
+    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    folder: Annotated[Path, typer.Option("--dir", help="Folder for the logs and the file api-key.")] = Path(
+        "runs/serve"
+    ),
+    as_json: AsJson = False,
+) -> None:
+    """Serve MODEL over HTTP, with the endpoints of OpenAI and /predict.
+
+    Requests are batched, and survive the death of a replica.
+    Example: plesio serve ./model-dir --replicas 2 --follow runs/tuning
+    """
+    check_exists(model)
+    extras.require("plesio serve", "serve", "fastapi", "uvicorn", "httptools", "prometheus_client")
+    import asyncio
+
+    from plesio.cli.pool_processes import open_listener, url_of_listener
+    from plesio.serving.messages import ReplicaSettings
+    from plesio.serving.service import ModelService
+    from plesio.web.serving import app, server
+    from plesio.wire import token_file as tokens
+    from plesio.wire.tls import load
+
+    settings = ReplicaSettings(
+        model=model, tokenizer=tokenizer, follow=follow or (model if is_run(model) else ""), engine=engine,
+        follow_token=tokens.read(follow_token_file) if follow_token_file else "", restart=on_update == "restart", int8=int8,
+        prune=prune, samples=_read_samples(samples), batch_tokens=batch_tokens, max_batch=max_batch,
+    )  # fmt: skip
+    _check(settings)
+    files, address = load(tls, serves=True) if tls else None, read_address(listen, "--listen")
+    listener, key_file = open_listener(address), folder / "api-key"
+    with writing_to(folder, "choose another --dir"):
+        folder.mkdir(parents=True, exist_ok=True)
+        key = tokens.read_or_create(key_file)
+    placement = _placement(settings, replicas, folder, to, token_file, tls, read_amounts(require, "--require"))
+    name = name or (model.rpartition(":")[2] if is_code(model) else Path(model).absolute().name)
+    url = url_of_listener(listener, bool(tls))
+
+    def on_ready() -> None:
+        say(f"serving {name!r} at {url}; the API key is in {key_file}; Ctrl-C ends it")
+        if as_json:
+            print_json({"url": url, "model": name, "api_key_file": str(key_file)})
+
+    if not tls and not is_loopback(address[0]):
+        say("warning: without --tls, the API key and all requests cross the network unencrypted")
+    say(f"loading {model} in {replicas} replica{'s' * (replicas > 1)}")
+    routes = app.ServingApp(
+        ModelService(settings, replicas, placement, say), name, key, "the server's file api-key", max_queue
+    )
+    asyncio.run(server.serve(routes, listener, files, to is not None, on_ready))
+
+
+def _read_samples(path: Path | None) -> tuple[bytes, ...]:
+    return tuple(filter(bytes.strip, path.read_bytes().splitlines()))[:MAX_SAMPLES] if path is not None else ()
+
+
+def _check(settings: ReplicaSettings) -> None:
+    """Raise UserError if the options do not fit together."""
+    shrinks, code = settings.int8 or settings.prune, is_code(settings.model)
+    if is_run(settings.model) and settings.follow != settings.model:
+        raise UserError(f"{settings.model} is a run, and is followed already; omit --follow")
+    if settings.engine == "vllm" and (code or shrinks):
+        raise UserError(
+            "--engine vllm takes a model's folder or a run, and neither --int8 nor --prune; omit one of them"
+        )
+    if shrinks and code and not settings.samples:
+        raise UserError(
+            "plesio measures a smaller model before it serves it; name a JSONL file of records with --samples"
+        )
+
+
+def _placement(
+    settings: ReplicaSettings, replicas: int, folder: Path, to: str | None, token_file: Path | None, tls: str | None,
+    requires: dict[str, float],
+) -> ReplicaPlacement:  # fmt: skip
+    from plesio.pool.address import usable_cores
+    from plesio.serving.placement import LocalReplicas, PoolReplicas
+    from plesio.wire import token_file as tokens
+
+    if to is None:
+        if token_file is not None or requires:
+            raise UserError("--token-file and --require are for a pool; name it with --on HOST:PORT")
+        modules = ["plesio.serving.replica", *["transformers.modeling_utils"] * (not is_code(settings.model))]
+        return LocalReplicas(folder / "logs", max(1, usable_cores() // replicas), modules)
+    address = read_address(to, "--on")
+    client = client_maker(to, token_file, tls, "--on", NotImplemented)()
+    assert token_file is not None
+    return PoolReplicas(client, address, tokens.read(token_file), requires)

@@ -1,0 +1,1 @@
+"""Engines run a model inside a replica. `base.Engine` is their interface."""

@@ -1,0 +1,89 @@
+"""Models of transformers that embed or classify texts, as classes for `RecordEngine`."""
+
+from __future__ import annotations
+
+import functools
+import json
+from typing import Any
+
+import torch
+from torch import Tensor
+from transformers.utils import cached_file
+
+from plesio.errors import UserError
+from plesio.serving.engines.base import InvalidRequest
+from plesio.serving.engines.prompts import CHARACTERS
+
+POOLINGS = {"pooling_mode_mean_tokens": "mean", "pooling_mode_cls_token": "cls", "pooling_mode_lasttoken": "lasttoken"}
+
+
+def read_json(source: str, name: str) -> Any:
+    """Return a JSON file of a model's folder or repository; None if there is no such file."""
+    path = cached_file(source, name, _raise_exceptions_for_missing_entries=False)
+    if path is None:
+        return None
+    with open(path, encoding="utf-8") as file:
+        return json.load(file)
+
+
+def read_pooling(source: str) -> tuple[str, bool]:
+    """Return how sentence-transformers would pool this model's states, and whether it would normalize the result."""
+    pooling, normalizes = "mean", False
+    for module in read_json(source, "modules.json") or ():
+        kind = module["type"].rpartition(".")[2]
+        normalizes |= kind == "Normalize"
+        if kind == "Pooling":
+            config = read_json(source, f"{module['path']}/config.json")
+            modes = [POOLINGS.get(key, key) for key, on in config.items() if key.startswith("pooling_mode_") and on]
+            pooling = config.get("pooling_mode") or "+".join(modes)
+        if kind not in ("Transformer", "Pooling", "Normalize") or pooling not in POOLINGS.values():
+            raise UserError(
+                f"plesio cannot run the {kind} module of {source}; serve a class that uses sentence-transformers"
+            )
+    return pooling, normalizes
+
+
+class TextEncoder:
+    """Turns each text into a vector or, with the pooling 'labels', into the probabilities of the model's labels."""
+
+    def __init__(self, model: Any, tokenizer: Any, longest: int, pooling: str, normalizes: bool = False) -> None:
+        self.model = model
+        self.longest = longest
+        self.pooling = pooling
+        self.normalizes = normalizes
+        self._device = model.device
+        self._padding = getattr(model.config, "pad_token_id", None)
+        self._encode = functools.lru_cache(4096)(functools.partial(tokenizer.encode, verbose=False))  # for `batch`
+
+    def tokens(self, text: Any) -> int:
+        if not isinstance(text, str):
+            raise InvalidRequest('this model needs a text; send a JSON string, such as "a sentence"')
+        if len(text) > CHARACTERS * self.longest or not 0 < len(self._encode(text)) <= self.longest:
+            raise InvalidRequest(f"a text must have 1 to {self.longest} tokens for this model; split longer texts")
+        return len(self._encode(text))
+
+    @torch.inference_mode()
+    def batch(self, texts: list[str]) -> Any:
+        rows = [self._encode(text) for text in texts]
+        longest = max(map(len, rows))
+        ids = torch.tensor([row + [self._padding or 0] * (longest - len(row)) for row in rows], device=self._device)
+        lengths = torch.tensor([[len(row)] for row in rows], device=self._device)
+        mask = torch.arange(longest, device=self._device) < lengths  # (texts, longest)
+        output = self.model(ids, attention_mask=mask.long())
+        if self.pooling == "labels":
+            return self._labels(output.logits.float())
+        states = output.last_hidden_state.float()  # (texts, longest, width)
+        if self.pooling == "mean":
+            vectors = (states * mask[..., None]).sum(1) / lengths
+        else:
+            vectors = states[:, 0] if self.pooling == "cls" else states[range(len(rows)), lengths[:, 0] - 1]
+        return torch.nn.functional.normalize(vectors) if self.normalizes else vectors
+
+    def _labels(self, logits: Tensor) -> list[dict[str, Any]]:
+        config = self.model.config
+        independent = config.num_labels == 1 or config.problem_type == "multi_label_classification"
+        scores = (
+            logits if config.problem_type == "regression" else logits.sigmoid() if independent else logits.softmax(1)
+        )
+        named = [{config.id2label[number]: score for number, score in enumerate(row)} for row in scores.tolist()]
+        return [{"label": max(row, key=row.__getitem__), "scores": row} for row in named]

@@ -1,0 +1,105 @@
+"""Turns a request into tokens, and generated tokens into text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+from jinja2 import TemplateError
+
+from plesio.serving.engines.base import InvalidRequest
+from plesio.serving.messages import ServeRequest
+
+CHARACTERS = 64  # a text with more than this many characters for each allowed token is refused before it is tokenized
+TAIL = 4  # a token's text can depend on the tokens before it, so decoding begins with this many tokens of the prompt
+
+
+class TextStream:
+    """Decodes tokens one by one. Holds back half a character, and text that may be the beginning of a stop string."""
+
+    def __init__(self, decode: Callable[[list[int]], str], before: list[int], stops: tuple[str, ...]) -> None:
+        self._decode = decode
+        self._stops = stops
+        self._window, self._known = list(before), len(before)  # the last tokens, and how many of them are text already
+        self._held = ""
+        self.stopped = False
+
+    def add(self, token: int | None, last: bool = False) -> str:
+        """Return the text that is certain after this token. `last`: no further token will come."""
+        self._window += [] if token is None else [token]
+        old, new = self._decode(self._window[: self._known]), self._decode(self._window)
+        text = self._held
+        if len(new) > len(old) and (last or not new.endswith("\ufffd")):
+            text += new[len(old) :]
+            self._window = self._window[self._known :]
+            self._known = len(self._window)
+        if found := [text.index(stop) for stop in self._stops if stop in text]:
+            self.stopped = True
+            return text[: min(found)]
+        starts = (n for stop in self._stops for n in range(1, min(len(stop), len(text) + 1)) if text.endswith(stop[:n]))
+        end = len(text) - (0 if last else max(starts, default=0))
+        self._held = text[end:]
+        return text[:end]
+
+
+@dataclass
+class Generation:
+    """A request for text. `tokens`: the prompt, and then the generated tokens. It ends with `limit` tokens at most."""
+
+    request: ServeRequest
+    tokens: list[int]
+    prompt_length: int
+    limit: int
+    text: TextStream
+    version: str = ""
+    reused: int = 0  # how many tokens of the prompt came from the cache
+
+
+@dataclass(frozen=True)
+class Vocabulary:
+    """A tokenizer of transformers, and the limits of its model. `ends`: the tokens that end a text."""
+
+    tokenizer: Any
+    size: int
+    context: int
+    ends: frozenset[int]
+
+    def begin(self, request: ServeRequest) -> Generation:
+        """Tokenize a request, and decode what an earlier replica has generated for it. Raises InvalidRequest."""
+        if request.kind not in ("complete", "chat"):
+            raise InvalidRequest("this model generates text; use /v1/completions or /v1/chat/completions")
+        if len(request.body) > CHARACTERS * self.context:
+            raise InvalidRequest(
+                f"the prompt is far longer than the model's context of {self.context} tokens; shorten it"
+            )
+        body = msgspec.json.decode(request.body)
+        prompt = self._chat(body) if request.kind == "chat" else body
+        prompt = self.tokenizer.encode(prompt, verbose=False) if isinstance(prompt, str) else prompt
+        if not prompt or not 0 <= min(prompt) <= max(prompt) < self.size:
+            raise InvalidRequest(f"the prompt needs at least one token, and only tokens from 0 to {self.size - 1}")
+        limit = len(prompt) + (request.sampling.max_tokens or max(1, self.context - len(prompt)))
+        if limit > self.context:
+            raise InvalidRequest(
+                f"the prompt has {len(prompt)} tokens, and the answer may have {limit - len(prompt)}, but the model's "
+                f"context has {self.context}; shorten the prompt, or lower max_tokens"
+            )
+        text = TextStream(self._decode, prompt[-TAIL:] if request.kind == "complete" else [], request.sampling.stop)
+        for token in request.tokens:
+            text.add(token)
+        return Generation(request, [*prompt, *request.tokens], len(prompt), limit, text)
+
+    def _chat(self, messages: list[dict[str, str]]) -> list[int]:
+        if not self.tokenizer.chat_template:
+            raise InvalidRequest("this model's tokenizer has no chat template; use /v1/completions")
+        try:
+            text = self.tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+        except (TemplateError, ValueError) as error:
+            raise InvalidRequest(f"the model's chat template refuses these messages: {error}") from None
+        return list(self.tokenizer.encode(text, add_special_tokens=False, verbose=False))
+
+    def _decode(self, tokens: list[int]) -> str:
+        return str(
+            getattr(self.tokenizer, "backend_tokenizer", self.tokenizer).decode(tokens, skip_special_tokens=True)
+        )

@@ -1,0 +1,207 @@
+"""The engine for a function or a class that `plesio map` also takes. A class with `stream(record)` can stream."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+from zlib import crc32
+
+import msgspec
+import numpy as np
+
+from plesio.batch import work
+from plesio.serving.batching import WaitingRecord, next_batch
+from plesio.serving.engines.base import InvalidRequest
+from plesio.serving.messages import (
+    MAX_RESULT_BYTES,
+    STREAM_WINDOW,
+    ReplicaSettings,
+    RequestOutput,
+    ServeRequest,
+    error_output,
+)
+
+STEP_S = 0.005  # a step calls a function for single records until this time has passed
+MAX_ITEMS = 1_000_000  # the router keeps a checksum of each item of a stream
+_END = object()
+
+
+@dataclass
+class RecordJob:
+    """A request that is not streamed. `results`: the encoded results so far, by the index of their records."""
+
+    request: ServeRequest
+    count: int
+    tokens: int
+    results: dict[int, bytes] = field(default_factory=dict)
+
+
+@dataclass
+class RecordStream:
+    """A streamed request. `made`: how many items it has made, with those that only repeat a lost replica's items."""
+
+    request: ServeRequest
+    items: Generator[Any, None, None]
+    made: int = 0
+    read: int = 0
+
+
+class RecordEngine:
+    """An `Engine` that calls the user's object `model`. `modules`: its torch modules, which `update` changes in place.
+
+    A new version waits for the running streams, and for requests that have a part of their results. Meanwhile, only
+    requests with a single record can begin.
+    """
+
+    def __init__(self, model: Any, modules: Sequence[Any], version: str, settings: ReplicaSettings) -> None:
+        self.model = model
+        self.modules = modules
+        self.version = version
+        self.settings = settings
+        self._jobs: dict[int, RecordJob] = {}
+        self._streams: dict[int, RecordStream] = {}
+        self._waiting: list[WaitingRecord] = []
+        self._next: tuple[str, Sequence[Any]] | None = None
+
+    @property
+    def versions(self) -> tuple[str, ...]:
+        return (self.version,)
+
+    @property
+    def busy(self) -> bool:
+        return bool(self._can_switch() or self._runnable_records() or self._runnable_streams())
+
+    def submit(self, request: ServeRequest) -> None:
+        if request.kind not in ("embed", "predict"):
+            raise InvalidRequest("this model generates no text; use /predict or /v1/embeddings")
+        body = msgspec.json.decode(request.body)
+        if request.stream:
+            if not hasattr(self.model, "stream"):
+                raise InvalidRequest("this model has no method stream(record); omit `stream`")
+            self._streams[request.id] = RecordStream(request, self._items(body))
+            return
+        if not hasattr(self.model, "batch") and not callable(self.model):
+            raise InvalidRequest("this model only streams; use /predict?stream=true")
+        values, now_s = body if request.kind == "embed" else [body], time.monotonic()
+        records = [
+            WaitingRecord(self._tokens(value, request), request.id, index, request.priority, now_s, value)
+            for index, value in enumerate(values)
+        ]
+        self._jobs[request.id] = RecordJob(request, len(records), sum(record.tokens for record in records))
+        self._waiting += records
+
+    def cancel(self, id: int) -> None:
+        if self._jobs.pop(id, None) is not None:
+            self._waiting = [record for record in self._waiting if record.id != id]
+        if (stream := self._streams.pop(id, None)) is not None:
+            work.call_one(lambda _: stream.items.close(), None)
+
+    def allow(self, id: int, count: int) -> None:
+        if id in self._streams:
+            self._streams[id].read = count
+
+    def update(self, version: str, modules: Sequence[Any]) -> None:
+        self._next = version, modules
+
+    def step(self) -> list[RequestOutput]:
+        if self._next is not None and self._can_switch():
+            (self.version, new_modules), self._next = self._next, None
+            for module, new in zip(self.modules, new_modules, strict=True):
+                module.load_state_dict(new.state_dict())
+        outputs = self._run_batch(records) if (records := self._runnable_records()) else []
+        return outputs + [output for stream in self._runnable_streams() if (output := self._advance(stream))]
+
+    def close(self) -> None:
+        for id in list(self._streams):
+            self.cancel(id)
+
+    def _tokens(self, value: Any, request: ServeRequest) -> int:
+        if not hasattr(self.model, "tokens"):
+            return len(value if isinstance(value, str) else request.body) // 4 + 1
+        try:
+            return int(self.model.tokens(value))
+        except InvalidRequest:
+            raise
+        except work.USER_ERRORS as error:
+            raise InvalidRequest(work.describe(error)) from None
+
+    def _can_switch(self) -> bool:
+        begun = (stream.made or stream.request.version for stream in self._streams.values())
+        return self._next is not None and not any(begun) and not any(job.results for job in self._jobs.values())
+
+    def _runnable_records(self) -> list[WaitingRecord]:
+        if self._next is None:
+            return self._waiting
+        return [x for x in self._waiting if self._jobs[x.id].count == 1 or self._jobs[x.id].results]
+
+    def _runnable_streams(self) -> list[RecordStream]:
+        streams = (x for x in self._streams.values() if self._next is None or x.made or x.request.version)
+        return [stream for stream in streams if stream.made < stream.read + STREAM_WINDOW]
+
+    def _run_batch(self, records: list[WaitingRecord]) -> list[RequestOutput]:
+        began_s = time.monotonic()
+        batch = next_batch(records, began_s, self.settings.batch_tokens, self.settings.max_batch)
+        if hasattr(self.model, "batch"):
+            values = work.call_batch(self.model.batch, [record.value for record in batch])
+        else:
+            values = []
+            while len(values) < len(batch) and (not values or time.monotonic() - began_s < STEP_S):
+                values.append(work.call_one(self.model, batch[len(values)].value))
+        done = set(map(id, batch[: len(values)]))
+        self._waiting = [record for record in self._waiting if id(record) not in done]
+        return [output for pair in zip(batch, values, strict=False) if (output := self._add_result(*pair))]
+
+    def _add_result(self, record: WaitingRecord, value: Any) -> RequestOutput | None:
+        """Keep a record's result. Return the request's output if the request ends with this result."""
+        if (job := self._jobs.get(record.id)) is None:  # another record of this request has failed
+            return None
+        if not isinstance(value, work.Raised):
+            value = work.call_one(_vector if job.request.kind == "embed" else work.to_json, value)
+        if isinstance(value, work.Raised):
+            return self._fail(record.id, work.describe(value.error))
+        job.results[record.position] = value
+        if len(job.results) < job.count:
+            return None
+        parts = [job.results[index] for index in range(job.count)]
+        if len(set(map(len, parts))) > 1:
+            return self._fail(record.id, "the model returned vectors of different lengths")
+        if len(data := b"".join(parts)) > MAX_RESULT_BYTES:
+            return self._fail(record.id, f"the result has over {MAX_RESULT_BYTES >> 20} MiB; ask for less at a time")
+        del self._jobs[record.id]
+        return RequestOutput(record.id, self.version, data, end="stop", usage=(job.tokens, 0, 0))
+
+    def _items(self, record: Any) -> Generator[Any, None, None]:
+        yield from self.model.stream(record)
+
+    def _advance(self, stream: RecordStream) -> RequestOutput | None:
+        """Make a stream's next item. Return None if a lost replica has sent this item already."""
+        id, sent, index = stream.request.id, stream.request.tokens, stream.made
+        try:
+            item = next(stream.items, _END)
+            data = b"" if item is _END else work.to_json(item)
+        except work.USER_ERRORS as error:
+            return self._fail(id, work.describe(error))
+        stream.made += 1
+        if index < len(sent):
+            why = "the stream's replica is lost, and stream(record) did not repeat its items; make it deterministic"
+            return None if item is not _END and crc32(data) == sent[index] else self._fail(id, why)
+        if item is _END:
+            self.cancel(id)
+            return RequestOutput(id, self.version, end="stop")
+        if index >= MAX_ITEMS or len(data) > MAX_RESULT_BYTES // STREAM_WINDOW:
+            limit = f"{MAX_ITEMS:,} items of {MAX_RESULT_BYTES // STREAM_WINDOW >> 10} KiB"
+            return self._fail(id, f"a stream may have {limit} at most; yield fewer or smaller items")
+        return RequestOutput(id, self.version, data, (crc32(data),))
+
+    def _fail(self, id: int, message: str) -> RequestOutput:
+        self.cancel(id)
+        return error_output(id, "failed", message)
+
+
+def _vector(value: Any) -> bytes:
+    plain = value.tolist() if hasattr(value, "tolist") else value
+    if not isinstance(plain, list | tuple) or not plain or not isinstance(plain[0], int | float):
+        raise TypeError("/v1/embeddings needs a vector of numbers for each text; use /predict for other results")
+    return np.asarray(plain, "<f4").tobytes()

@@ -1,0 +1,186 @@
+"""Loads what `plesio serve` names: a function or a class, a model of transformers, or the model of a run."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import inspect
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+
+from plesio import extras
+from plesio.batch import work
+from plesio.errors import UserError
+from plesio.serving.engines.base import Engine
+from plesio.serving.engines.records import RecordEngine
+from plesio.serving.messages import ReplicaSettings
+from plesio.serving.sources import is_code
+from plesio.training.followers.follower import follow
+
+SAMPLES = (
+    "The committee met on Tuesday to discuss the budget, and it agreed to postpone the new bridge until spring.",
+    "Water boils at a lower temperature in the mountains, because the pressure of the air is lower there.",
+    "I loved the first half of this film, but the ending made no sense to me at all.",
+)
+
+
+class LoadedModel(NamedTuple):
+    """`modules`: the torch modules that a run updates. `make_engine`: gets the first version's name.
+
+    `run_samples`: returns the model's results for some samples.
+    """
+
+    modules: Sequence[torch.nn.Module]
+    run_samples: Callable[[], Any]
+    make_engine: Callable[[str], Engine]
+    code: bytes = b""
+
+
+def load(settings: ReplicaSettings) -> LoadedModel:
+    """Load the model. Raises UserError, or what the user's code raises."""
+    if is_code(settings.model):
+        return _load_code(settings)
+    extras.require("a model's folder", "transformers", "transformers")
+    with _folder(settings) as folder:
+        return _load_pretrained(folder, settings)
+
+
+def content_version(loaded: LoadedModel) -> str:
+    """Return a name that changes with the model's code and with a sample of its weights, and is equal on all replicas."""
+    digest = hashlib.sha256(loaded.code)
+    for tensor in (x for module in loaded.modules for x in module.state_dict().values() if isinstance(x, torch.Tensor)):
+        digest.update(str(tensor.flatten()[:: max(1, tensor.numel() // 256)].tolist()).encode())
+    return digest.hexdigest()[:8]
+
+
+def _load_code(settings: ReplicaSettings) -> LoadedModel:
+    model = work.instantiate(settings.model)
+    methods = [getattr(model, name) for name in ("batch", "stream") if hasattr(model, name)]
+    methods += [model if inspect.isroutine(model) else model.__call__] if callable(model) else []
+    if not methods:
+        raise UserError(f"{settings.model} has none of the methods batch(records), __call__(record) and stream(record)")
+    if any(inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method) for method in methods):
+        raise UserError(f"{settings.model} uses `async def`; write ordinary functions, which may call asyncio.run")
+    parts = [model] if isinstance(model, torch.nn.Module) else getattr(model, "__dict__", {}).values()
+    modules = [part for part in parts if isinstance(part, torch.nn.Module)]
+    if settings.follow and not modules:
+        raise UserError(
+            f"--follow found no model in {settings.model}; let `setup` keep the torch module in an attribute"
+        )
+
+    def run_samples() -> Any:
+        records = [msgspec.json.decode(sample) for sample in settings.samples]
+        if hasattr(model, "batch"):
+            return model.batch(records)
+        return [model(record) if callable(model) else list(model.stream(record)) for record in records]
+
+    file = getattr(inspect.getmodule(model if inspect.isroutine(model) else type(model)), "__file__", None)
+    code = Path(file).read_bytes() if file else b""
+    return LoadedModel(modules, run_samples, lambda version: RecordEngine(model, modules, version, settings), code)
+
+
+@contextlib.contextmanager
+def _folder(settings: ReplicaSettings) -> Iterator[str]:
+    """Yield what `from_pretrained` can read. For a run, this is a temporary folder with its newest committed version."""
+    if settings.model != settings.follow:
+        yield settings.model
+        return
+    with follow(settings.follow, token=settings.follow_token, committed=True, timeout_s=None) as weights:
+        files = weights.files()
+    if "config.json" not in files:
+        raise UserError(
+            f"{settings.model} does not train a model of transformers, so plesio cannot build its model; write a class that "
+            f"builds it, and run `plesio serve FILE.py:CLASS --follow {settings.model}`"
+        )
+    with tempfile.TemporaryDirectory() as folder:
+        for name in ("config.json", "model.safetensors"):
+            Path(folder, name).write_bytes(files[name])
+        yield folder
+
+
+def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
+    import transformers
+
+    from plesio.serving.engines.encoders import TextEncoder, read_json, read_pooling
+
+    transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call,unused-ignore]
+    config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    kind = "" if read_json(folder, "modules.json") else _kind(config)
+    if settings.engine == "vllm" and kind != "ForCausalLM":
+        raise UserError(f"--engine vllm is for models that generate text, and {settings.model} is none; omit --engine")
+    tokenizer = _load_tokenizer(settings.tokenizer or folder, settings)
+    model, report = getattr(transformers, f"AutoModel{kind}").from_pretrained(
+        folder, use_safetensors=True, trust_remote_code=False, output_loading_info=True,
+        dtype="auto" if torch.cuda.is_available() else torch.float32,
+    )  # fmt: skip
+    if missing := sorted(name for name in report["missing_keys"] if kind or "pooler" not in name):
+        raise UserError(
+            f"{settings.model} lacks the weights {missing[0]} of {type(model).__name__}; serve your own class"
+        )
+    if settings.engine != "vllm" and torch.cuda.is_available():
+        model.cuda()
+    if kind == "ForCausalLM":
+        return _language_model(model, tokenizer, folder, settings)
+    limits = (read_json(folder, "sentence_bert_config.json") or {}).get("max_seq_length"), tokenizer.model_max_length
+    longest = min(x for x in (*limits, getattr(config, "max_position_embeddings", None), 1 << 17) if x)
+    encoder = TextEncoder(model, tokenizer, longest, *(("labels", False) if kind else read_pooling(folder)))
+    texts = [text[: longest // 2] for text in SAMPLES]
+    return LoadedModel(
+        [model], lambda: encoder.batch(texts), lambda name: RecordEngine(encoder, [model], name, settings)
+    )
+
+
+def _kind(config: Any) -> str:
+    """Return the end of the name of the AutoModel class for this model; '' if the model only embeds texts."""
+    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, MODEL_FOR_MASKED_LM_MAPPING
+
+    name = (config.architectures or [""])[0]
+    decoder = type(config) in MODEL_FOR_CAUSAL_LM_MAPPING and type(config) not in MODEL_FOR_MASKED_LM_MAPPING
+    if name.endswith("ForSequenceClassification"):
+        return "ForSequenceClassification"
+    if not config.is_encoder_decoder and (name.endswith(("ForCausalLM", "LMHeadModel")) or (decoder and not name)):
+        return "ForCausalLM"
+    if not config.is_encoder_decoder and hasattr(config, "vocab_size") and name.endswith(("Model", "ForMaskedLM")):
+        return ""
+    raise UserError(
+        f"plesio generates, embeds and classifies texts, but this model is a {name or config.model_type}; write a class "
+        "with setup() and batch(records), and run `plesio serve FILE.py:CLASS`"
+    )
+
+
+def _load_tokenizer(source: str, settings: ReplicaSettings) -> Any:
+    from transformers import AutoTokenizer
+
+    files = ("tokenizer.json", "tokenizer_config.json", "tokenizer.model", "vocab.json", "vocab.txt")
+    if Path(source).is_dir() and not any(Path(source, name).exists() for name in files):
+        raise UserError(f"{settings.tokenizer or settings.model} has no tokenizer; name its folder with --tokenizer")
+    return AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+
+
+def _language_model(model: Any, tokenizer: Any, folder: str, settings: ReplicaSettings) -> LoadedModel:
+    from plesio.serving.engines.continuous import ContinuousBatch, prepare_model, score
+    from plesio.serving.engines.prompts import Vocabulary
+    from plesio.serving.engines.text import TextEngine
+    from plesio.serving.engines.vllm import VllmBatch
+
+    ends = model.generation_config.eos_token_id
+    ends = frozenset({tokenizer.eos_token_id, *(ends if isinstance(ends, list) else [ends])} - {None})
+    vllm = VllmBatch(folder, settings) if settings.engine == "vllm" else None
+    context = prepare_model(model) if vllm is None else vllm.context
+    vocabulary = Vocabulary(tokenizer, model.get_input_embeddings().num_embeddings, context, ends)
+
+    def batch_of(model: Any) -> ContinuousBatch:
+        return ContinuousBatch(model, settings.batch_tokens, settings.max_batch)
+
+    def make_engine(version: str) -> Engine:
+        if vllm is None:
+            return TextEngine(vocabulary, version, batch_of(model), batch_of, settings.restart)
+        first = vllm.load(model) if settings.follow else vllm
+        return TextEngine(vocabulary, version, first, vllm.load, settings.restart, most_versions=1)
+
+    return LoadedModel([model], lambda: score(model, tokenizer.encode(" ".join(SAMPLES))[:context]), make_engine)

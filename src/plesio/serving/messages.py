@@ -1,0 +1,120 @@
+"""What the router and its replicas send to each other."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from plesio.wire.typed import MessageTables, WireMessage
+
+ROLE = "replica"
+STREAM_WINDOW = 64  # a class's stream makes at most this many items that its client has not read yet
+MAX_RESULT_BYTES = 32 << 20
+
+Kind = Literal["complete", "chat", "embed", "predict"]
+# How a request ends. '': it goes on. 'invalid': the client has made a mistake. 'failed': the model has raised an exception.
+# 'restart': the router must send the request again. 'unavailable': no replica can finish the request.
+End = Literal["", "stop", "length", "invalid", "failed", "restart", "unavailable"]
+ERRORS = ("invalid", "failed", "unavailable")
+
+
+class ReplicaSettings(WireMessage, frozen=True, kw_only=True):
+    """The first message to a replica. The fields are the options of `plesio serve`. `samples`: records as JSON."""
+
+    model: str
+    tokenizer: str = ""
+    follow: str = ""
+    follow_token: str = ""
+    engine: str = "builtin"
+    restart: bool = False
+    int8: bool = False
+    prune: float = 0.0
+    samples: tuple[bytes, ...] = ()
+    batch_tokens: int = 2048
+    max_batch: int = 64
+
+
+class Sampling(msgspec.Struct, frozen=True, array_like=True):
+    """How a language model chooses its tokens. `max_tokens`: None means up to the end of the model's context."""
+
+    max_tokens: int | None = None
+    temperature: float = 0.0
+    top_p: float = 1.0
+    seed: int = 0
+    stop: tuple[str, ...] = ()
+
+
+class ServeRequest(WireMessage, frozen=True):
+    """One request. `body` is JSON: a prompt, chat messages, a list of texts, or one record.
+
+    If another replica has begun the request, `tokens` is its output so far, and `version` has made this output.
+    `restarted`: the request has already begun again for a newer version, which it does only once.
+    """
+
+    id: int
+    kind: Kind
+    body: bytes
+    stream: bool = False
+    priority: int = 0
+    sampling: Sampling = Sampling()
+    version: str = ""
+    tokens: tuple[int, ...] = ()
+    restarted: bool = False
+
+
+class CancelRequest(WireMessage, frozen=True):
+    id: int
+
+
+class StreamRead(WireMessage, frozen=True):
+    """The client has read the first `count` items of its stream."""
+
+    id: int
+    count: int
+
+
+class RequestOutput(msgspec.Struct, frozen=True, array_like=True):
+    """The next part of an answer. `data`: text, JSON or float32 vectors; after an error, its message.
+
+    `tokens`: what another replica needs to continue after this part: ids of tokens, or the checksum of a stream's item.
+    `usage`: in the last part, the numbers of (prompt tokens, reused prompt tokens, generated tokens).
+    """
+
+    id: int
+    version: str = ""
+    data: bytes = b""
+    tokens: tuple[int, ...] = ()
+    end: End = ""
+    usage: tuple[int, int, int] = (0, 0, 0)
+
+
+def error_output(id: int, end: End, message: str) -> RequestOutput:
+    return RequestOutput(id, data=message.encode(errors="replace"), end=end)
+
+
+class ReplicaHello(WireMessage, frozen=True):
+    name: str
+
+
+class ReplicaStatus(WireMessage, frozen=True):
+    """A ready replica's heartbeat. `versions`: the newest one last. `trouble`: why no new version can arrive."""
+
+    versions: tuple[str, ...]
+    trouble: str = ""
+
+
+class ReplicaOutputs(WireMessage, frozen=True):
+    outputs: list[RequestOutput]
+
+
+class ReplicaNote(WireMessage, frozen=True):
+    """A message for the user. `fatal`: the replica cannot load the model, and ends."""
+
+    text: str
+    fatal: bool = False
+
+
+ToReplica = ReplicaSettings | ServeRequest | CancelRequest | StreamRead
+_tables = MessageTables({"down": ToReplica, "up": ReplicaHello | ReplicaStatus | ReplicaOutputs | ReplicaNote}, {})
+encode, decode = _tables.encode, _tables.decode

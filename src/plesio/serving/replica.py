@@ -1,0 +1,151 @@
+"""A replica: it loads the model, and then runs an engine for the router's requests until their connection ends."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import os
+import sys
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from plesio.batch import work
+from plesio.errors import PlesioError, WireError
+from plesio.serving import loading, shrinking
+from plesio.serving import messages as m
+from plesio.serving.engines.base import Engine, InvalidRequest
+from plesio.serving.placement import TOKEN_VARIABLE
+from plesio.training.followers.follower import follow
+from plesio.wire import blocking
+from plesio.wire.tls import Tls, from_environment
+
+STATUS_S = 1.0  # how often a replica sends its status
+IDLE_S = 0.1  # how often an idle replica looks for a new version
+
+
+class NewVersions:
+    """Follows a run with a copy of the model. A thread makes a further, smaller copy of each committed version."""
+
+    def __init__(self, modules: Sequence[Any], settings: m.ReplicaSettings) -> None:
+        self.settings = settings
+        self.ready: deque[tuple[str, Sequence[Any]]] = deque(maxlen=1)  # (version, its modules)
+        self._copies = copy.deepcopy(list(modules))
+        self._error = ""
+
+    def start(self, modules: Sequence[Any]) -> str:
+        """Wait for the run's newest committed version, load it into `modules`, and return its name."""
+        settings = self.settings
+        self._weights = follow(
+            settings.follow, *self._copies, token=settings.follow_token, committed=True, timeout_s=None
+        )
+        for module, followed in zip(modules, self._copies, strict=True):
+            module.load_state_dict(followed.state_dict())
+        version = self._name()
+        threading.Thread(target=self._keep_up, args=(version,), daemon=True).start()
+        return version
+
+    @property
+    def trouble(self) -> str:
+        return self._error or self._weights.trouble
+
+    def close(self) -> None:
+        self._weights.close()
+
+    def _name(self) -> str:
+        return f"{self._weights.lineage}.{self._weights.version}"
+
+    def _keep_up(self, newest: str) -> None:
+        try:
+            while self._weights.wait():
+                self._weights.update()
+                if self._name() != newest:  # a run's result is usually its last committed version
+                    newest, modules = self._name(), copy.deepcopy(self._copies)
+                    shrinking.shrink(modules, self.settings)
+                    self.ready.append((newest, modules))
+        except Exception as error:  # the replica must go on with its weights, and its status reports the error
+            self._error = f"this replica gets no further versions: {error}"
+
+
+def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
+    """Be a replica of the router at this address, until the router disconnects. Raises WireError if it cannot be reached."""
+    with contextlib.ExitStack() as stack:
+        channel = stack.enter_context(contextlib.closing(blocking.connect(host, port, token, m.ROLE, tls)))
+        stack.enter_context(contextlib.suppress(WireError))
+        channel.send(m.encode(m.ReplicaHello(name)))
+        while not (bodies := channel.receive()):
+            pass
+        try:
+            engine, versions = _start(
+                m.decode("down", bodies[0]), lambda text: channel.send(m.encode(m.ReplicaNote(text)))
+            )
+        except work.USER_ERRORS as error:
+            traceback.print_exc()
+            channel.send(
+                m.encode(m.ReplicaNote(str(error) if isinstance(error, PlesioError) else work.describe(error), True))
+            )
+            return
+        stack.callback(engine.close)
+        if versions is not None:
+            stack.callback(versions.close)
+        _run(channel, engine, versions)
+
+
+def _start(settings: m.ReplicaSettings, say: Callable[[str], None]) -> tuple[Engine, NewVersions | None]:
+    loaded = loading.load(settings)
+    versions = NewVersions(loaded.modules, settings) if settings.follow else None
+    version = loading.content_version(loaded) if versions is None else versions.start(loaded.modules)
+    if settings.int8 or settings.prune:
+        before = shrinking.measure(loaded.modules, loaded.run_samples)
+        shrinking.shrink(loaded.modules, settings)
+        say(shrinking.compare(before, shrinking.measure(loaded.modules, loaded.run_samples)))
+    return loaded.make_engine(version), versions
+
+
+def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersions | None) -> None:
+    reported, reported_s = (), 0.0
+    while True:
+        outputs = []
+        if reported != engine.versions or time.monotonic() - reported_s > STATUS_S:
+            reported, reported_s = engine.versions, time.monotonic()  # type: ignore[assignment]
+            channel.send(m.encode(m.ReplicaStatus(engine.versions, versions.trouble if versions is not None else "")))
+        wait_s = 0.0 if engine.busy else IDLE_S
+        while channel.ready(wait_s):
+            wait_s = 0.0
+            outputs += [output for body in channel.receive() if (output := _handle(engine, m.decode("down", body)))]
+        if versions is not None and versions.ready:
+            engine.update(*versions.ready.pop())
+        if engine.busy:
+            outputs += engine.step()
+        if outputs:
+            large = sum(len(output.data) for output in outputs) > m.MAX_RESULT_BYTES
+            for part in ([output] for output in outputs) if large else (outputs,):
+                channel.send(m.encode(m.ReplicaOutputs(part)))
+
+
+def _handle(engine: Engine, message: m.ToReplica) -> m.RequestOutput | None:
+    if isinstance(message, m.CancelRequest):
+        engine.cancel(message.id)
+    elif isinstance(message, m.StreamRead):
+        engine.allow(message.id, message.count)
+    elif isinstance(message, m.ServeRequest):
+        if message.version not in ("", *engine.versions):
+            return m.RequestOutput(message.id, end="restart")
+        try:
+            engine.submit(message)
+        except (InvalidRequest, msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            return m.error_output(message.id, "invalid", str(error))
+    return None
+
+
+def main() -> None:
+    """Run a replica that `placement` has started. The arguments are the router's host and port, and the replica's name."""
+    host, port, name = sys.argv[1:]
+    del sys.argv[1:]
+    sys.path.insert(0, os.getcwd())
+    serve(host, int(port), os.environ.pop(TOKEN_VARIABLE), from_environment(), name)

@@ -1,0 +1,231 @@
+"""Decides which replica runs each request, and continues the requests of a lost replica on another one. Pure.
+
+The router remembers what each request has produced so far. See docs/decisions/0030-serving.md.
+"""
+
+from __future__ import annotations
+
+import heapq
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from plesio.serving.messages import (
+    ERRORS,
+    STREAM_WINDOW,
+    CancelRequest,
+    RequestOutput,
+    ServeRequest,
+    StreamRead,
+    ToReplica,
+    error_output,
+)
+
+MAX_REQUESTS, MAX_TOKENS = 256, 2_000_000  # a replica with this much work gets no further request
+DEFAULT_TOKENS = 256  # the assumed length of an answer without `max_tokens`
+SUSPECT, GIVE_UP = 2, 3  # a request that has lost this many replicas in a row runs alone; or fails
+# A replica hangs if it is silent for SILENT_FACTOR times its longest silence so far, and at least for SILENT_S.
+SILENT_S, FIRST_SILENT_S, SILENT_FACTOR = 10.0, 300.0, 10.0
+VERSION_S = 5.0  # how long a stream waits for a replica with its version
+NO_REPLICA_S = 120.0  # how long requests wait while no replica is ready
+
+
+@dataclass
+class RoutedRequest:
+    """A request and its output so far. `parts`: the data of a request that is not streamed."""
+
+    request: ServeRequest
+    size: int  # its work, estimated in tokens
+    replica: str = ""
+    version: str = ""
+    tokens: list[int] = field(default_factory=list)
+    parts: list[bytes] = field(default_factory=list)
+    losses: int = 0  # how many replicas it has lost since its last output
+    answered: bool = False  # whether its current replica has sent an output for it
+    read: int = 0  # how many items of the stream the client has read
+    waited_s: float = 0.0  # for a replica with its version
+
+
+@dataclass
+class ReadyReplica:
+    versions: tuple[str, ...]
+    requests: dict[int, RoutedRequest] = field(default_factory=dict)
+    load: int = 0  # the sum of the requests' sizes
+    suspect: int = -1  # the request that runs alone here
+    silent_s: float = 0.0
+    has_answered: bool = False
+
+
+class RequestRouter:
+    """Owns all unfinished requests. Its owner calls `dispatch` after some changes, and empties `sends` and `answers`."""
+
+    def __init__(self) -> None:
+        self.requests: dict[int, RoutedRequest] = {}
+        self.replicas: dict[str, ReadyReplica] = {}
+        self.sends: list[tuple[str, ToReplica]] = []  # (replica, message)
+        self.answers: list[RequestOutput] = []  # for clients
+        self.replayed = 0
+        self._waiting: list[tuple[bool, int, int]] = []  # a heap of (is no suspect, -priority, id)
+        self._longest_silence_s = 0.0
+        self._no_replica_s = 0.0
+
+    def submit(self, request: ServeRequest) -> None:
+        generates = request.kind in ("complete", "chat")
+        size = len(request.body) // 4 + 1 + generates * min(request.sampling.max_tokens or DEFAULT_TOKENS, 1 << 16)
+        self.requests[request.id] = routed = RoutedRequest(request, size)
+        self._enqueue(routed)
+
+    def cancel(self, id: int) -> None:
+        """Forget a request, and stop its work. Does nothing if the request has ended."""
+        if (routed := self.requests.pop(id, None)) is None:
+            return
+        if routed.replica:
+            self.sends.append((routed.replica, CancelRequest(id)))
+            self._detach(routed)
+        elif len(self._waiting) > 2 * len(self.requests):
+            self._waiting = sorted(entry for entry in self._waiting if entry[2] in self.requests)
+
+    def read(self, id: int) -> None:
+        """Record that the client has read one more item of a class's stream."""
+        if (routed := self.requests.get(id)) is not None:
+            routed.read += 1
+            if routed.replica and routed.read % (STREAM_WINDOW // 2) == 0:
+                self.sends.append((routed.replica, StreamRead(id, routed.read)))
+
+    def on_status(self, name: str, versions: tuple[str, ...]) -> None:
+        replica = self.replicas.setdefault(name, ReadyReplica(versions))
+        replica.versions = versions
+        self._heard(replica)
+
+    def on_outputs(self, name: str, outputs: list[RequestOutput]) -> None:
+        if (replica := self.replicas.get(name)) is None:
+            return
+        self._heard(replica)
+        for output in outputs:
+            replica.has_answered |= output.end not in ERRORS
+            if (routed := replica.requests.get(output.id)) is not None:  # otherwise the request was cancelled
+                self._on_output(replica, routed, output)
+
+    def on_lost(self, name: str) -> None:
+        """Requeue the requests of a replica that has died or hangs."""
+        replica = self.replicas.pop(name, None)
+        for routed in replica.requests.values() if replica is not None else ():
+            routed.replica = ""
+            routed.losses += 1
+            if routed.losses >= GIVE_UP:
+                why = f"{GIVE_UP} replicas in a row died or hung while they ran this request; see the replicas' logs"
+                self._end(error_output(routed.request.id, "failed", why))
+            else:
+                self.replayed += 1
+                self._enqueue(routed)
+
+    def tick(self, elapsed_s: float) -> list[str]:
+        """Let time pass. Return the replicas that hang; the owner must end them, and call `on_lost`."""
+        self._no_replica_s = 0.0 if self.replicas else self._no_replica_s + elapsed_s
+        for routed in [routed for routed in self.requests.values() if not routed.replica]:
+            gone = self.replicas and not self._with_version(routed)
+            routed.waited_s = routed.waited_s + elapsed_s if gone else 0.0
+            if routed.waited_s > VERSION_S:
+                why = (
+                    f"this stream's replica is lost, and no other has version {routed.version}; send the request again"
+                )
+                self._end(error_output(routed.request.id, "unavailable", why))
+            elif self._no_replica_s > NO_REPLICA_S:
+                self._end(
+                    error_output(routed.request.id, "unavailable", "no replica is ready; see /health, and try later")
+                )
+        for replica in self.replicas.values():
+            replica.silent_s += elapsed_s
+        return [name for name, replica in self.replicas.items() if replica.silent_s > self._patience_s(replica)]
+
+    def dispatch(self) -> None:
+        """Give each waiting request to the replica with the fewest waiting tokens, while replicas have room."""
+        skipped = []
+        while self._waiting:
+            if (routed := self.requests.get(self._waiting[0][2])) is None:
+                heapq.heappop(self._waiting)
+                continue
+            free = [name for name, replica in self.replicas.items() if self._has_room(replica, routed)]
+            if not free:
+                break
+            entry = heapq.heappop(self._waiting)
+            if routed.version:
+                if not routed.request.stream and not self._with_version(routed):
+                    self._discard_output(routed)
+                free = [name for name in self._with_version(routed) if name in free]
+            if free:
+                self._assign(routed, min(free, key=lambda name: self.replicas[name].load))
+            else:
+                skipped.append(entry)
+        for entry in skipped:
+            heapq.heappush(self._waiting, entry)
+
+    def _has_room(self, replica: ReadyReplica, routed: RoutedRequest) -> bool:
+        if replica.suspect >= 0 or len(replica.requests) >= MAX_REQUESTS or replica.load >= MAX_TOKENS:
+            return False
+        return routed.losses < SUSPECT or all(other.answered for other in replica.requests.values())
+
+    def _with_version(self, routed: RoutedRequest) -> list[str]:
+        return [name for name, x in self.replicas.items() if not routed.version or routed.version in x.versions]
+
+    def _assign(self, routed: RoutedRequest, name: str) -> None:
+        replica, request = self.replicas[name], routed.request
+        routed.replica, routed.answered = name, False
+        replica.requests[request.id] = routed
+        replica.load += routed.size
+        if routed.losses >= SUSPECT:
+            replica.suspect = request.id
+        if routed.version:
+            request = replace(request, version=routed.version, tokens=tuple(routed.tokens))
+        self.sends.append((name, request))
+        if routed.read:
+            self.sends.append((name, StreamRead(request.id, routed.read)))
+
+    def _on_output(self, replica: ReadyReplica, routed: RoutedRequest, output: RequestOutput) -> None:
+        if output.end == "restart":
+            self._detach(routed)
+            routed.request = replace(routed.request, restarted=True)
+            if not routed.request.stream:
+                self._discard_output(routed)
+            self._enqueue(routed)
+        elif output.end:
+            self._detach(routed)
+            joins = routed.parts and output.end not in ERRORS
+            self._end(replace(output, data=b"".join([*routed.parts, output.data])) if joins else output)
+        else:
+            routed.version, routed.losses, routed.answered = output.version, 0, True
+            routed.tokens += output.tokens
+            if replica.suspect == output.id:
+                replica.suspect = -1
+            if routed.request.stream:
+                self.answers.append(output)
+            else:
+                routed.parts.append(output.data)
+
+    def _discard_output(self, routed: RoutedRequest) -> None:
+        routed.version, routed.tokens, routed.parts = "", [], []
+
+    def _enqueue(self, routed: RoutedRequest) -> None:
+        heapq.heappush(self._waiting, (routed.losses < SUSPECT, -routed.request.priority, routed.request.id))
+
+    def _detach(self, routed: RoutedRequest) -> None:
+        replica, id = self.replicas[routed.replica], routed.request.id
+        del replica.requests[id]
+        replica.load -= routed.size
+        if replica.suspect == id:
+            replica.suspect = -1
+        routed.replica = ""
+
+    def _end(self, output: RequestOutput) -> None:
+        del self.requests[output.id]
+        self.answers.append(output)
+
+    def _heard(self, replica: ReadyReplica) -> None:
+        if replica.has_answered:  # the first call of a model often compiles it, and says nothing about later calls
+            self._longest_silence_s = max(self._longest_silence_s, replica.silent_s)
+        replica.silent_s = 0.0
+
+    def _patience_s(self, replica: ReadyReplica) -> float:
+        """Return how long a replica may be silent. A request that is merely slow gets more time after each loss."""
+        usual_s = max(SILENT_S if replica.has_answered else FIRST_SILENT_S, SILENT_FACTOR * self._longest_silence_s)
+        return usual_s * 4.0 ** max((routed.losses for routed in replica.requests.values()), default=0)

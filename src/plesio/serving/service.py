@@ -1,0 +1,220 @@
+"""Drives the router on an event loop: keeps the replicas running, talks to them, and hands outputs to their clients."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from plesio.errors import UserError, WireError
+from plesio.processes.restarts import RestartPolicy
+from plesio.serving import messages as m
+from plesio.serving.placement import ReplicaPlacement
+from plesio.serving.router import RequestRouter
+from plesio.wire import server
+from plesio.wire.channel import Channel
+from plesio.wire.frames import Limits
+from plesio.wire.tls import Tls
+
+TICK_S = 0.5
+SAY_S = 15.0  # after this long, the user is told why a replica is not ready; then at four times the interval
+EXIT_S = 1.0  # how long to wait for the exit code of a replica that has disconnected
+LIMITS = Limits(2 * m.MAX_RESULT_BYTES, 0)
+
+
+@dataclass
+class ReplicaProcess:
+    """One of the replicas. `state`: starting (it has not connected yet), loading, ready or restarting."""
+
+    name: str
+    state: str = "starting"
+    restarts: int = 0
+    trouble: str = ""
+    channel: Channel | None = None
+    lost: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class ModelService:
+    """Owns the router and the replicas. All methods run on one event loop. `say`: prints a message for the user."""
+
+    def __init__(
+        self, settings: m.ReplicaSettings, replicas: int, placement: ReplicaPlacement, say: Callable[[str], None]
+    ) -> None:
+        self.settings = settings
+        self.placement = placement
+        self.say = say
+        self.router = RequestRouter()
+        self.replicas = {name: ReplicaProcess(name) for name in map("replica-{}".format, range(replicas))}
+        self.was_ready = asyncio.Event()
+        self._connected: dict[Channel, ReplicaProcess] = {}
+        self._outputs: dict[int, asyncio.Queue[m.RequestOutput]] = {}
+        self._ids = itertools.count(1)
+        self._flush_is_due = False
+
+    async def run(self, stop: asyncio.Event, tls: Tls | None) -> None:
+        """Keep the replicas running until `stop` is set. Raises UserError if no replica has ever been able to start."""
+        listener = await server.serve(
+            (self.placement.host, 0), token=self.placement.token, tls=tls, on_message=self._on_message,
+            on_channel=lambda channel: channel.accept_frames(LIMITS), on_close=lambda channel, _: self._drop(channel),
+        )  # fmt: skip
+        keepers = (self._keep(index, x, listener.address[1]) for index, x in enumerate(self.replicas.values()))
+        tasks = list(map(asyncio.ensure_future, (stop.wait(), self._tick(), self._explain_start(), *keepers)))
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await listener.close()
+            await self.placement.close()
+
+    @contextlib.contextmanager
+    def request(self, kind: m.Kind, body: bytes, **options: Any) -> Iterator[asyncio.Queue[m.RequestOutput]]:
+        """Submit a request, and yield the queue of its outputs. The end of the block cancels an unfinished request."""
+        id = next(self._ids)
+        self._outputs[id] = asyncio.Queue()
+        self.router.submit(m.ServeRequest(id, kind, body, **options))
+        self._flush_soon()
+        try:
+            yield self._outputs[id]
+        finally:
+            del self._outputs[id]
+            if id in self.router.requests:
+                self.router.cancel(id)
+                self._flush_soon()
+
+    def read(self, id: int) -> None:
+        """See `RequestRouter.read`."""
+        self.router.read(id)
+        self._flush_soon()
+
+    def health(self) -> list[dict[str, Any]]:
+        """Describe each replica."""
+        rows = []
+        for replica in self.replicas.values():
+            ready = self.router.replicas.get(replica.name)
+            row = {
+                "name": replica.name,
+                "state": replica.state,
+                "restarts": replica.restarts,
+                "version": None,
+                "requests": 0,
+            }
+            if ready is not None:
+                row |= {"version": ready.versions[-1], "requests": len(ready.requests)}
+                row |= {"follows": not replica.trouble} if self.settings.follow else {}
+            rows.append(row)
+        return rows
+
+    def _flush_soon(self) -> None:
+        if not self._flush_is_due:  # requests that arrive together travel together
+            self._flush_is_due = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        router, frames = self.router, defaultdict(list)
+        self._flush_is_due = False
+        router.dispatch()
+        for name, message in router.sends:
+            frames[name].append(m.encode(message))
+        for output in router.answers:
+            if output.id in self._outputs:
+                self._outputs[output.id].put_nowait(output)
+        router.sends, router.answers = [], []
+        for name, bodies in frames.items():
+            if (channel := self.replicas[name].channel) is not None:
+                with contextlib.suppress(WireError):  # the channel is closed, and `_drop` follows
+                    channel.send_many(bodies)
+
+    def _on_message(self, channel: Channel, body: bytes, _: object) -> None:
+        message, replica = m.decode("up", body), self._connected.get(channel)
+        if replica is None:
+            self._welcome(channel, message)
+        elif isinstance(message, m.ReplicaOutputs):
+            self.router.on_outputs(replica.name, message.outputs)
+            self._flush()
+        elif isinstance(message, m.ReplicaStatus) and message.versions:
+            self._on_status(replica, message)
+        elif isinstance(message, m.ReplicaNote):
+            if message.fatal:
+                replica.trouble = message.text
+            elif replica.name == "replica-0" and not replica.restarts:
+                self.say(message.text)
+        else:
+            raise WireError(f"a replica sent {type(message).__name__} at the wrong time")
+
+    def _welcome(self, channel: Channel, hello: Any) -> None:
+        replica = self.replicas.get(hello.name) if isinstance(hello, m.ReplicaHello) else None
+        if replica is None or replica.state != "starting":
+            raise WireError("the router does not wait for this replica")
+        self._connected[channel], replica.channel, replica.state = replica, channel, "loading"
+        channel.send(m.encode(self.settings))
+
+    def _on_status(self, replica: ReplicaProcess, status: m.ReplicaStatus) -> None:
+        if replica.state != "ready" and replica.restarts:
+            self.say(f"{replica.name} is ready again")
+        if status.trouble and status.trouble not in [other.trouble for other in self.replicas.values()]:
+            self.say(f"still serving version {status.versions[-1]}: {status.trouble}")
+        replica.state, replica.trouble = "ready", status.trouble
+        self.was_ready.set()
+        self.router.on_status(replica.name, status.versions)
+        self._flush()
+
+    def _drop(self, channel: Channel | None) -> None:
+        if channel is not None and (replica := self._connected.pop(channel, None)) is not None:
+            channel.abort()
+            if replica.state == "ready":
+                replica.trouble = ""
+            replica.channel, replica.state = None, "restarting"
+            replica.lost.set()
+            self.router.on_lost(replica.name)
+            self._flush()
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            for name in self.router.tick(TICK_S):  # not the real time: a stall of this process is no replica's fault
+                silent_s = self.router.replicas[name].silent_s
+                self._drop(self.replicas[name].channel)
+                self.replicas[name].trouble = f"it was silent for {silent_s:.0f} s"
+            self._flush()
+
+    async def _keep(self, index: int, replica: ReplicaProcess, port: int) -> None:
+        restarts = RestartPolicy()
+        while True:
+            replica.state, replica.trouble, replica.lost, began_s = "starting", "", asyncio.Event(), time.monotonic()
+            process = asyncio.ensure_future(self.placement.run(index, replica.name, port))
+            lost = asyncio.ensure_future(replica.lost.wait())
+            try:
+                await asyncio.wait((process, lost), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((process, lost), timeout=EXIT_S)
+                end = process.result() if process.done() else "its connection was lost"
+            finally:
+                process.cancel()
+                lost.cancel()
+                await asyncio.wait((process, lost))
+            self._drop(replica.channel)
+            why = f"{replica.trouble or end} (see {self.placement.log_of(replica.name)})"
+            pause_s = restarts.pause_s(time.monotonic() - began_s)
+            if not self.was_ready.is_set() and (replica.trouble or replica.restarts >= 2):
+                raise UserError(f"cannot serve {self.settings.model}: {why}")
+            self.say(f"{replica.name} has ended, and starts again: {why}")
+            replica.state, replica.restarts = "restarting", replica.restarts + 1
+            await asyncio.sleep(pause_s)
+
+    async def _explain_start(self) -> None:
+        loads = "loads the model" + f", or waits for a committed version of {self.settings.follow}" * bool(
+            self.settings.follow
+        )
+        waits = {"loading": loads, "starting": self.placement.waits_for}
+        for turn in itertools.count():
+            await asyncio.sleep(SAY_S * 4**turn)
+            for replica in self.replicas.values():
+                if replica.state in waits and not replica.restarts:
+                    self.say(f"{replica.name} still {waits[replica.state]}; see {self.placement.log_of(replica.name)}")

@@ -1,0 +1,37 @@
+"""Tells apart what `plesio serve` can name. Imports nothing heavy."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from plesio.errors import UserError
+
+
+def is_code(model: str) -> bool:
+    """Return whether `model` names a function or a class, such as embed.py:Embed."""
+    return bool(re.fullmatch(r".+:[^\W\d][\w.]*", model)) and not Path(model).exists()
+
+
+def is_run(model: str) -> bool:
+    """Return whether `model` is the folder or the HOST:PORT of a run."""
+    return Path(model, "run.json").exists() or (bool(re.fullmatch(r".+:\d+", model)) and not Path(model).exists())
+
+
+def check_exists(model: str) -> None:
+    """Raise UserError unless `model` can be code, a model's folder, a run, or the name of a model on Hugging Face."""
+    file = model.rpartition(":")[0]
+    if is_code(model) and file.endswith(".py") and not Path(file).is_file():
+        raise UserError(f"{file} does not exist; check its path")
+    if is_code(model) or is_run(model) or Path(model, "config.json").exists():
+        return
+    if model.endswith(".py"):
+        raise UserError(f"{model} names no class or function; write {model}:NAME")
+    if Path(model).exists():
+        raise UserError(
+            f"{model} is no model's folder (it has no config.json), and no run's; serve a class: FILE.py:CLASS"
+        )
+    if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", model) or Path(model).parent.exists():
+        raise UserError(
+            f"{model} does not exist; name a model's folder, a run, FILE.py:CLASS, or OWNER/NAME on Hugging Face"
+        )

@@ -1,0 +1,79 @@
+"""Runs the HTTP server and the replicas of `plesio serve` until a signal ends them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import resource
+import signal
+import socket
+from collections.abc import Callable, Iterator
+
+import uvicorn
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from plesio.web.idle_connections import IdleTimeout
+from plesio.web.listener import HttpListener
+from plesio.web.main import configure
+from plesio.web.serving.app import ServingApp
+from plesio.wire.tls import Tls
+
+SHUTDOWN_S = 30  # how long running requests may take to end after the first signal
+MAX_HEAD_BYTES = 64 << 10
+
+
+class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
+    """A connection with a parser in C. That parser has no limit for a request's headers, so this class adds one."""
+
+    _head_bytes = 0  # received since the last end of a request or of a part of its body
+
+    def data_received(self, data: bytes) -> None:
+        self._head_bytes += len(data)
+        super().data_received(data)
+        if self._head_bytes > MAX_HEAD_BYTES:
+            self.transport.abort()
+
+    def on_headers_complete(self) -> None:
+        self._head_bytes = 0
+        super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        super().on_body(body)
+
+
+class ServerWithoutSignals(uvicorn.Server):
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        yield
+
+
+async def serve(
+    app: ServingApp, listener: socket.socket, tls: Tls | None, for_replicas: bool, on_ready: Callable[[], None]
+) -> None:
+    """Serve until SIGINT or SIGTERM. `for_replicas`: whether the replicas use `tls`, too. Errors: see `ModelService.run`."""
+    with contextlib.suppress(ValueError):  # each request needs a file descriptor
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    listener = HttpListener(listener.detach())
+    options = {"http": FastHttpProtocol, "lifespan": "off", "timeout_graceful_shutdown": SHUTDOWN_S}
+    http, stop = ServerWithoutSignals(configure(app, listener, tls.text if tls else "", **options)), asyncio.Event()
+
+    def on_signal() -> None:
+        if app.requests and not http.should_exit:
+            app.service.say(f"waiting up to {SHUTDOWN_S} s for {app.requests} requests; Ctrl-C again ends them")
+        http.force_exit, http.should_exit = http.should_exit, True
+
+    async def announce() -> None:
+        await app.service.was_ready.wait()
+        on_ready()
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    replicas = asyncio.create_task(app.service.run(stop, tls if for_replicas else None))
+    others = asyncio.create_task(http.serve([listener])), asyncio.create_task(announce())
+    await asyncio.wait((replicas, others[0]), return_when=asyncio.FIRST_COMPLETED)
+    stop.set()
+    http.force_exit = http.should_exit = True
+    others[1].cancel()
+    await others[0]
+    await replicas

@@ -1,0 +1,146 @@
+"""The engine for classes and functions, the models of transformers that it runs, and smaller models."""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+
+from plesio.errors import UserError
+from plesio.serving import loading, shrinking
+from plesio.serving.engines.base import Engine, InvalidRequest
+from plesio.serving.messages import STREAM_WINDOW, ReplicaSettings, ServeRequest
+from tests.serving import tiny
+from tests.serving.test_text_engine import run, text
+
+pytestmark = pytest.mark.usefixtures("one_thread")
+
+
+def settings(name: str, **options: Any) -> ReplicaSettings:
+    return ReplicaSettings(model=name if "/" in name else f"tests.serving.served:{name}", **options)
+
+
+def engine_of(name: str, *bodies: Any, kind: Any = "predict", stream: bool = False, **options: Any) -> Engine:
+    engine = loading.load(settings(name, **options)).make_engine("old")
+    for id, body in enumerate(bodies):
+        engine.submit(ServeRequest(id, kind, json.dumps(body).encode(), stream))
+    return engine
+
+
+def test_waiting_records_share_a_batch_and_a_bad_one_fails_alone() -> None:
+    assert [json.loads(text(x)) for x in run(engine_of("Words", "a", "bb"), 1).values()] == [[1, 2], [2, 2]]
+    outputs = run(engine_of("Words", "a", {"do": "raise"}))
+    assert outputs[0][0].end == "stop" and outputs[1][0].end == "failed" and "this record is bad" in text(outputs[1])
+    assert text(run(engine_of("double", 21))[0]) == "42"
+    assert "use /predict" in text(run(engine_of("double", ["a"], kind="embed"))[0])
+    with pytest.raises(UserError, match="async def"):
+        engine_of("coroutine")
+
+
+def test_a_stream_waits_for_its_client_and_is_closed_when_it_is_cancelled(tmp_path: Path) -> None:
+    engine = engine_of("Words", {"closed": str(tmp_path / "closed")}, stream=True)
+    assert len(run(engine)[0]) == STREAM_WINDOW and not engine.busy
+    engine.allow(0, 5)
+    assert len(run(engine)[0]) == 5
+    engine.cancel(0)
+    assert (tmp_path / "closed").exists()
+
+
+@pytest.mark.parametrize("random", [False, True])
+def test_a_stream_continues_on_another_engine_only_if_it_repeats_its_items(random: bool) -> None:
+    body = {"count": 5, "random": random}
+    sent, engine = run(engine_of("Words", body, stream=True), 2)[0], engine_of("Words")
+    engine.submit(
+        replace(ServeRequest(0, "predict", json.dumps(body).encode(), True), tokens=sent[0].tokens + sent[1].tokens)
+    )
+    *items, last = run(engine)[0]
+    assert [json.loads(item.data)["number"] for item in items] == ([] if random else [2, 3, 4])
+    assert last.end == ("failed" if random else "stop")
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_new_version_waits_for_an_answer_that_has_begun(stream: bool) -> None:
+    request = ServeRequest(0, "predict" if stream else "embed", b'["a", "a"]', stream)
+    loaded = loading.load(settings("Linear", max_batch=1))
+    engine, new = loaded.make_engine("old"), copy.deepcopy(loaded.modules)
+    new[0][0].bias.data += 1
+    engine.submit(request)
+    outputs = run(engine, 1)
+    engine.update("new", new)
+    engine.submit(replace(request, id=1))
+    run(engine, outputs=outputs)
+    old, newer = (
+        np.array([json.loads(x.data) for x in parts[:2]])
+        if stream
+        else np.frombuffer(parts[0].data, "f").reshape(2, -1)
+        for parts in (outputs[0], outputs[1])
+    )
+    assert [{x.version for x in outputs[id]} for id in range(2)] == [{"old"}, {"new"}]
+    assert (old[0] == old[1]).all() and np.allclose(newer, old + 1, atol=1e-5)
+
+
+@pytest.mark.parametrize("pooling", ["mean_tokens", "cls_token"])
+def test_embeddings_are_pooled_as_the_folder_says_whatever_their_padding(tmp_path: Path, pooling: str) -> None:
+    folder, texts = tiny.save(tmp_path, "bert", kind=""), ["a", "a longer text"]
+    (tmp_path / "config-of-pooling").mkdir()
+    (tmp_path / "config-of-pooling/config.json").write_text(json.dumps({f"pooling_mode_{pooling}": True}))
+    modules = [
+        {"type": f"sentence_transformers.models.{x}", "path": "config-of-pooling"} for x in ("Pooling", "Normalize")
+    ]
+    (tmp_path / "modules.json").write_text(json.dumps(modules))
+    found = np.frombuffer(run(engine_of(folder, texts, kind="embed"))[0][0].data, "f").reshape(2, -1)
+    for vector, one in zip(found, texts, strict=True):
+        states = tiny.model("bert", kind="")(torch.tensor([tiny.tokenizer().encode(one)]))[0][0].detach()
+        expected = states.mean(0) if pooling == "mean_tokens" else states[0]
+        assert np.allclose(vector, expected / expected.norm(), atol=1e-5)
+    with pytest.raises(InvalidRequest, match="1 to 512 tokens"):
+        engine_of(folder, ["a" * 513], kind="embed")
+
+
+def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Path) -> None:
+    options = {"kind": "ForSequenceClassification", "id2label": {0: "no", 1: "yes"}}
+    found = json.loads(text(run(engine_of(tiny.save(tmp_path, "bert", **options), "good", "another text"))[0]))
+    expected = tiny.model("bert", **options)(torch.tensor([tiny.tokenizer().encode("good")])).logits[0].softmax(0)
+    assert list(found["scores"].values()) == pytest.approx(expected.tolist(), abs=1e-5)
+    assert found["label"] == ("no", "yes")[expected.argmax()]
+
+
+def test_a_folder_without_a_tokenizer_or_with_missing_weights_is_refused(tmp_path: Path) -> None:
+    tiny.model().save_pretrained(tmp_path)
+    with pytest.raises(UserError, match="--tokenizer"):
+        engine_of(str(tmp_path))
+    tiny.tokenizer().save_pretrained(tmp_path)
+    tiny.model(num_hidden_layers=3, architectures=["LlamaForCausalLM"]).config.save_pretrained(tmp_path)
+    with pytest.raises(UserError, match="lacks the weights model.layers.2"):
+        engine_of(str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("options", "size", "error"),
+    [pytest.param({"int8": True}, 0.3, (0.05, 2), marks=pytest.mark.engines), ({"prune": 0.5}, 1, (10, 70))],
+)
+def test_a_smaller_model_is_measured_and_takes_new_versions(
+    options: Any, size: float, error: tuple[float, float]
+) -> None:
+    chosen = settings("Linear", samples=(b'"abc"',), **options)
+    loaded = loading.load(chosen)
+    before, new = shrinking.measure(loaded.modules, loaded.run_samples), copy.deepcopy(loaded.modules)
+    shrinking.shrink(loaded.modules, chosen)
+    after = shrinking.measure(loaded.modules, loaded.run_samples)
+    shown = re.search(r"change by ([\d.]+)%", shrinking.compare(before, after))
+    assert shown and error[0] < float(shown[1]) < error[1]
+    assert after.size_bytes / before.size_bytes == pytest.approx(size, abs=0.03)
+    for parameter in new[0].parameters():
+        parameter.data *= 2
+    shrinking.shrink(new, chosen)
+    engine = loaded.make_engine("old")
+    engine.update("new", new)
+    run(engine)
+    assert np.allclose(loaded.run_samples()[0], 2 * np.array(after.results), atol=1e-4)

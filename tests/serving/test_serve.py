@@ -1,0 +1,228 @@
+"""`plesio serve` with real processes and sockets. Each test has many steps, because a server needs seconds to start."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import openai
+import pytest
+import transformers
+
+from chaos.processes import is_running
+from chaos.waiting import free_port, wait_for
+from tests import background
+from tests.pages import WAIT_S
+from tests.serving import tiny
+from tests.serving.servers import SERVED, Served, serve
+
+STREAM = "/predict?stream=true"
+MISTAKES: list[tuple[str, Any, dict[str, str], int, str]] = [
+    ("/predict", "a", {"Authorization": "Bearer wrong"}, 401, "api-key"),
+    ("/predict", b"{not json", {}, 400, "not JSON"),
+    ("/predict", b'"\\ud800 \xff"', {}, 400, ""),
+    ("/predict", b"[" * 100_000 + b"]" * 100_000, {}, 400, ""),
+    ("/predict", b"1", {"Content_Length": str(1 << 30)}, 413, "8 MiB"),
+    ("/predict", "a", {"X_Priority": "high"}, 400, "X-Priority"),
+    ("/predict?stream=yes", "a", {}, 400, "?stream=true"),
+    ("/predict", None, {}, 405, "POST"),
+    ("/predict", {"do": "raise"}, {}, 500, "this record is bad"),
+    ("/chat/completions", {}, {}, 404, "/v1/chat/completions"),
+    ("/v1/embeddings", {"model": "ada", "input": "a"}, {}, 404, "this server has 'Words'"),
+    ("/v1/embeddings", {"input": []}, {}, 400, "input"),
+    ("/v1/embeddings", {"input": "a", "dimensions": 1}, {}, 400, "'dimensions'"),
+    ("/v1/completions", {"prompt": "a"}, {}, 400, "use /predict"),
+]
+
+
+def test_a_class_is_served_to_clumsy_and_hostile_clients(tmp_path: Path) -> None:
+    with serve(tmp_path, f"{SERVED}:Words --max-queue 3") as served:
+        assert served.ask("/predict", "abc") == (200, {"result": [3, 1], "version": served.replicas()[0]["version"]})
+        with openai.OpenAI(base_url=f"{served.url}/v1", api_key=served.key) as client:
+            assert [x.embedding for x in client.embeddings.create(model="Words", input=["ab", "c"]).data] == [
+                [2, 2],
+                [1, 2],
+            ]
+        for path, body, headers, status, hint in MISTAKES:
+            found, answer = served.ask(path, body, **headers)
+            assert found == status and hint in answer["error"]["message"], (path, answer)
+        *items, last = served.events(STREAM, {"count": 200})
+        assert [item["result"]["number"] for item in items] == list(range(200)) and last == "done"
+        assert "yield fewer or smaller" in list(served.events(STREAM, {"sizes": [1, 1 << 20]}))[-1]["error"]["message"]
+        check_that_work_stops(served)
+        check_a_full_queue(served)
+        with socket.create_connection(("127.0.0.1", int(served.port)), WAIT_S) as link, pytest.raises(ConnectionError):
+            link.sendall(b"GET /health HTTP/1.1\r\nEndless: " + b"x" * (64 << 20))
+        assert "3 replicas in a row died" in served.ask("/predict", {"do": "crash"})[1]["error"]["message"]
+        served.wait_until_ready(restarts=3)
+        assert 'plesio_serve_replica_restarts_total{replica="replica-0"} 3.0' in served.ask("/metrics")[1]
+        check_the_end(served)
+
+
+def check_that_work_stops(served: Served) -> None:
+    """An endless stream makes only a few items for a client that reads nothing, and ends when the client disconnects."""
+    with contextlib.closing(served.send(STREAM, {"closed": "closed", "size": 100_000})) as connection:
+        answer = connection.getresponse()
+        assert served.ask("/predict", "others are served meanwhile")[0] == 200
+        answer.close()
+    made = wait_for(lambda: (served.folder / "closed").exists() and (served.folder / "closed").read_text(), "it ends")
+    assert int(made) < 1000
+
+
+def check_a_full_queue(served: Served) -> None:
+    held = [served.send("/predict", {"wait_for": "go"})]
+    wait_for((served.folder / "go.waits").exists, "the replica is busy")
+    assert served.ask("/predict", "late", X_Timeout_S="0.05")[0] == 504
+    held += [served.send("/predict", "a") for _ in range(2)]
+    served.wait_for_requests(3)
+    with contextlib.closing(served.send("/predict", "a")) as connection:
+        refused = connection.getresponse()
+        assert refused.status == 429 and refused.headers["Retry-After"] == "1"
+    (served.folder / "go").touch()
+    assert [json.load(connection.getresponse())["result"] for connection in held] == [[1, 1], [1, 2], [1, 2]]
+
+
+def check_the_end(served: Served) -> None:
+    """SIGTERM lets a running request finish, and leaves no replica behind."""
+    running, replica = served.send("/predict", {"wait_for": "end"}), served.pid("replica-0")
+    served.wait_for_requests(1)
+    served.terminal.process.terminate()
+    wait_for(lambda: "waiting up to" in served.terminal.text(), "the command has noticed the signal")
+    (served.folder / "end").touch()
+    assert running.getresponse().status == 200
+    assert served.terminal.process.wait(WAIT_S) == 0 and not is_running(replica)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # OpenAI deprecates its completions
+def test_the_client_of_openai_gets_the_texts_of_a_language_model(tmp_path: Path) -> None:
+    chat: Any = {"model": "tiny", "messages": [{"role": "user", "content": "Hi"}], "temperature": 0, "max_tokens": 10}
+    expected = tiny.greedy(tiny.model(), "user: Hi\nassistant: ", 10)
+    with serve(tmp_path, tiny.save(tmp_path / "tiny")) as served:
+        client = openai.OpenAI(base_url=f"{served.url}/v1", api_key=served.key)
+        assert [model.id for model in client.models.list()] == [client.models.retrieve("tiny").id] == ["tiny"]
+        answer = client.chat.completions.create(**chat)
+        assert (answer.choices[0].message.content, answer.choices[0].finish_reason) == (expected, "length")
+        *chunks, last = client.chat.completions.create(**chat, stream=True, stream_options={"include_usage": True})
+        assert "".join(chunk.choices[0].delta.content for chunk in chunks) == expected
+        assert (last.usage.completion_tokens, last.usage.prompt_tokens_details.cached_tokens) == (10, 19)
+        assert {chunk.system_fingerprint for chunk in chunks} == {served.replicas()[0]["version"]}
+        stop = next(letter for letter in expected[3:] if letter.isalnum())
+        found = client.completions.create(
+            model="tiny", prompt="user: Hi\nassistant: ", temperature=0, max_tokens=10, stop=stop
+        )
+        assert (found.choices[0].text, found.choices[0].finish_reason) == (expected.partition(stop)[0], "stop")
+        for wrong, error, hint in (
+            ({"model": "gpt-4"}, openai.NotFoundError, "'tiny'"), ({"n": 2}, openai.BadRequestError, "'n'"),
+            ({"max_tokens": 600, "stream": True}, openai.BadRequestError, "lower max_tokens"),
+        ):  # fmt: skip
+            with pytest.raises(error, match=hint):
+                client.chat.completions.create(**chat | wrong)
+
+
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [
+        ("nowhere", "does not exist"), ("missing.py:Embed", "missing.py does not exist"), (f"{SERVED}", ":NAME"),
+        (".", "no config.json"), (f"{SERVED}:Words --int8", "--samples"), (f"{SERVED}:Words --engine vllm", "folder"),
+        (f"{SERVED}:Words --on pool:7710 --listen 127.0.0.1:0", "--token-file"),
+        (f"{SERVED}:Nothing --listen 127.0.0.1:0", "has no attribute 'Nothing'"),
+    ],
+    ids=range(8),
+)  # fmt: skip
+def test_a_wrong_command_is_refused(tmp_path: Path, typed_in: Callable[..., Any], words: str, hint: str) -> None:
+    assert hint in typed_in(tmp_path, "serve", *words.split(), code=2)
+
+
+def complete(served: Served, number: int, stream: bool) -> tuple[str, set[str]]:
+    """Return a sampled text, and the versions that its answer names. For 0 to 15, no draw is close to a tie."""
+    body = {"prompt": f"prompt {number + 1}", "max_tokens": 60, "seed": number + 1, "stream": stream}
+    *parts, last = (
+        served.events("/v1/completions", body) if stream else (served.ask("/v1/completions", body)[1], "done")
+    )
+    assert last == "done" and all("choices" in part for part in parts), (parts[-1:], last)
+    return "".join(part["choices"][0]["text"] for part in parts), {part["system_fingerprint"] for part in parts}
+
+
+@contextlib.contextmanager
+def load(clients: int, ask: Callable[[int], Any]) -> Iterator[list[list[Any]]]:
+    """Let each client call `ask` with its number again and again. Yield the lists of their answers."""
+    stop, answers = threading.Event(), [[] for _ in range(clients)]
+
+    def client(number: int) -> None:
+        while not stop.is_set():
+            answers[number].append(ask(number))
+
+    with ThreadPoolExecutor(clients) as threads:
+        futures = [threads.submit(client, number) for number in range(clients)]
+        try:
+            yield answers
+        finally:
+            stop.set()
+            for future in futures:
+                future.result()
+
+
+def wait_for_new_answers(answers: list[list[Any]]) -> None:
+    counts = list(map(len, answers))
+    wait_for(lambda: all(map(int.__gt__, map(len, answers), counts)), "each client gets a further answer", WAIT_S)
+
+
+@pytest.mark.slow
+def test_ten_kills_and_a_hang_fail_no_request_and_change_no_token(tmp_path: Path) -> None:
+    with serve(tmp_path, f"{tiny.save(tmp_path / 'tiny')} --replicas 2") as served:
+        expected = [complete(served, number, False) for number in range(16)]
+        with load(16, lambda number: complete(served, number, number % 2 == 0)) as answers:
+            for count, fault in enumerate([signal.SIGKILL] * 10 + [signal.SIGSTOP], 1):
+                wait_for_new_answers(answers)
+                os.kill(served.pid(f"replica-{count % 2}"), fault)
+                served.wait_until_ready(restarts=count)
+        assert [own for own, wanted in zip(answers, expected, strict=True) if own != [wanted] * len(own)] == []
+        assert "plesio_serve_replayed_total 0.0" not in served.ask("/metrics")[1]
+        assert "it was silent for" in served.terminal.text()
+
+
+@pytest.mark.slow
+def test_a_live_run_is_followed_and_no_answer_mixes_versions(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(Path(__file__).with_name("train_tiny.py").read_text())
+    tiny.tokenizer().save_pretrained(tmp_path / "tokenizer")
+    words = "run --name r --learners 1 --strategy localsgd --every 2 --keep-snapshots 1000 train.py"
+    with background.plesio(tmp_path, words, "") as run:
+        wait_for((tmp_path / "runs/r/run.json").exists, "the run has a folder", WAIT_S)
+        with serve(tmp_path, "runs/r --tokenizer tokenizer --replicas 2") as served:
+            with load(4, lambda number: complete(served, 0, number % 2 == 0)) as answers:
+                wait_for(lambda: len({min(names) for _, names in answers[0]}) >= 3, "three versions answer", WAIT_S)
+                (tmp_path / "stop").touch()
+                assert run.process.wait(WAIT_S) == 0
+            texts: dict[str, set[str]] = {}
+            for text, (version,) in itertools.chain(*answers):
+                texts.setdefault(version, set()).add(text)
+            assert {len(found) for found in texts.values()} == {1} and len(set.union(*texts.values())) > 1
+            result = tiny.greedy(transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "runs/r"), "a", 30)
+            body = {"prompt": "a", "max_tokens": 30, "temperature": 0}
+            wait_for(
+                lambda: served.ask("/v1/completions", body)[1]["choices"][0]["text"] == result, "the result is served"
+            )
+
+
+@pytest.mark.slow
+def test_a_pool_runs_the_replicas_and_a_stream_survives_the_death_of_one(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    with background.plesio(tmp_path, f"up --workers 2 --listen {address} --token-file token", "listens on") as pool:
+        with serve(tmp_path, f"{SERVED}:Words --replicas 2 --on {address} --token-file token") as served:
+            events = served.events(STREAM, {"count": 1000, "size": 100_000})
+            numbers = [next(events)["result"]["number"]]
+            (busy,) = [row["name"] for row in served.replicas() if row["requests"]]
+            os.kill(served.pid(busy, pool.process.pid), signal.SIGKILL)
+            assert numbers + [event["result"]["number"] for event in events if event != "done"] == list(range(1000))
+            served.wait_until_ready(restarts=1)
+            replicas = [served.pid(f"replica-{number}", pool.process.pid) for number in range(2)]
+        wait_for(lambda: not any(map(is_running, replicas)), "the replicas end with the killed command")
