@@ -178,6 +178,9 @@ def test_a_batched_function_that_raises_is_called_record_by_record(client: Clien
     map_records(fn("all_at_once"), source, tmp_path / "out", pool=client, batch=10, batched=True)
     assert results(tmp_path / "out") == [i for i in range(30) if i != 13]
     assert [row["index"] for row in dead(tmp_path / "out")] == [13]
+    (tmp_path / "in.csv").write_text("id\n12\n13\n")
+    map_records(fn("all_at_once"), tmp_path / "in.csv", tmp_path / "csv", pool=client, batched=True)
+    assert results(tmp_path / "csv") == [12] and dead(tmp_path / "csv")[0]["record"] == {"id": "13"}
     map_records(fn("too_few"), source, tmp_path / "few", pool=client, batch=10, batched=True)
     assert len(dead(tmp_path / "few")) == 30
     message = dead(tmp_path / "few")[0]["message"]

@@ -17,6 +17,7 @@ from chaos.processes import command_line
 from chaos.waiting import free_port, wait_for
 from tests.pages import ROOT
 from tests.placers.pools import Site, open_site, printed
+from tests.serving.servers import Served
 
 pytestmark = pytest.mark.engines
 RECORDS = 50_000
@@ -65,6 +66,7 @@ def test_a_map_and_a_training_run_each_survive_the_death_of_a_node(site: Site) -
     site.wait_for_slots(1)  # only now add a node: Ray would attach the command to any node of this machine
     with site.client() as client:
         assert client.submit("os:getenv", "CUDA_VISIBLE_DEVICES", requires={"gpu": 1}).result(150) == "0"
+    serve(site)
     printed(up, "1 of 2 workers wait for a node with 1 CPU and 1 GPU free")
     for work in (map_and_kill, train_and_kill):
         site.start(f"{NODE} --address 127.0.0.1:{port}", "second")
@@ -79,6 +81,15 @@ def test_a_map_and_a_training_run_each_survive_the_death_of_a_node(site: Site) -
     assert workers()
     up.signal(signal.SIGKILL)
     wait_for(lambda: not workers(), "the workers end with the killed command")
+
+
+def serve(site: Site) -> None:
+    port = json.loads((site.folder / "runs/pool/address.json").read_text())["port"]
+    options = f"--listen 127.0.0.1:0 --on 127.0.0.1:{port} --token-file runs/pool/token"
+    printed(command := site.start(f"exec plesio serve jobs:digest {options}"), "Ctrl-C ends it")
+    assert Served(command, site.folder).ask("/predict", -1)[1]["result"] == hashlib.sha256(b"-1").hexdigest()
+    command.process.terminate()
+    command.expect_end()
 
 
 def map_and_kill(site: Site) -> None:

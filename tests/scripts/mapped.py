@@ -42,9 +42,10 @@ async def later(record):
 
 
 def all_at_once(records):
-    if any(record["id"] == 13 for record in records):
+    ids = [int(record.pop("id")) for record in records]  # so a second call needs new copies of the records
+    if 13 in ids:
         raise ValueError("13 is among them")
-    return [record["id"] for record in records]
+    return ids
 
 
 def too_few(records):

@@ -49,6 +49,13 @@ class Linear:
         yield from self.batch([record, record])
 
 
+class Halves:
+    def batch(self, records):
+        for record in records:
+            record["x"] /= 2
+        return records
+
+
 def double(record):
     return 2 * record
 

@@ -38,6 +38,7 @@ def test_waiting_records_share_a_batch_and_a_bad_one_fails_alone() -> None:
     assert [json.loads(text(x)) for x in run(engine_of("Words", "a", "bb"), 1).values()] == [[1, 2], [2, 2]]
     outputs = run(engine_of("Words", "a", {"do": "raise"}))
     assert outputs[0][0].end == "stop" and outputs[1][0].end == "failed" and "this record is bad" in text(outputs[1])
+    assert text(run(engine_of("Halves", {"x": 8}, {}))[0]) == '{"x":4.0}', "the second call needs a new copy"
     assert text(run(engine_of("double", 21))[0]) == "42"
     assert "use /predict" in text(run(engine_of("double", ["a"], kind="embed"))[0])
     with pytest.raises(UserError, match="async def"):

@@ -138,6 +138,12 @@ def test_a_silent_replica_hangs_after_a_deadline_that_follows_its_slowest_step()
     assert not world.router.tick(5.0)
     world.step("x")
     assert not world.router.tick(5.0 * r.SILENT_FACTOR - 1) and world.router.tick(2.0) == ["x"]
+    world = Replicas("x")
+    world.submit(0)
+    world.step("x")
+    world.start("x")
+    assert not world.router.tick(4 * r.SILENT_S - 1), "a request that was only slow gets more time"
+    assert world.router.tick(2.0) == ["x"], "this model's first call is known to be fast"
 
 
 def test_requests_fail_with_a_reason_if_no_replica_comes() -> None:

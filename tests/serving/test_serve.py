@@ -8,7 +8,9 @@ import json
 import os
 import signal
 import socket
+import ssl
 import threading
+import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -60,8 +62,10 @@ def test_a_class_is_served_to_clumsy_and_hostile_clients(tmp_path: Path) -> None
         assert "yield fewer or smaller" in list(served.events(STREAM, {"sizes": [1, 1 << 20]}))[-1]["error"]["message"]
         check_that_work_stops(served)
         check_a_full_queue(served)
-        with socket.create_connection(("127.0.0.1", int(served.port)), WAIT_S) as link, pytest.raises(ConnectionError):
-            link.sendall(b"GET /health HTTP/1.1\r\nEndless: " + b"x" * (64 << 20))
+        for flood in (b"GET /health HTTP/1.1\r\nEndless: " + b"x" * (64 << 20), b"GET /x HTTP/1.1\r\n\r\n" * (4 << 20)):
+            with socket.create_connection(("127.0.0.1", int(served.port)), WAIT_S) as link, pytest.raises(ConnectionError):
+                link.sendall(flood)
+        assert served.ask("/predict", "a", Connection="Upgrade", Upgrade="h2c")[0] == 200
         assert "3 replicas in a row died" in served.ask("/predict", {"do": "crash"})[1]["error"]["message"]
         served.wait_until_ready(restarts=3)
         assert 'plesio_serve_replica_restarts_total{replica="replica-0"} 3.0' in served.ask("/metrics")[1]
@@ -211,6 +215,25 @@ def test_a_live_run_is_followed_and_no_answer_mixes_versions(tmp_path: Path) -> 
             wait_for(
                 lambda: served.ask("/v1/completions", body)[1]["choices"][0]["text"] == result, "the result is served"
             )
+
+
+@pytest.mark.slow
+def test_with_tls_clients_and_replicas_are_encrypted(tmp_path: Path, typed_in: Callable[..., Any]) -> None:
+    typed_in(tmp_path, "cert", "certs", "--host", "127.0.0.1")
+    (cert,) = set(tmp_path.glob("certs/*127.0.0.1*")) - set(tmp_path.glob("certs/*key*"))
+    options = f"127.0.0.1:{free_port()} --token-file token --tls {cert},{cert.with_stem(cert.stem + '-key')},certs/ca.pem"
+    with (
+        background.plesio(tmp_path, f"up --workers 1 --listen {options}", "listens on"),
+        background.plesio(tmp_path, f"serve {SERVED}:double --listen 127.0.0.1:0 --on {options}", "Ctrl-C ends it") as up,
+    ):
+        served, trust = Served(up, tmp_path), ssl.create_default_context(cafile=tmp_path / "certs/ca.pem")
+        request = urllib.request.Request(f"{served.url}/predict", b"21", {"Authorization": f"Bearer {served.key}"})
+        with urllib.request.urlopen(request, context=trust, timeout=WAIT_S) as answer:
+            assert served.url.startswith("https:") and json.load(answer)["result"] == 42
+        with pytest.raises(ConnectionError):
+            served.ask("/health")
+        up.process.terminate()
+        assert up.process.wait(WAIT_S) == 0 and "Traceback" not in up.text()
 
 
 @pytest.mark.slow

@@ -16,9 +16,11 @@ import transformers
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from tokenizers import decoders
 
 from plesio.errors import UserError
 from plesio.serving import loading
+from plesio.serving.engines import continuous
 from plesio.serving.engines.base import Engine, InvalidRequest
 from plesio.serving.engines.continuous import prepare_model, sample
 from plesio.serving.engines.prompts import TextStream
@@ -78,6 +80,25 @@ def test_requests_that_join_and_leave_get_the_text_of_transformers(tmp_path: Pat
 def test_a_model_whose_attention_differs_is_refused(tmp_path: Path, family: str, reason: str) -> None:
     with pytest.raises(UserError, match=reason):
         engine_of(tmp_path, family)
+
+
+def test_generations_pause_while_the_cache_is_too_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(continuous, "CACHE_TOKENS", 48)
+    monkeypatch.setattr(continuous, "GROWTH", 4)
+    engine, prompts = engine_of(tmp_path), ("two", "six", "ten")
+    for id, prompt in enumerate(prompts):
+        engine.submit(request(id, prompt, 30))
+    outputs = run(engine, 20)
+    assert len(outputs[0]) == 20 > len(outputs[2]) > 1
+    assert [text(x) for x in run(engine, outputs=outputs).values()] == [tiny.greedy(tiny.model(), x, 30) for x in prompts]
+
+
+def test_a_prompt_of_long_characters_does_not_spoil_the_text_of_a_tokenizer_with_byte_fallback() -> None:
+    def decode(tokens: list[int]) -> str:
+        return decoders.ByteFallback().decode([f"<0x{token:02X}>" for token in tokens])
+
+    stream = TextStream(decode, list("日本日本".encode()), ())
+    assert "".join(map(stream.add, "語語".encode())) == "語語"
 
 
 def test_another_engine_continues_a_sampled_text_after_any_token(tmp_path: Path) -> None:

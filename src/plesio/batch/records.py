@@ -55,7 +55,7 @@ def as_array(data: bytes) -> Any:
 def _read_row(raw: Any) -> Any:
     if type(raw) is list:
         raise ValueError(f"the row has {len(raw)} fields, but the header has another number of columns")
-    return raw
+    return {name: value.copy() if type(value) in (list, dict) else value for name, value in raw.items()}
 
 
 def _read_image(raw: Any) -> Any:
@@ -66,11 +66,12 @@ def _read_image(raw: Any) -> Any:
 
 
 # form -> a function that turns a raw record into the argument of a user's function. Raises ValueError for a damaged record.
+# The argument is a copy, because the user's function may change it, and may be called again.
 READERS: dict[str, Callable[[Any], Any]] = {
     "jsonl": msgspec.json.Decoder().decode,
     "text": lambda raw: str(raw, "utf-8").rstrip("\r\n"),
     "rows": _read_row,
-    "files": lambda raw: raw,
+    "files": dict,
     "images": _read_image,
 }
 

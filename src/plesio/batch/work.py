@@ -166,7 +166,8 @@ class _Work:
                 readable.append(position)
             except USER_ERRORS as error:
                 self._add_dead(position, records.UNREADABLE, error)
-        for position, value in zip(readable, call_batch(call, batch) if batch else [], strict=True):
+        values = call_batch(call, batch, lambda index: read(self.raws[readable[index]])) if batch else []
+        for position, value in zip(readable, values, strict=True):
             if isinstance(value, Raised):
                 self._add_dead(position, records.RAISED, value.error)
                 continue
@@ -187,12 +188,16 @@ class Raised(msgspec.Struct):
     error: BaseException
 
 
-def call_batch(call: Callable[[Any], Any], batch: list[Any]) -> Sequence[Any]:
-    """Return a result or Raised for each record. If the batched function raises, call it for each record separately."""
+def call_batch(call: Callable[[Any], Any], batch: list[Any], read_again: Callable[[int], Any]) -> Sequence[Any]:
+    """Return a result or Raised for each record. If the batched function raises, call it for each record separately.
+
+    `read_again`: returns a new copy of the record with this index, because the first call may have changed the records.
+    """
+    count = len(batch)
     try:
-        return _as_list(call(batch), len(batch))
+        return _as_list(call(batch), count)
     except USER_ERRORS:
-        return [call_one(lambda record: _as_list(call([record]), 1)[0], record) for record in batch]
+        return [call_one(lambda index: _as_list(call([read_again(index)]), 1)[0], index) for index in range(count)]
 
 
 def call_one(call: Callable[[Any], Any], record: Any) -> Any:

@@ -16,6 +16,7 @@ import torch
 from plesio import extras
 from plesio.batch import work
 from plesio.errors import UserError
+from plesio.pool.worker.functions import NotImportable
 from plesio.serving.engines.base import Engine
 from plesio.serving.engines.records import RecordEngine
 from plesio.serving.messages import ReplicaSettings
@@ -59,7 +60,10 @@ def content_version(loaded: LoadedModel) -> str:
 
 
 def _load_code(settings: ReplicaSettings) -> LoadedModel:
-    model = work.instantiate(settings.model)
+    try:
+        model = work.instantiate(settings.model)
+    except NotImportable as error:  # its own advice is for a pool's workers
+        raise UserError(f"its import failed: {work.describe(error.__cause__ or error)}") from error
     methods = [getattr(model, name) for name in ("batch", "stream") if hasattr(model, name)]
     methods += [model if inspect.isroutine(model) else model.__call__] if callable(model) else []
     if not methods:

@@ -26,6 +26,7 @@ from plesio.wire import blocking
 from plesio.wire.tls import Tls, from_environment
 
 STATUS_S = 1.0  # how often a replica sends its status
+READ_S = 0.1  # how long a replica reads and tokenizes new requests before its next step
 IDLE_S = 0.1  # how often an idle replica looks for a new version
 
 
@@ -108,16 +109,18 @@ def _start(settings: m.ReplicaSettings, say: Callable[[str], None]) -> tuple[Eng
 
 
 def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersions | None) -> None:
-    reported, reported_s = (), 0.0
+    reported: tuple[str, ...] = ()
+    reported_s, unread = 0.0, deque[bytes]()
     while True:
         outputs = []
         if reported != engine.versions or time.monotonic() - reported_s > STATUS_S:
-            reported, reported_s = engine.versions, time.monotonic()  # type: ignore[assignment]
+            reported, reported_s = engine.versions, time.monotonic()
             channel.send(m.encode(m.ReplicaStatus(engine.versions, versions.trouble if versions is not None else "")))
-        wait_s = 0.0 if engine.busy else IDLE_S
-        while channel.ready(wait_s):
-            wait_s = 0.0
-            outputs += [output for body in channel.receive() if (output := _handle(engine, m.decode("down", body)))]
+        while channel.ready(0.0 if engine.busy or unread else IDLE_S):
+            unread.extend(channel.receive())
+        until_s = time.monotonic() + READ_S
+        while unread and time.monotonic() < until_s:
+            outputs += filter(None, [_handle(engine, m.decode("down", unread.popleft()))])
         if versions is not None and versions.ready:
             engine.update(*versions.ready.pop())
         if engine.busy:

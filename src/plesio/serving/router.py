@@ -67,6 +67,7 @@ class RequestRouter:
         self.replayed = 0
         self._waiting: list[tuple[bool, int, int]] = []  # a heap of (is no suspect, -priority, id)
         self._longest_silence_s = 0.0
+        self._first_silence_s: float | None = None  # the longest silence before a replica's first answer
         self._no_replica_s = 0.0
 
     def submit(self, request: ServeRequest) -> None:
@@ -100,6 +101,8 @@ class RequestRouter:
     def on_outputs(self, name: str, outputs: list[RequestOutput]) -> None:
         if (replica := self.replicas.get(name)) is None:
             return
+        if not replica.has_answered and any(output.end not in ERRORS for output in outputs):
+            self._first_silence_s = max(self._first_silence_s or 0.0, replica.silent_s)
         self._heard(replica)
         for output in outputs:
             replica.has_answered |= output.end not in ERRORS
@@ -227,5 +230,8 @@ class RequestRouter:
 
     def _patience_s(self, replica: ReadyReplica) -> float:
         """Return how long a replica may be silent. A request that is merely slow gets more time after each loss."""
-        usual_s = max(SILENT_S if replica.has_answered else FIRST_SILENT_S, SILENT_FACTOR * self._longest_silence_s)
+        usual_s = max(SILENT_S, SILENT_FACTOR * self._longest_silence_s)
+        if not replica.has_answered:
+            first_s = self._first_silence_s
+            usual_s = max(usual_s, FIRST_SILENT_S if first_s is None else SILENT_FACTOR * first_s)
         return usual_s * 4.0 ** max((routed.losses for routed in replica.requests.values()), default=0)

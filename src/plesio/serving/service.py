@@ -15,7 +15,7 @@ from plesio.errors import UserError, WireError
 from plesio.processes.restarts import RestartPolicy
 from plesio.serving import messages as m
 from plesio.serving.placement import ReplicaPlacement
-from plesio.serving.router import RequestRouter
+from plesio.serving.router import SILENT_S, RequestRouter
 from plesio.wire import server
 from plesio.wire.channel import Channel
 from plesio.wire.frames import Limits
@@ -108,6 +108,7 @@ class ModelService:
             }
             if ready is not None:
                 row |= {"version": ready.versions[-1], "requests": len(ready.requests)}
+                row |= {"state": "silent"} if ready.silent_s > SILENT_S else {}
                 row |= {"follows": not replica.trouble} if self.settings.follow else {}
             rows.append(row)
         return rows

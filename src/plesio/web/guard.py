@@ -35,6 +35,7 @@ class Guard:
 
     max_requests = MAX_REQUESTS
     token_place = "the file http-token in the pool's folder"
+    size_advice = "send less at a time, or write the data to a file that the workers can read, and send its path"
 
     def __init__(
         self,
@@ -65,7 +66,7 @@ class Guard:
                 self._check(scope)
                 await self._serve(scope, receive, send)
         except Refusal as refusal:
-            await self.refuse(refusal, scope, receive, send)
+            await self.refuse(refusal, scope, receive, self._with_timeout(send))
 
     async def refuse(self, refusal: Refusal, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request with an error."""
@@ -99,7 +100,7 @@ class Guard:
         """Read the whole body of a request into `body`. Return False if the client disconnects first."""
         length = header(scope, b"content-length")
         if length.isdigit() and int(length[:20]) > MAX_BODY_BYTES:
-            raise _too_large()
+            raise self._too_large()
         try:
             async with asyncio.timeout(self.receive_s):
                 more = True
@@ -115,11 +116,15 @@ class Guard:
 
     def _append(self, chunk: bytes, body: bytearray) -> None:
         if len(body) + len(chunk) > MAX_BODY_BYTES:
-            raise _too_large()
+            raise self._too_large()
         if self.body_bytes + len(chunk) > MAX_BODIES_BYTES:
             raise busy(f"the bodies of all running requests exceed {MAX_BODIES_BYTES >> 20} MiB; try again in a moment")
         body += chunk
         self.body_bytes += len(chunk)
+
+    def _too_large(self) -> Refusal:
+        message = f"a body may have {MAX_BODY_BYTES >> 20} MiB at most; {self.size_advice}"
+        return Refusal(413, "too large", message, where="body")
 
     async def _run(self, scope: Scope, body: bytes, receive: Receive, send: Send) -> None:
         """Run the app until it has answered or the client disconnects."""
@@ -164,8 +169,3 @@ async def _disconnected(receive: Receive) -> None:
 
 def header(scope: Scope, name: bytes) -> bytes:
     return next((value for key, value in scope["headers"] if key == name), b"")
-
-
-def _too_large() -> Refusal:
-    mend = "send less at a time, or write the data to a file that the workers can read, and send its path"
-    return Refusal(413, "too large", f"a body may have {MAX_BODY_BYTES >> 20} MiB at most; {mend}", where="body")

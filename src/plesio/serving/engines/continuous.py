@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import deque
 from dataclasses import dataclass
 from typing import Any
@@ -17,7 +18,8 @@ from plesio.serving.engines.prompts import Generation
 from plesio.serving.engines.text import NOT_FINITE
 from plesio.serving.messages import Sampling
 
-CACHE_TOKENS = 1 << 16  # no generation joins if the rows, each as long as the longest one, would then need more
+CACHE_TOKENS = 1 << 16  # if several rows, each as long as the longest one, need more, generations wait or pause
+FEWEST_TOKENS, STEP_S = 64, 0.1  # a step reads at least this many tokens of prompts; more if steps stay this short
 GROWTH = 128  # the cache's rows grow by at least this many tokens
 PREFIXES, PREFIX_TOKENS, SHORTEST_PREFIX = 32, 1 << 14, 16  # limits for the finished sequences that later prompts reuse
 
@@ -37,6 +39,7 @@ class ContinuousBatch:
         self.model = model
         self.budget = budget
         self.most = min(most, budget)
+        self._pace = FEWEST_TOKENS  # how many tokens of prompts a step reads now
         self._device = model.device
         self._cache = KeyValueCache()
         self._rows: list[CachedRow] = []
@@ -45,7 +48,7 @@ class ContinuousBatch:
 
     def add(self, generation: Generation) -> None:
         self._waiting.append(generation)
-        self._waiting.sort(key=lambda waiting: (-waiting.request.priority, waiting.request.id))
+        self._waiting.sort(key=_order)
 
     @torch.inference_mode()
     def remove(self, generation: Generation) -> None:
@@ -61,8 +64,9 @@ class ContinuousBatch:
 
     @torch.inference_mode()
     def step(self) -> list[tuple[int, int]]:
+        self._pause_for_room()
         self._admit()
-        spans, spare = [], self.budget - len(self._rows)
+        spans, spare, began_s = [], min(self._pace, self.budget - len(self._rows)), time.monotonic()
         for row in self._rows:
             more = min(spare, len(row.generation.tokens) - row.done - 1)
             spans.append((row.done, row.done + 1 + more))
@@ -83,6 +87,8 @@ class ContinuousBatch:
                 if (sampling := generation.request.sampling).temperature > 0:
                     token = sample(logits[number], sampling, row.done)
                 found.append((generation.request.id, token))
+        if not spare:
+            self._pace = max(FEWEST_TOKENS, round(len(tokens) * min(2.0, STEP_S / (time.monotonic() - began_s))))
         return found
 
     def close(self) -> None:
@@ -94,11 +100,17 @@ class ContinuousBatch:
         for part in self._cache.read(number, self._cache.capacity):
             part.zero_()
 
+    def _pause_for_room(self) -> None:
+        """Let the least urgent generations wait again while the cache is too full. Later they read their tokens anew."""
+        while len(self._rows) > 1 and len(self._rows) * max(len(x.generation.tokens) for x in self._rows) > CACHE_TOKENS:
+            self.remove(paused := max((row.generation for row in self._rows), key=_order))
+            self.add(paused)
+
     def _admit(self) -> None:
         """Start waiting generations while the step's budget and the cache have room."""
         while self._waiting and len(self._rows) < self.most:
             new = self._waiting[0]
-            longest = max([new.limit, *(row.generation.limit for row in self._rows)])
+            longest = GROWTH + max([len(new.tokens), *(len(row.generation.tokens) for row in self._rows)])
             unread = sum(len(row.generation.tokens) - row.done for row in self._rows)
             if self._rows and ((len(self._rows) + 1) * longest > CACHE_TOKENS or unread >= self.budget):
                 return
@@ -137,6 +149,10 @@ class ContinuousBatch:
             )
         while len(self._prefixes) > PREFIXES or sum(len(tokens) for tokens, _ in self._prefixes) > PREFIX_TOKENS:
             self._prefixes.popleft()
+
+
+def _order(generation: Generation) -> tuple[int, int]:
+    return -generation.request.priority, generation.request.id
 
 
 def sample(logits: Tensor, sampling: Sampling, position: int) -> int:

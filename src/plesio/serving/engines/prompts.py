@@ -13,7 +13,7 @@ from plesio.serving.engines.base import InvalidRequest
 from plesio.serving.messages import ServeRequest
 
 CHARACTERS = 64  # a text with more than this many characters for each allowed token is refused before it is tokenized
-TAIL = 4  # a token's text can depend on the tokens before it, so decoding begins with this many tokens of the prompt
+TAIL = 8  # a token's text can depend on the tokens before it, so decoding begins with up to this many of the prompt
 
 
 class TextStream:
@@ -22,7 +22,9 @@ class TextStream:
     def __init__(self, decode: Callable[[list[int]], str], before: list[int], stops: tuple[str, ...]) -> None:
         self._decode = decode
         self._stops = stops
-        self._window, self._known = list(before), len(before)  # the last tokens, and how many of them are text already
+        tails = (before[-count:] for count in range(min(TAIL, len(before)), 0, -1))
+        self._window = next((tail for tail in tails if "\ufffd" not in decode(tail)), [])  # the last tokens
+        self._known = len(self._window)  # how many of them are text already
         self._held = ""
         self.stopped = False
 
@@ -85,7 +87,7 @@ class Vocabulary:
                 f"the prompt has {len(prompt)} tokens, and the answer may have {limit - len(prompt)}, but the model's "
                 f"context has {self.context}; shorten the prompt, or lower max_tokens"
             )
-        text = TextStream(self._decode, prompt[-TAIL:] if request.kind == "complete" else [], request.sampling.stop)
+        text = TextStream(self._decode, prompt if request.kind == "complete" else [], request.sampling.stop)
         for token in request.tokens:
             text.add(token)
         return Generation(request, [*prompt, *request.tokens], len(prompt), limit, text)

@@ -144,7 +144,7 @@ class RecordEngine:
         began_s = time.monotonic()
         batch = next_batch(records, began_s, self.settings.batch_tokens, self.settings.max_batch)
         if hasattr(self.model, "batch"):
-            values = work.call_batch(self.model.batch, [record.value for record in batch])
+            values = work.call_batch(self.model.batch, [x.value for x in batch], lambda n: self._read(batch[n]))
         else:
             values = []
             while len(values) < len(batch) and (not values or time.monotonic() - began_s < STEP_S):
@@ -152,6 +152,10 @@ class RecordEngine:
         done = set(map(id, batch[: len(values)]))
         self._waiting = [record for record in self._waiting if id(record) not in done]
         return [output for pair in zip(batch, values, strict=False) if (output := self._add_result(*pair))]
+
+    def _read(self, record: WaitingRecord) -> Any:
+        request = self._jobs[record.id].request
+        return record.value if request.kind == "embed" else msgspec.json.decode(request.body)
 
     def _add_result(self, record: WaitingRecord, value: Any) -> RequestOutput | None:
         """Keep a record's result. Return the request's output if the request ends with this result."""
@@ -204,4 +208,6 @@ def _vector(value: Any) -> bytes:
     plain = value.tolist() if hasattr(value, "tolist") else value
     if not isinstance(plain, list | tuple) or not plain or not isinstance(plain[0], int | float):
         raise TypeError("/v1/embeddings needs a vector of numbers for each text; use /predict for other results")
-    return np.asarray(plain, "<f4").tobytes()
+    if not np.isfinite(vector := np.asarray(plain, "<f4")).all():
+        raise ValueError("the model's vector contains NaN or infinity")
+    return vector.tobytes()

@@ -35,6 +35,8 @@ Route = Callable[[Scope, bytes, Send], Awaitable[None]]
 class ServingApp(Guard):
     """The ASGI app. `name`: the model's name in requests. `max_requests`: further requests get the status 429."""
 
+    size_advice = "send less at a time"
+
     def __init__(self, service: ModelService, name: str, token: str, token_place: str, max_requests: int) -> None:
         super().__init__(self._route, token, lambda peer, reason: None)
         self.service = service
@@ -132,9 +134,10 @@ class ServingApp(Guard):
     async def _health(self, scope: Scope, data: bytes, send: Send) -> None:
         rows = self.service.health()
         ready = [row for row in rows if row["state"] == "ready"]
+        alive = any(row["state"] in ("ready", "silent") for row in rows)  # a silent replica may only be slow
         well = sum(row.get("follows", True) for row in ready) == len(rows)
-        status = "ok" if well else "degraded" if ready else "unavailable"
-        await _send_json(send, {"status": status, "replicas": rows}, 200 if ready else 503)
+        status = "ok" if well else "degraded" if alive else "unavailable"
+        await _send_json(send, {"status": status, "replicas": rows}, 200 if alive else 503)
 
     async def _metrics(self, scope: Scope, data: bytes, send: Send) -> None:
         await _send(send, 200, [(b"content-type", b"text/plain; version=0.0.4")], self.metrics.text())
