@@ -51,7 +51,7 @@ def run_ray(port):
     serve.run(Replica.bind(), blocking=True)
 
 
-if "litserve" in sys.argv:  # LitServe's workers import their classes from this file
+if __name__.endswith("main__") and "litserve" in sys.argv:  # its workers import this file as __mp_main__
     import litserve
 
     class Unary(litserve.LitAPI):
