@@ -116,34 +116,29 @@ def generation(folder: Path) -> dict[str, Any]:
 
 def embeddings(folder: Path) -> dict[str, Any]:
     """Sentences of Python's documentation. The limit: the bare model on all texts, sorted by length, in batches of 16."""
-    model, tokenizer = (
-        transformers.AutoModel.from_pretrained(EMBEDDER),
-        transformers.AutoTokenizer.from_pretrained(EMBEDDER),
-    )
-    found = re.findall(
-        r"[A-Z][a-z][\w ,()\"-]{10,400}\.", " ".join(" ".join(pydoc_data.topics.topics.values()).split())
-    )
-    rng = random.Random(0)
+    model = transformers.AutoModel.from_pretrained(EMBEDDER)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(EMBEDDER)
+    pages = " ".join(" ".join(pydoc_data.topics.topics.values()).split())
+    found = re.findall(r"[A-Z][a-z][\w ,()\"-]{10,400}\.", pages)
+    rng, spaces = random.Random(0), itertools.cycle(range(31))
 
     @torch.inference_mode()
     def embed(texts: list[str]) -> Any:
         inputs = tokenizer(texts, padding=True, return_tensors="pt")
         return torch.nn.functional.normalize((model(**inputs)[0] * inputs["attention_mask"][..., None]).sum(1))
 
+    def run(served: Served, clients: int, texts: list[str]) -> tuple[list[Answer], float]:
+        # A server caches the tokens of its texts. Trailing spaces make a text new, and add no token.
+        bodies = [{"input": text + " " * next(spaces), "encoding_format": "base64"} for text in texts]
+        return timed(lambda: ask(served, clients, "/v1/embeddings", bodies))
+
     def measure() -> Figures:
-        texts = [f"{text} {rng.randrange(1000)}" for text in rng.sample(found, 512)]  # no server has seen them
+        texts = rng.sample(found, 512)
         ordered = sorted(texts, key=lambda text: len(tokenizer.encode(text)))
         limit_s = timed(lambda: [embed(ordered[first : first + 16]) for first in range(0, len(texts), 16)])[1]
-
-        def run(served: Served, clients: int, part: list[str]) -> tuple[list[Answer], float]:
-            return timed(
-                lambda: ask(
-                    served, clients, "/v1/embeddings", ({"input": x, "encoding_format": "base64"} for x in part)
-                )
-            )
-
         seconds = [run(served, clients, texts)[1] for served, clients in ((one, 16), (one, 64), (two, 64))]
-        pairs = [(timed(lambda x=x: embed([x]))[1], run(one, 1, [x + "!"] * 2)[0][1].seconds) for x in texts[:100]]
+        # The first of two requests only opens the connection.
+        pairs = [(timed(lambda x=x: embed([x]))[1], run(one, 1, ["a", x])[0][1].seconds) for x in texts[:100]]
         vector = torch.tensor(one.ask("/v1/embeddings", {"input": texts[0]})[1]["data"][0]["embedding"])
         torch.testing.assert_close(vector, embed(texts[:1])[0], atol=1e-5, rtol=0)
         return {

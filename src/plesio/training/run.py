@@ -202,7 +202,7 @@ class Run:
     @property
     def index(self) -> int:
         """A different number for each learner. The learners with which the run was started have 0, 1, 2 and so on."""
-        found = re.fullmatch(r"learner-(\d+)", self._settings.name) if self._settings is not None else None
+        found = re.fullmatch(r"(?:learner|pool)-(\d+)", self._settings.name) if self._settings is not None else None
         return int(found[1]) if found else 0 if self._settings is None else 1000 + crc32(self._settings.name.encode())
 
     @property
@@ -369,6 +369,6 @@ def join() -> Run:
         (host, int(port)), token, name, os.environ["PLESIO_INCARNATION"], float(os.environ.get("PLESIO_SLOWDOWN", "1")),
         from_environment(),
     )  # fmt: skip
-    run = Run(settings, first=name == "learner-0")
+    run = Run(settings, first=name in ("learner-0", "pool-0"))
     signal.signal(signal.SIGTERM, lambda signum, frame: run._on_sigterm())
     return run

@@ -130,14 +130,14 @@ class Guard:
         """Run the app until it has answered or the client disconnects."""
         work = asyncio.ensure_future(self.app(scope, _replay(body), self._with_timeout(send)))
         gone = asyncio.ensure_future(_disconnected(receive))
+        gone.add_done_callback(lambda _: work.cancel())
         try:
-            await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
+            await work
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is not None and task.cancelling():  # the server stops, not the client
+                raise
         finally:
-            work.cancel()
             gone.cancel()
-            ended = await asyncio.gather(work, gone, return_exceptions=True)
-        if isinstance(ended[0], Exception):
-            raise ended[0]
 
     def _with_timeout(self, send: Send) -> Send:
         async def send_or_cancel(message: Message) -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from plesio.records import Contribution, Dataset, Version
 from plesio.training.core import coordinator as core
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.transaction import RunState
+from plesio.training.run import Run
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
 
@@ -15,18 +18,18 @@ from plesio.training.strategies.schedule import Schedule
 class Members:
     """A run with two learners that has merged one round, and the messages that they got."""
 
-    def __init__(self) -> None:
+    def __init__(self, names: tuple[str, str] = ("learner-0", "learner-1")) -> None:
         self.state, self.now_s = RunState(), 0.0
         self.first: dict[str, bool] = {}  # by learner: what the coordinator told it last
         self.granted: dict[str, int] = {}  # by learner: number of units
         self.give(s.TakeLead(1), s.StartRun(RunSpec(run="r", learners=2, schedule=Schedule.of(Sync()))))
         self.give(s.SynchronizerUp("y", None))
-        for name in ("learner-1", "learner-0"):
+        for name in reversed(names):
             self.join(name, "x")
         self.give(s.SnapshotWritten("y", Version(1, 0), "file", "digest"))
-        for name in ("learner-0", "learner-1"):
+        for name in names:
             self.give(s.ReportBase(name, 1, Version(1, 0)))
-        for name in ("learner-0", "learner-1"):
+        for name in names:
             self.give(s.PushArrived("y", Contribution("r", name, 1, 1, (Version(1, 0),), 8, 1)))
         self.give(s.Merged("y", Version(1, 1)))
 
@@ -50,6 +53,14 @@ def test_the_learner_that_saves_is_the_one_that_has_seen_most_of_the_run() -> No
     members.join("laptop-7", "z")
     members.give(s.ProcessEnded("learner-1", "x", "killed"))
     assert (members.first["learner-0"], members.first["laptop-7"]) == (True, False)
+
+
+def test_the_learners_of_a_pool_have_numbers_and_one_of_them_saves() -> None:
+    members = Members(("pool-0", "pool-1"))
+    assert members.first == {"pool-0": True, "pool-1": False}
+    members.give(s.ProcessEnded("pool-0", "x", "killed"))
+    assert members.first["pool-1"]
+    assert [Run(SimpleNamespace(name=name), first=False).index for name in members.first] == [1, 0]
 
 
 def test_a_coordinator_that_was_killed_tells_the_learners_again_which_one_saves() -> None:

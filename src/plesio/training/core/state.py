@@ -90,13 +90,15 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def first(self) -> str:
-        """The learner that prints and saves for the run: the live learner that joined first on the run's first machine.
+        """The learner that prints and saves for the run: the live learner that joined first on the run's machine or pool.
 
         Its script has seen the largest part of the run, and knows for example which version was the best.
         """
-        own = [m for m in self.live_members if m.name.startswith("learner-")]  # `plesio join` refuses this prefix
+        on_pool = self.spec is not None and not self.spec.own_learners and any(x.startswith("pool-") for x in self.members)
+        prefix = "pool-" if on_pool else "learner-"  # `plesio join` refuses the second prefix
+        own = [m for m in self.live_members if m.name.startswith(prefix)]
         if not own or self.merged is None or self.merged.number == 0:
-            return "learner-0"
+            return f"{prefix}0"
         return min(own, key=lambda m: (m.joined, len(m.name), m.name)).name
 
     @property

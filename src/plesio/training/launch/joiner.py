@@ -136,4 +136,6 @@ class Joiner(ProcessGroup):
         return self.learner_process(child, self.joining.script, self.joining.argv, env)
 
     def on_all_done(self) -> None:
+        if warning := self.ended_in_replay():  # a pool fails a run if all of its learners' commands fail
+            self.give_up(UserError(warning))
         self.over.set()

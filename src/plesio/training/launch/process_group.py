@@ -204,6 +204,11 @@ class ProcessGroup:
         task.add_done_callback(ended)
         return task
 
+    def ended_in_replay(self) -> str:
+        """If the scripts of all these learners have ended before the run's current epoch, return the warning of one."""
+        found = [next((x for x in child.warnings if x.startswith(m.ENDED_IN_REPLAY)), "") for child in self.learners]
+        return min(found, default="")
+
     def give_up(self, error: PlesioError) -> None:
         """End the command with this error."""
         self.error = self.error or error

@@ -133,7 +133,7 @@ class Supervisor(ProcessGroup):
     def on_all_done(self) -> None:
         if self.finished.is_set() or self.ending:
             return
-        if all(any(text.startswith(m.ENDED_IN_REPLAY) for text in child.warnings) for child in self.learners):
+        if self.ended_in_replay():
             self.spawn(self._stop_unfinished())
         else:
             self.spawn(self._conclude())

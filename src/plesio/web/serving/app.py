@@ -7,7 +7,6 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
-from urllib.parse import parse_qs
 
 import msgspec
 
@@ -86,10 +85,9 @@ class ServingApp(Guard):
 
     async def _predict(self, scope: Scope, data: bytes, send: Send) -> None:
         read_json(data, msgspec.Raw)
-        query = parse_qs(scope["query_string"].decode(errors="replace"), keep_blank_values=True)
-        if query not in ({}, {"stream": ["true"]}, {"stream": ["false"]}):
+        if scope["query_string"] not in (b"", b"stream=true", b"stream=false"):
             raise invalid("/predict takes only the query ?stream=true; send the record as the body")
-        stream = query.get("stream") == ["true"]
+        stream = scope["query_string"] == b"stream=true"
         await self._answer(
             scope, send, answers.prediction_events if stream else answers.prediction, "predict", data, stream
         )
