@@ -23,7 +23,7 @@ from types import TracebackType
 import msgspec
 
 from plesio.processes import logs
-from plesio.processes.launcher import MODULE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec
+from plesio.processes.launcher import MODULE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec, succeeded
 
 _PR_SET_PDEATHSIG = 1
 
@@ -77,6 +77,11 @@ def run(job: ProcessJob) -> None:
         else:
             module, _, function = job.spec.target.partition(":")
             getattr(importlib.import_module(module), function)()
+        succeeded.set()
+    except SystemExit as end:
+        if end.code in (None, 0):
+            succeeded.set()
+        raise
     except Exception as error:  # the program may raise anything
         trace = _without_own_frames(error.__traceback__)
         _write_error(job.log + ".error", error, trace)  # the file must exist before the log contains the traceback

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 from typing import Protocol
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 MODULE = "-m "  # a script with this prefix is a module, as for `python -m`
 SEED_VARIABLE = "PLESIO_SEED"  # environment variable: a number that seeds the random numbers of Python and numpy
 SOCKETS_VARIABLE = "PLESIO_SOCKETS"  # environment variable that lists a process's sockets: "name=fd,name=fd"
+succeeded = threading.Event()  # in a started process: set when its program has ended with exit code 0, for atexit functions
 
 
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -81,16 +81,15 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
         channel.send(m.encode(m.ReplicaHello(name)))
         while not (bodies := channel.receive()):
             pass
+
+        def say(text: str, fatal: bool = False) -> None:
+            channel.send(m.encode(m.ReplicaNote(text, fatal)))
+
         try:
-            engine, versions = _start(
-                m.decode("down", bodies[0]), lambda text: channel.send(m.encode(m.ReplicaNote(text)))
-            )
+            engine, versions = _start(m.decode("down", bodies[0]), say)
         except work.USER_ERRORS as error:
             traceback.print_exc()
-            channel.send(
-                m.encode(m.ReplicaNote(str(error) if isinstance(error, PlesioError) else work.describe(error), True))
-            )
-            return
+            return say(str(error) if isinstance(error, PlesioError) else work.describe(error), fatal=True)
         stack.callback(engine.close)
         if versions is not None:
             stack.callback(versions.close)

@@ -99,13 +99,7 @@ class ModelService:
         rows = []
         for replica in self.replicas.values():
             ready = self.router.replicas.get(replica.name)
-            row = {
-                "name": replica.name,
-                "state": replica.state,
-                "restarts": replica.restarts,
-                "version": None,
-                "requests": 0,
-            }
+            row = dict(name=replica.name, state=replica.state, restarts=replica.restarts, version=None, requests=0)
             if ready is not None:
                 row |= {"version": ready.versions[-1], "requests": len(ready.requests)}
                 row |= {"state": "silent"} if ready.silent_s > SILENT_S else {}
@@ -210,9 +204,8 @@ class ModelService:
             await asyncio.sleep(pause_s)
 
     async def _explain_start(self) -> None:
-        loads = "loads the model" + f", or waits for a committed version of {self.settings.follow}" * bool(
-            self.settings.follow
-        )
+        run = self.settings.follow
+        loads = f"loads the model, or waits for a committed version of {run}" if run else "loads the model"
         waits = {"loading": loads, "starting": self.placement.waits_for}
         for turn in itertools.count():
             await asyncio.sleep(SAY_S * 4**turn)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import io
 import itertools
@@ -408,6 +409,20 @@ def test_a_learner_that_comes_back_keeps_the_run_s_model_when_its_script_loads_a
         learner.train()
         learner.model.load_state_dict(states[0])
         assert torch.equal(learner.model.weight, saved.model.weight)
+
+
+@pytest.mark.parametrize("ends_well", [False, True])
+def test_only_a_script_that_ends_by_itself_ends_late_learners(ends_well: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.training.prepared.dealt.succeeded", SimpleNamespace(is_set=lambda: ends_well))
+    dealer = Dealer()
+    first, late = (Learner(dealer, index, DataLoader(numbers(), BATCH, shuffle=True), base=index) for index in range(2))
+    first.script.engine.exit_requested, first.script.engine.epochs_trained = False, 0
+    list(trained(first))
+    first.script.at_exit()
+    late.script.engine.participant.units.epochs = first.script.engine.epochs_trained
+    list(trained(late))  # the replay
+    with pytest.raises(SystemExit) if ends_well else contextlib.nullcontext():
+        assert len(list(trained(late))) == SAMPLES
 
 
 def test_a_file_that_is_saved_is_never_seen_half_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -70,7 +70,7 @@ class Participant:
         self.units = LeasedUnits()
         self.final_version: Version | None = None  # the run's last version, once the run is over
         self.evaluation: e.EvaluatePart | None = None  # the newest answer to a request for a part of an evaluation
-        self.first = settings.name == "learner-0"  # whether this learner prints and saves for the run
+        self.first = settings.name in ("learner-0", "pool-0")  # whether this learner prints and saves for the run
         self.came_late = False  # whether the run had begun before this learner joined
         self.leaving = False
         self.may_exit = False  # whether the coordinator has allowed this learner to leave

@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader
 
 from plesio.processes import logs
+from plesio.processes.launcher import succeeded
 from plesio.records import Dataset
 from plesio.training.core.units import UnitId
 from plesio.training.prepared.loader import PreparedLoader
@@ -87,9 +88,9 @@ class DealtLoader(PreparedLoader):
         return not self._script.engine.has_next(self._dataset(), self._until)
 
     def at_exit(self) -> None:
-        """Tell the engine how far the script has trained. Warn if it has only replayed a part of the run's epochs."""
+        """If the script has ended by itself, tell the engine how far it has trained, or warn that it has only replayed."""
         script, engine = self._script, self._script.engine
-        if engine.exit_requested or engine.arrivals.run_over:
+        if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
         if not script.replaying and not script.equal_parts:
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
@@ -101,7 +102,8 @@ class DealtLoader(PreparedLoader):
 
     def check_step(self) -> None:
         """End a late learner's script if it trains for longer than the first learner's script has."""
-        if 0 < self._script.engine.participant.units.epochs <= self._epoch and not self._script.equal_parts:
+        script = self._script
+        if self._passing and 0 < script.engine.participant.units.epochs <= self._epoch and not script.equal_parts:
             print(f"plesio: {FIRST_ENDED}", file=sys.stderr)
             raise SystemExit(0)
 
