@@ -111,7 +111,7 @@ def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersion
     reported: tuple[str, ...] = ()
     reported_s, unread = 0.0, deque[bytes]()
     while True:
-        outputs = []
+        outputs: list[m.RequestOutput] = []
         if reported != engine.versions or time.monotonic() - reported_s > STATUS_S:
             reported, reported_s = engine.versions, time.monotonic()
             channel.send(m.encode(m.ReplicaStatus(engine.versions, versions.trouble if versions is not None else "")))
