@@ -268,7 +268,7 @@ def test_a_learner_with_too_many_waiting_pushes_is_refused_before_the_coordinato
 
 
 def model_of(model: torch.nn.Module, **extra: torch.Tensor) -> tuple[OuterState, bytes]:
-    named, kept, _ = tensors_of([model], [])
+    named, kept, *_ = tensors_of([model], [])
     layout = Layout.of(named, buffers.describe(kept))
     flat = layout.gather([p for p in named.values()], torch.empty(layout.numel))
     more = {buffers.PREFIX + name: buffer.clone() for name, buffer in kept.items()}
