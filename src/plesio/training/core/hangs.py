@@ -34,7 +34,9 @@ def on_beat(tx: RunTransaction, beat: s.Beat) -> None:
         elif not member.live:
             hung.setdefault(beat.name, STALLS)  # a restarted coordinator does not know more
         elif not tx.durable.finished and _is_left_behind(tx, beat):
-            hung.setdefault(beat.name, PAUSES if beat.name == tx.durable.first else HANGS)
+            # On a pool, the first learner must not pause for ever either, because it would keep its slot.
+            may_pause = beat.name == tx.durable.first and beat.name.startswith("learner-")
+            hung.setdefault(beat.name, PAUSES if may_pause else HANGS)
         if beat.name in hung:
             return
     tx.live_member(beat.name, beat.generation)
