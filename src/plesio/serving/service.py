@@ -22,7 +22,7 @@ from plesio.wire.frames import Limits
 from plesio.wire.tls import Tls
 
 TICK_S = 0.5
-SAY_S = 15.0  # after this long, the user is told why a replica is not ready; then at four times the interval
+SAY_S = 15.0  # after this long, the command says why a replica is not ready; each further wait is four times as long
 EXIT_S = 1.0  # how long to wait for the exit code of a replica that has disconnected
 LIMITS = Limits(2 * m.MAX_RESULT_BYTES, 0)
 
