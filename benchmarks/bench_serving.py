@@ -151,6 +151,22 @@ def embeddings(folder: Path) -> dict[str, Any]:
         return in_rounds(measure)
 
 
+def disconnects(folder: Path) -> dict[str, Any]:
+    """How long a replica computes after its client has disconnected in mid-stream, 30 times. An item takes 1 ms."""
+
+    def once(number: int) -> float:
+        events = served.events("/predict?stream=true", {"closed": str(path := folder / str(number)), "pause_s": 0.001})
+        next(events)
+        began_s = time.time()
+        events.close()  # type: ignore[attr-defined]
+        wait_for(path.exists, "the stream is closed")
+        return (path.stat().st_mtime - began_s) * 1e3
+
+    with serve(folder, f"{SERVED}:Words") as served:
+        stops_ms = [once(number) for number in range(30)]
+    return {"median_ms": round(median(stops_ms), 1), "longest_ms": round(max(stops_ms), 1)}
+
+
 def bare(folder: Path) -> dict[str, Any]:
     """A function that doubles a number, for 64 clients; and the share of a core that the idle server takes."""
 
@@ -266,7 +282,7 @@ def follow(folder: Path) -> dict[str, Any]:
 def main() -> None:
     torch.set_num_threads(1)
     os.environ["OMP_NUM_THREADS"] = "1"
-    path, parts = Path(__file__).parent / "results/serving.json", (generation, embeddings, bare, kills, follow)
+    path, parts = Path(__file__).parent / "results/serving.json", (generation, embeddings, disconnects, bare, kills, follow)
     for part in parts:
         if part.__name__ in sys.argv[1:] or not sys.argv[1:]:
             with tempfile.TemporaryDirectory(prefix="pl-") as folder:

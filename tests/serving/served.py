@@ -28,6 +28,7 @@ class Words:
         try:
             sizes = record.get("sizes") or itertools.repeat(record.get("size", 0))
             for number, size in enumerate(itertools.islice(sizes, record.get("count"))):
+                time.sleep(record.get("pause_s", 0))
                 yield {"number": random.random() if record.get("random") else number, "text": "x" * size}
         finally:
             if "closed" in record:
@@ -47,6 +48,21 @@ class Linear:
 
     def stream(self, record):
         yield from self.batch([record, record])
+
+
+class Modes:
+    """Reports torch's modes. A stream changes them for its whole length, and draws numbers from its own seed."""
+
+    def __call__(self, record):
+        return [torch.is_grad_enabled(), torch.is_autocast_enabled("cpu")]
+
+    def stream(self, record):
+        if record["seed"] is not None:
+            torch.manual_seed(record["seed"])
+            random.seed(record["seed"])
+        with torch.no_grad(), torch.autocast("cpu"):
+            for _ in range(record["count"]):
+                yield [*self(record), torch.rand(()).item(), random.random()]
 
 
 class Halves:

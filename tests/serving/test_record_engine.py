@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from plesio.errors import UserError
 from plesio.serving import loading, shrinking
 from plesio.serving.engines.base import Engine, InvalidRequest
-from plesio.serving.messages import STREAM_WINDOW, ReplicaSettings, ServeRequest
+from plesio.serving.messages import STREAM_BYTES, STREAM_WINDOW, ReplicaSettings, ServeRequest
 from tests.serving import tiny
 from tests.serving.test_text_engine import run, text
 
@@ -52,6 +52,24 @@ def test_a_stream_waits_for_its_client_and_is_closed_when_it_is_cancelled(tmp_pa
     assert len(run(engine)[0]) == 5
     engine.cancel(0)
     assert (tmp_path / "closed").exists()
+
+
+def test_a_stream_of_large_items_waits_for_its_client_sooner() -> None:
+    engine = engine_of("Words", {"size": STREAM_BYTES // 2}, stream=True)
+    assert len(run(engine)[0]) == 2 and not engine.busy
+    engine.allow(0, 1)
+    assert len(run(engine)[0]) == 1
+
+
+def test_streams_that_take_turns_keep_their_own_modes_and_random_numbers() -> None:
+    records = [{"seed": 1, "count": 2}, {"seed": 1, "count": 5}, {"seed": None, "count": 1}, {"seed": None, "count": 1}]
+    alone = text(run(engine_of("Modes", records[1], stream=True))[0])
+    engine = engine_of("Modes", *records, stream=True)
+    engine.submit(ServeRequest(9, "predict", b"0"))
+    outputs = run(engine)
+    assert text(outputs[1]) == alone and alone.count("[false,true,") == 5
+    assert text(outputs[2]) != text(outputs[3]), "streams without a seed draw different numbers"
+    assert text(outputs[9]) == "[true,false]" and torch.is_grad_enabled() and not torch.is_autocast_enabled("cpu")
 
 
 @pytest.mark.parametrize("random", [False, True])
@@ -113,6 +131,17 @@ def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Pat
     assert found["label"] == ("no", "yes")[expected.argmax()]
 
 
+def test_a_classifier_ranks_pairs_of_texts_but_makes_no_embeddings(tmp_path: Path) -> None:
+    options = {"kind": "ForSequenceClassification", "id2label": {0: "fits"}}
+    folder, pairs = tiny.save(tmp_path, "bert", **options), (["sky", "It is blue."], ["sea", "Salt."])
+    outputs = run(engine_of(folder, *pairs))
+    for number, pair in enumerate(pairs):
+        expected = tiny.model("bert", **options)(**tiny.tokenizer()(*pair, return_tensors="pt")).logits.sigmoid().item()
+        assert json.loads(text(outputs[number]))["scores"]["fits"] == pytest.approx(expected, abs=1e-5)
+    with pytest.raises(InvalidRequest, match="use /predict"):
+        engine_of(folder, ["sky"], kind="embed")
+
+
 def test_a_folder_without_a_tokenizer_or_with_missing_weights_is_refused(tmp_path: Path) -> None:
     tiny.model().save_pretrained(tmp_path)
     with pytest.raises(UserError, match="--tokenizer"):
@@ -135,7 +164,7 @@ def test_a_smaller_model_is_measured_and_takes_new_versions(
     before, new = shrinking.measure(loaded.modules, loaded.run_samples), copy.deepcopy(loaded.modules)
     shrinking.shrink(loaded.modules, chosen)
     after = shrinking.measure(loaded.modules, loaded.run_samples)
-    shown = re.search(r"change by ([\d.]+)%", shrinking.compare(before, after))
+    shown = re.search(r"change by ([\d.]+) %", shrinking.compare(before, after))
     assert shown and error[0] < float(shown[1]) < error[1]
     assert after.size_bytes / before.size_bytes == pytest.approx(size, abs=0.03)
     for parameter in new[0].parameters():

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
+import http.client
 import itertools
 import json
 import os
@@ -22,6 +24,7 @@ import transformers
 
 from chaos.processes import is_running
 from chaos.waiting import free_port, wait_for
+from plesio.serving.messages import STREAM_BYTES
 from tests import background
 from tests.pages import WAIT_S
 from tests.serving import tiny
@@ -249,3 +252,23 @@ def test_a_pool_runs_the_replicas_and_a_stream_survives_the_death_of_one(tmp_pat
             served.wait_until_ready(restarts=1)
             replicas = [served.pid(f"replica-{number}", pool.process.pid) for number in range(2)]
         wait_for(lambda: not any(map(is_running, replicas)), "the replicas end with the killed command")
+
+
+def test_a_second_ctrl_c_ends_a_stream_with_an_error(tmp_path: Path) -> None:
+    with serve(tmp_path, f"{SERVED}:Words") as served:
+        events = served.events("/predict?stream=true", {"size": STREAM_BYTES})
+        assert [next(events)["result"]["number"] for _ in range(5)] == list(range(5))
+        served.terminal.process.send_signal(signal.SIGINT)
+        wait_for(lambda: "Ctrl-C again" in served.terminal.text(), "the server waits for the stream", WAIT_S)
+        served.terminal.process.send_signal(signal.SIGINT)
+        with contextlib.suppress(ConnectionError, http.client.IncompleteRead):  # if this test is too slow to read it
+            assert "the server was stopped" in collections.deque(events, 1)[0]["error"]["message"]
+        served.terminal.process.wait(WAIT_S)
+
+
+@pytest.mark.engines
+def test_a_smaller_language_model_is_measured_and_then_served_under_its_own_version(tmp_path: Path) -> None:
+    with serve(tmp_path, f"{tiny.save(tmp_path / 'model')} --int8 --prune 0.1") as served:
+        status, answer = served.ask("/v1/completions", {"prompt": "ab", "max_tokens": 4, "temperature": 0})
+        assert status == 200 and answer["system_fingerprint"].endswith("+prune0.1+int8")
+        assert "the smaller model, on samples" in served.terminal.text()

@@ -112,6 +112,8 @@ def _read_samples(path: Path | None) -> tuple[bytes, ...]:
 def _check(settings: ReplicaSettings) -> None:
     """Raise UserError if the options do not fit together."""
     shrinks, code = settings.int8 or settings.prune, is_code(settings.model)
+    if settings.follow and ":" not in settings.follow and not Path(settings.follow).is_dir():
+        say(f"{settings.follow} does not exist yet; waiting for a run in this folder")
     if is_run(settings.model) and settings.follow != settings.model:
         raise UserError(f"{settings.model} is a run, and is followed already; omit --follow")
     if settings.engine == "vllm" and (code or shrinks):

@@ -10,6 +10,7 @@ from plesio.wire.typed import MessageTables, WireMessage
 
 ROLE = "replica"
 STREAM_WINDOW = 64  # a class's stream makes at most this many items that its client has not read yet
+STREAM_BYTES = 256 << 10  # it also pauses while these items have this many bytes
 MAX_RESULT_BYTES = 32 << 20
 
 Kind = Literal["complete", "chat", "embed", "predict"]

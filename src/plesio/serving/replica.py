@@ -59,7 +59,7 @@ class NewVersions:
         self._weights.close()
 
     def _name(self) -> str:
-        return f"{self._weights.lineage}.{self._weights.version}"
+        return f"{self._weights.lineage}.{self._weights.version}{shrinking.version_suffix(self.settings)}"
 
     def _keep_up(self, newest: str) -> None:
         try:
@@ -99,7 +99,10 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
 def _start(settings: m.ReplicaSettings, say: Callable[[str], None]) -> tuple[Engine, NewVersions | None]:
     loaded = loading.load(settings)
     versions = NewVersions(loaded.modules, settings) if settings.follow else None
-    version = loading.content_version(loaded) if versions is None else versions.start(loaded.modules)
+    if versions is None:
+        version = loading.content_version(loaded) + shrinking.version_suffix(settings)
+    else:
+        version = versions.start(loaded.modules)
     if settings.int8 or settings.prune:
         before = shrinking.measure(loaded.modules, loaded.run_samples)
         shrinking.shrink(loaded.modules, settings)

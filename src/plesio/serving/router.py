@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from plesio.serving.messages import (
     ERRORS,
+    STREAM_BYTES,
     STREAM_WINDOW,
     CancelRequest,
     RequestOutput,
@@ -43,6 +44,7 @@ class RoutedRequest:
     losses: int = 0  # how many replicas it has lost since its last output
     answered: bool = False  # whether its current replica has sent an output for it
     read: int = 0  # how many items of the stream the client has read
+    read_bytes: int = 0  # the size of those of them that the replica does not know of
     waited_s: float = 0.0  # for a replica with its version
 
 
@@ -86,12 +88,20 @@ class RequestRouter:
         elif len(self._waiting) > 2 * len(self.requests):
             self._waiting = sorted(entry for entry in self._waiting if entry[2] in self.requests)
 
-    def read(self, id: int) -> None:
+    def read(self, id: int, size_bytes: int = 0) -> None:
         """Record that the client has read one more item of a class's stream."""
         if (routed := self.requests.get(id)) is not None:
             routed.read += 1
-            if routed.replica and routed.read % (STREAM_WINDOW // 2) == 0:
+            routed.read_bytes += size_bytes
+            if routed.replica and (routed.read % (STREAM_WINDOW // 2) == 0 or routed.read_bytes >= STREAM_BYTES // 2):
+                routed.read_bytes = 0
                 self.sends.append((routed.replica, StreamRead(id, routed.read)))
+
+    def end_all(self, why: str) -> None:
+        """Let all requests fail, and stop their work."""
+        for id in list(self.requests):
+            self.cancel(id)
+            self.answers.append(error_output(id, "unavailable", why))
 
     def on_status(self, name: str, versions: tuple[str, ...]) -> None:
         replica = self.replicas.setdefault(name, ReadyReplica(versions))

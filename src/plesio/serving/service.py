@@ -89,10 +89,14 @@ class ModelService:
                 self.router.cancel(id)
                 self._flush_soon()
 
-    def read(self, id: int) -> None:
+    def read(self, id: int, size_bytes: int) -> None:
         """See `RequestRouter.read`."""
-        self.router.read(id)
+        self.router.read(id, size_bytes)
         self._flush_soon()
+
+    def end_requests(self) -> None:
+        self.router.end_all("the server was stopped; send the request again later")
+        self._flush()
 
     def health(self) -> list[dict[str, Any]]:
         """Describe each replica."""

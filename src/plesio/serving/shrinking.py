@@ -52,6 +52,11 @@ def shrink(modules: Sequence[nn.Module], settings: ReplicaSettings) -> None:
             quantize_(module, Int8WeightOnlyConfig(), lambda layer, _: layer in linear)
 
 
+def version_suffix(settings: ReplicaSettings) -> str:
+    """Return what distinguishes the versions of a smaller model from those of the original."""
+    return (f"+prune{settings.prune:g}" if settings.prune else "") + ("+int8" if settings.int8 else "")
+
+
 def measure(modules: Sequence[nn.Module], run_samples: Callable[[], Any]) -> ModelFigures:
     seconds = []
     for _ in range(ROUNDS):
@@ -68,7 +73,7 @@ def compare(old: ModelFigures, new: ModelFigures) -> str:
     pairs = list(zip(old.results, new.results, strict=False))
     if numbers := [(a, b) for a, b in pairs if isinstance(a, float) and isinstance(b, float)]:
         error = math.hypot(*(a - b for a, b in numbers)) / (math.hypot(*(a for a, _ in numbers)) or 1.0)
-        changes.append(f"the numbers in the results change by {error:.1%}")
+        changes.append(f"the numbers in the results change by {100 * error:.3g} %")
     if others := max(len(old.results), len(new.results)) - len(numbers):
         equal = sum(a == b for a, b in pairs if not isinstance(a, float))
         changes.append(f"{others - equal} of {others} tokens or labels change")

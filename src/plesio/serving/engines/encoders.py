@@ -51,25 +51,36 @@ class TextEncoder:
         self.longest = longest
         self.pooling = pooling
         self.normalizes = normalizes
+        self.embeds = pooling != "labels"
         self._device = model.device
         self._padding = getattr(model.config, "pad_token_id", None)
-        self._encode = functools.lru_cache(4096)(functools.partial(tokenizer.encode, verbose=False))  # for `batch`
+        self._tokenize = functools.lru_cache(4096)(functools.partial(tokenizer, verbose=False))  # for `batch`
 
-    def tokens(self, text: Any) -> int:
-        if not isinstance(text, str):
-            raise InvalidRequest('this model needs a text; send a JSON string, such as "a sentence"')
-        if len(text) > CHARACTERS * self.longest or not 0 < len(self._encode(text)) <= self.longest:
-            raise InvalidRequest(f"a text must have 1 to {self.longest} tokens for this model; split longer texts")
-        return len(self._encode(text))
+    def tokens(self, record: Any) -> int:
+        texts = _texts(record)
+        if not all(isinstance(text, str) for text in texts) or len(texts) not in (1, 1 if self.embeds else 2):
+            pair = "" if self.embeds else ', or a pair such as ["a query", "a document"]'
+            raise InvalidRequest(f'this model needs a text; send a JSON string, such as "a sentence"{pair}')
+        fits = sum(map(len, texts)) <= CHARACTERS * self.longest
+        if not fits or not 0 < (count := len(self._tokenize(*texts)["input_ids"])) <= self.longest:
+            raise InvalidRequest(
+                f"a text must have 1 to {self.longest} tokens for this model, unlike {texts[0][:40]!r}; split longer texts"
+            )
+        return count
 
     @torch.inference_mode()
-    def batch(self, texts: list[str]) -> Any:
-        rows = [self._encode(text) for text in texts]
-        longest = max(map(len, rows))
-        ids = torch.tensor([row + [self._padding or 0] * (longest - len(row)) for row in rows], device=self._device)
-        lengths = torch.tensor([[len(row)] for row in rows], device=self._device)
+    def batch(self, records: list[Any]) -> Any:
+        rows = [self._tokenize(*_texts(record)) for record in records]
+        lengths = torch.tensor([[len(row["input_ids"])] for row in rows], device=self._device)
+        longest, pads = int(lengths.max()), {"input_ids": self._padding or 0}
+        if any(any(row.get("token_type_ids", ())) for row in rows):
+            pads["token_type_ids"] = 0
+        inputs = {
+            key: torch.tensor([row[key] + [pad] * (longest - len(row[key])) for row in rows], device=self._device)
+            for key, pad in pads.items()
+        }
         mask = torch.arange(longest, device=self._device) < lengths  # (texts, longest)
-        output = self.model(ids, attention_mask=mask.long())
+        output = self.model(**inputs, attention_mask=mask.long())
         if self.pooling == "labels":
             return self._labels(output.logits.float())
         states = output.last_hidden_state.float()  # (texts, longest, width)
@@ -87,3 +98,7 @@ class TextEncoder:
         )
         named = [{config.id2label[number]: score for number, score in enumerate(row)} for row in scores.tolist()]
         return [{"label": max(row, key=row.__getitem__), "scores": row} for row in named]
+
+
+def _texts(record: Any) -> list[Any]:
+    return record if isinstance(record, list) else [record]

@@ -14,8 +14,10 @@ import numpy as np
 from plesio.batch import work
 from plesio.serving.batching import WaitingRecord, next_batch
 from plesio.serving.engines.base import InvalidRequest
+from plesio.serving.engines.isolation import StreamThread
 from plesio.serving.messages import (
     MAX_RESULT_BYTES,
+    STREAM_BYTES,
     STREAM_WINDOW,
     ReplicaSettings,
     RequestOutput,
@@ -46,6 +48,12 @@ class RecordStream:
     items: Generator[Any, None, None]
     made: int = 0
     read: int = 0
+    unread: dict[int, int] = field(default_factory=dict)  # index of an item that the client has not read -> its bytes
+    thread: StreamThread = field(default_factory=StreamThread)
+
+    @property
+    def has_room(self) -> bool:
+        return self.made < self.read + STREAM_WINDOW and sum(self.unread.values()) < STREAM_BYTES
 
 
 class RecordEngine:
@@ -76,6 +84,8 @@ class RecordEngine:
     def submit(self, request: ServeRequest) -> None:
         if request.kind not in ("embed", "predict"):
             raise InvalidRequest("this model generates no text; use /predict or /v1/embeddings")
+        if request.kind == "embed" and not getattr(self.model, "embeds", True):
+            raise InvalidRequest("this model classifies texts, and makes no embeddings; use /predict")
         body = msgspec.json.decode(request.body)
         if request.stream:
             if not hasattr(self.model, "stream"):
@@ -96,11 +106,12 @@ class RecordEngine:
         if self._jobs.pop(id, None) is not None:
             self._waiting = [record for record in self._waiting if record.id != id]
         if (stream := self._streams.pop(id, None)) is not None:
-            work.call_one(lambda _: stream.items.close(), None)
+            work.call_one(stream.thread.call, stream.items.close)
+            stream.thread.close()
 
     def allow(self, id: int, count: int) -> None:
-        if id in self._streams:
-            self._streams[id].read = count
+        if (stream := self._streams.get(id)) is not None:
+            stream.read, stream.unread = count, {index: size for index, size in stream.unread.items() if index >= count}
 
     def update(self, version: str, modules: Sequence[Any]) -> None:
         self._next = version, modules
@@ -138,7 +149,7 @@ class RecordEngine:
 
     def _runnable_streams(self) -> list[RecordStream]:
         streams = (x for x in self._streams.values() if self._next is None or x.made or x.request.version)
-        return [stream for stream in streams if stream.made < stream.read + STREAM_WINDOW]
+        return [stream for stream in streams if stream.has_room]
 
     def _run_batch(self, records: list[WaitingRecord]) -> list[RequestOutput]:
         began_s = time.monotonic()
@@ -183,7 +194,7 @@ class RecordEngine:
         """Make a stream's next item. Return None if a lost replica has sent this item already."""
         id, sent, index = stream.request.id, stream.request.tokens, stream.made
         try:
-            item = next(stream.items, _END)
+            item = stream.thread.call(next, stream.items, _END)
             data = b"" if item is _END else work.to_json(item)
         except work.USER_ERRORS as error:
             return self._fail(id, work.describe(error))
@@ -197,6 +208,7 @@ class RecordEngine:
         if index >= MAX_ITEMS or len(data) > MAX_RESULT_BYTES // STREAM_WINDOW:
             limit = f"{MAX_ITEMS:,} items of {MAX_RESULT_BYTES // STREAM_WINDOW >> 10} KiB"
             return self._fail(id, f"a stream may have {limit} at most; yield fewer or smaller items")
+        stream.unread[index] = len(data)
         return RequestOutput(id, self.version, data, (crc32(data),))
 
     def _fail(self, id: int, message: str) -> RequestOutput:

@@ -111,7 +111,7 @@ class ServingApp(Guard):
                     while not output.end:
                         await send({"type": "http.response.body", "body": write(output), "more_body": True})
                         if kind == "predict":
-                            self.service.read(output.id)
+                            self.service.read(output.id, len(output.data))
                         output = await _next_output(outputs, deadline_s)
                 except Refusal as refusal:  # the status is sent already, so the error is the stream's last event
                     self.metrics.answers.labels(refusal.status).inc()

@@ -106,7 +106,8 @@ def read_body(data: bytes, kind: type[Body], model: str) -> Body:
     """Decode a request for the model with this name. Raises Refusal."""
     fields = {key: value for key, value in read_json(data, dict[str, Any]).items() if value is not None}
     for key in fields.keys() - set(kind.__struct_fields__):
-        if key not in IGNORED and fields[key] != NEUTRAL.get(key):
+        counts_tokens = key == "logprobs" and fields[key] is not False  # in Python, 0 equals False
+        if key not in IGNORED and (fields[key] != NEUTRAL.get(key) or counts_tokens):
             raise invalid(f"plesio does not support the parameter {key[:60]!r}; omit it")
         del fields[key]
     body: Body = _convert(fields, kind)
@@ -115,7 +116,7 @@ def read_body(data: bytes, kind: type[Body], model: str) -> Body:
 
 
 def check_model(name: str, model: str) -> None:
-    if name != model:
+    if model not in (name, name.rpartition("/")[2]):  # a model of Hugging Face may be named with its owner
         raise Refusal(404, "model_not_found", f"the model {name[:200]!r} is unknown; this server has {model!r}")
 
 

@@ -19,6 +19,7 @@ from plesio.web.serving.app import ServingApp
 from plesio.wire.tls import Tls
 
 SHUTDOWN_S = 30  # how long running requests may take to end after the first signal
+FAREWELL_S = 1  # how long clients then have to read that their requests have failed
 MAX_HEAD_BYTES, MAX_PIPELINED = 64 << 10, 16
 
 
@@ -59,13 +60,22 @@ async def serve(
     with contextlib.suppress(ValueError):  # each request needs a file descriptor
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     listener = HttpListener(listener.detach())
-    options = {"http": FastHttpProtocol, "lifespan": "off", "timeout_graceful_shutdown": SHUTDOWN_S}
+    options = {"http": FastHttpProtocol, "lifespan": "off"}
     http, stop = ServerWithoutSignals(configure(app, listener, tls.text if tls else "", **options)), asyncio.Event()
 
     def on_signal() -> None:
         if app.requests and not http.should_exit:
             app.service.say(f"waiting up to {SHUTDOWN_S} s for {app.requests} requests; Ctrl-C again ends them")
-        http.force_exit, http.should_exit = http.should_exit, True
+        asyncio.get_running_loop().call_later(0 if http.should_exit else SHUTDOWN_S, end_requests)
+        http.should_exit = True
+
+    def end_requests() -> None:
+        app.service.end_requests()
+        asyncio.get_running_loop().call_later(FAREWELL_S, disconnect)
+
+    def disconnect() -> None:
+        for connection in list(http.server_state.connections):
+            connection.transport.abort()
 
     async def announce() -> None:
         await app.service.was_ready.wait()
