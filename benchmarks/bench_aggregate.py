@@ -28,8 +28,11 @@ from torch import Tensor
 from chaos.results import provenance, write_results
 from plesio.codecs import Packet, parse
 from plesio.codecs.base import empty_bytes
-from plesio.training.strategies.base import Outer
-from plesio.training.synchronizer.outer_state import OuterState
+from plesio.records import Version
+from plesio.training.core.effects import CloseRound
+from plesio.training.strategies.base import Outer, Strategy
+from plesio.training.synchronizer.outer_step import OuterOptimizer, Terms
+from plesio.training.tensors.flat import Layout
 
 ROOT = Path(__file__).parents[1]
 LIMIT_S = 1200.0  # for one process
@@ -52,11 +55,10 @@ def pushes(values: int, learners: int) -> list[Packet]:
     return found
 
 
-def outer_state(values: int) -> OuterState:
-    """Return the outer state of a model whose parameters are all 1."""
-    state = OuterState("none")
-    state.theta, state.momentum = filled(values, 1.0), filled(values, 0.0)
-    return state
+def outer_state(values: int) -> OuterOptimizer:
+    """Return the outer optimizer of a model whose parameters are all 1."""
+    layout = Layout(["w"], [(values,)], torch.float32)
+    return OuterOptimizer(layout, filled(values, 1.0), {"momentum": filled(values, 0.0)})
 
 
 class Naive:
@@ -89,8 +91,10 @@ def measure(values: int, learners: int, rounds: int, threads: int) -> dict[str, 
     torch.set_num_threads(threads)
     packets, state, naive = pushes(values, learners), outer_state(values), Naive(values)
     source, copied = filled(values, 1.0), filled(values, 0.0)
+    order = CloseRound(Version(1, 1), (), (), learners, False, "", "")
+    terms = Terms(packets, [1 / learners] * learners, [], 1.0)
     methods: dict[str, Callable[[], Any]] = {
-        "fused": lambda: state.step(RULE, packets, [1 / learners] * learners, learners),
+        "fused": lambda: state.step(order, Strategy(outer=RULE), (0, values), terms),
         "copy": lambda: copied.copy_(source),
         "naive": lambda: naive.step(packets),
     }

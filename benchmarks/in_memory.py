@@ -14,18 +14,17 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
-from plesio import codecs
-from plesio.codecs import Packet
 from plesio.records import Contribution, Version
 from plesio.training.core.effects import CloseRound
 from plesio.training.core.spec import RunSpec
-from plesio.training.learner.feedback import Encoder
+from plesio.training.learner.feedback import UpdateEncoder
 from plesio.training.learner.replica import Replica
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.merge import weights
 from plesio.training.strategies.schedule import Timeline
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors.flat import unpack_state
+from plesio.training.tensors.updates import Update
 
 
 @dataclass(frozen=True)
@@ -68,7 +67,7 @@ class InMemoryLearner:
 
     def _use(self, strategy: Strategy) -> None:
         text = self.spec.uplink_of(strategy.kind)
-        self.encoder = Encoder(text, strategy.kind == "local", self.replica.layout)
+        self.encoder = UpdateEncoder(text, strategy.kind == "local", self.replica.layout)
 
     def work(self, strategy: Strategy) -> tuple[bytes, bytes]:
         """Do the steps of one round. Returns the push, and the settings for the step on a gradient."""
@@ -83,7 +82,7 @@ class InMemoryLearner:
         local = strategy.kind == "local"
         value, step = (self.replica.take_delta(), b"") if local else self.replica.take_gradient()
         packet, lost = self.encoder.encode(value)
-        self.replica.add_residual(lost)
+        self.replica.add_residuals([] if lost is None else [lost])
         return packet.to_bytes(), step
 
 
@@ -129,7 +128,7 @@ def _round(
     packets = [outer.check(push, b"", step, strategy.kind) for push, step in pushes]
     what, data = outer.merge(order, packets, (), strategy)
     for learner in learners:
-        learner.replica.advance(what, codecs.decode(Packet.from_bytes(data)), b"", pushes[0][1])
+        learner.replica.advance(what, Update.from_bytes(data).decode(learner.replica.layout), b"", pushes[0][1])
     curve.pushes += [len(push) for push, _ in pushes]
     curve.downs.append(len(data))
     return tokens * len(learners)

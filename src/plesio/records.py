@@ -25,6 +25,16 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True
     number: int
 
 
+class Fragment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Part number `index` of a model that is cut into `of` parts. `index` None: all parts."""
+
+    index: int | None
+    of: int
+
+
+WHOLE = Fragment(None, 1)
+
+
 class Contribution(msgspec.Struct, frozen=True, array_like=True):
     """Describes a push: a learner sends an update of the model. The update's bytes follow in the same message."""
 
@@ -45,6 +55,7 @@ class Contribution(msgspec.Struct, frozen=True, array_like=True):
     weight: float = 0.0  # the push's weight in the mean gradient of all learners; 0: use `tokens` as the weight
     last: bool = False  # The learner has no more work until it gets new units, so no round waits for it.
     loss: float | None = None  # the mean training loss of the steps; None: the script has reported none
+    seen: int = 0  # how many steps of all learners the base contains
 
     @property
     def id(self) -> PushId:

@@ -103,10 +103,17 @@ STRATEGIES = Registry(
     "strategy",
     {
         "sync": "plesio.training.strategies.presets:Sync",
+        "stale": "plesio.training.strategies.presets:Stale",
         "async": "plesio.training.strategies.presets:Async",
         "localsgd": "plesio.training.strategies.presets:LocalSGD",
         "diloco": "plesio.training.strategies.presets:DiLoCo",
+        "streaming": "plesio.training.strategies.presets:StreamingDiLoCo",
+        "eager": "plesio.training.strategies.presets:Eager",
+        "sparseloco": "plesio.training.strategies.presets:SparseLoCo",
+        "asyncdiloco": "plesio.training.strategies.presets:AsyncDiLoCo",
         "decoupled": "plesio.training.strategies.presets:Decoupled",
+        "hierarchical": "plesio.training.strategies.presets:Hierarchical",
+        "elastic": "plesio.training.strategies.presets:Elastic",
     },
 )
 

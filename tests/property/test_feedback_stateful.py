@@ -25,6 +25,7 @@ from plesio.training.learner.replica import Replica
 from plesio.training.strategies.presets import Decoupled
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.tensors.flat import pack_state, unpack_state
+from plesio.training.tensors.updates import Values
 
 EVERY = 2
 SIZE = 4
@@ -124,7 +125,7 @@ class Feedback(RuleBasedStateMachine):
         self.at = Version(self.at.lineage, self.at.number + 1)
         self.server = self.server + change
         newest = (self.engine.push_log.generation, merged[-1]) if merged else (0, 0)
-        self.give(m.VersionMade(self.at, "delta", {"a": newest}), change)
+        self.give(m.VersionMade(self.at, "delta", {"a": newest}), Values.whole(change))
         self.handle_all()
 
     @precondition(lambda self: self.in_flight)
@@ -155,8 +156,8 @@ class Feedback(RuleBasedStateMachine):
         found = self.done + (participant.replica.anchor - local)
         for seq in self.in_flight:
             found = found + self.packet(seq)
-        if (residual := participant.codec_thread._residual) is not None:  # not yet returned to the model
-            found = found + residual
+        for residual in participant.codec_thread._residuals:  # not yet returned to the model
+            found = found + residual.flat
         torch.testing.assert_close(found, self.work, rtol=1e-9, atol=1e-6)
 
     @invariant()
@@ -170,7 +171,7 @@ TestFeedback.settings = settings(max_examples=60, stateful_step_count=40)
 
 
 def test_a_learner_that_drops_the_residual_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replica, "add_residual", lambda self, lost: None)
+    monkeypatch.setattr(Replica, "add_residuals", lambda self, lost: None)
     machine = Feedback()
     for _ in range(EVERY):
         machine.optimizer_steps([127.0, 0.3, -5.5, 77.7])
@@ -189,7 +190,7 @@ def test_the_residual_stays_in_the_model_and_is_sent_with_the_next_push() -> Non
     machine.version_arrives(1, 0.0)
     replica = machine.participant.replica
     torch.testing.assert_close(replica.base - machine.parameter.detach().flatten(), lost)
-    torch.testing.assert_close(replica.take_delta(), lost)
+    torch.testing.assert_close(replica.take_delta().flat, lost)
     machine.teardown()
 
 
@@ -202,7 +203,7 @@ def test_discarded_steps_do_not_change_the_residual(arrives: bool) -> None:
     if arrives:
         machine.version_arrives(1, 3.0)
     else:
-        replica.add_residual(machine.participant.codec_thread.take_residual())
+        replica.add_residuals(machine.participant.codec_thread.take_residuals())
     machine.optimizer_steps([1.0, 2.0, 3.0, 4.0])
     replica.discard_steps()
     torch.testing.assert_close(replica.anchor - machine.parameter.detach().flatten(), lost)
@@ -240,7 +241,7 @@ def test_a_learner_that_joins_again_says_that_it_drops_the_residual(
         "a joins again: its generation was ended; 3 steps and the encoding error of earlier pushes were dropped\n"
         in said
     )
-    assert not learner.participant.replica.has_residual and learner.participant.codec_thread.take_residual() is None
+    assert not learner.participant.replica.has_residual and not learner.participant.codec_thread.take_residuals()
 
 
 def test_a_learner_that_joins_again_without_a_residual_does_not_mention_it(capsys: pytest.CaptureFixture[str]) -> None:
@@ -255,10 +256,10 @@ def test_a_learner_drops_the_residual_of_gradients_before_it_pushes_deltas_and_p
     learner: Feedback, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     codec_thread = learner.participant.codec_thread
-    codec_thread.set_codec("ef(int8(2))", False, learner.participant.layout)
+    codec_thread.set_codec("ef(int8(2))", False)
     learner.optimizer_steps([127.0, 0.3, -5.5, 77.7])
     codec_thread.wait()
-    assert codec_thread.encoder is not None and bool(codec_thread.encoder.state.residual.any())
+    assert codec_thread.encoder is not None and bool(codec_thread.encoder._encoders[0, SIZE].state.residual.any())
     monkeypatch.setattr(learner.participant.replica, "set_kind", lambda kind: True)
     learner.version_arrives(1, 0.0)
     codec_thread.wait()

@@ -15,6 +15,15 @@ SCHEDULES = [
         "async",
         "sync until tokens=9; async(overlap=1) until tokens=40; localsgd",
         "decoupled until tokens=30; sync until rounds=30; async until rounds=40; sync",
+        "stale(s=1)",
+        "stale(s=0) until rounds=8; stale(s=3) until tokens=45; diloco",
+        "streaming(fragments=2)",
+        "streaming until rounds=9; decoupled(every=6, fragments=3, merge=radial) until tokens=50; async",
+        "decoupled(fragments=4)",
+        "asyncdiloco",
+        "elastic until tokens=30; eager",
+        "sparseloco until tokens=20; hierarchical(regional_every=2)",
+        "strategy(barrier=bounded(1), fragments=2)",
     )
 ] + [parse("decoupled")]
 FAULTS_A_RUN = 40

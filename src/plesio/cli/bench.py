@@ -76,6 +76,7 @@ def codecs(
 def training(
     strategies: Annotated[str, typer.Option(help=STRATEGIES_HELP)] = "default,ddp",
     mbps: Annotated[str, typer.Option(help=MBPS_HELP)] = "20",
+    round_trip_ms: Annotated[float, typer.Option(help="Time of a round trip between two machines.", min=0)] = 0.0,
     learners: Annotated[int, typer.Option(help="How many machines train, each with one learner.", min=2, max=26)] = 2,
     rounds: Annotated[int, typer.Option(help="How often to train with each strategy. Medians are shown.", min=1)] = 1,
     task: Annotated[str, typer.Option(help="text (a GPT with AdamW) or images (a classifier with SGD).")] = "text",
@@ -101,8 +102,9 @@ def training(
         raise typer.BadParameter(f"{task!r} is unknown; choose {' or '.join(WORKLOADS)}", param_hint="--task")
     loss = WORKLOADS[task].good_loss if until_loss is None else until_loss
     conditions = Conditions(
-        learners=learners, step_s=step_s, until_loss=loss, limit_s=limit_s, kill_s=kill_s, task=task
-    )
+        learners=learners, step_s=step_s, until_loss=loss, limit_s=limit_s, kill_s=kill_s, task=task,
+        round_trip_s=round_trip_ms / 1e3,
+    )  # fmt: skip
     compare(strategies, mbps, conditions, as_parameters, rounds, out, as_json)
 
 

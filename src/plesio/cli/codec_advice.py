@@ -45,8 +45,9 @@ class Advice(NamedTuple):
 
 def default_codec(schedule: Schedule, over_network: bool) -> str:
     """Return the codec of a run whose user names none. `over_network`: whether learners on other machines can join."""
-    if schedule.phases[-1].strategy.sends == "gradient":
-        return "none"
+    strategy = schedule.phases[-1].strategy
+    if strategy.codec or strategy.sends == "gradient":
+        return strategy.codec or "none"
     return "int4" if over_network else "int8"
 
 
@@ -57,7 +58,7 @@ def advise(text: str, schedule: Schedule) -> Advice:
     if share <= COARSE or all(strategy.kind == "replicated" for strategy in strategies):
         return Advice("", text, "")
     message = f"codec {text!r} delays {share:.0%} of each change, so model versions are sent as {FALLBACK}"
-    gradients_first = {strategy.sends for strategy in strategies} == {"gradient", "delta"}
+    gradients_first = {strategy.kind == "local" for strategy in strategies} == {False, True}
     if gradients_first:
         message += ", and so are the gradients of the first rounds"
     last = FALLBACK if strategies[-1].kind == "local" else ""

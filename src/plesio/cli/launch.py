@@ -25,6 +25,7 @@ from plesio.cli.table import LiveTable
 from plesio.errors import UserError
 from plesio.journal import urls as stores
 from plesio.pool.worker.context import pool
+from plesio.training.core import link_settings
 from plesio.training.core.spec import RunSpec
 from plesio.training.failover import checks
 from plesio.training.failover.leader import LeaderNote
@@ -40,6 +41,7 @@ from plesio.training.reports import tensorboard
 from plesio.training.reports.events import is_finished
 from plesio.training.reports.files import replace
 from plesio.training.reports.log import plural
+from plesio.training.strategies.text import Every
 from plesio.training.strategies.text import parse as parse_schedule
 from plesio.training.synchronizer import snapshots
 from plesio.wire import token_file as tokens
@@ -59,12 +61,13 @@ def make_spec(
     learners: int,
     strategy: str,
     codec: str | None,
-    every: int | None,
+    every: Every,
     start_rounds: int | None,
     until_tokens: int | None,
     epochs: int | None,
     name: str,
     over_network: bool = False,
+    topology: str = "auto",
 ) -> RunSpec:
     """Make a run's specification from the options of `plesio run`. Raises UserError if an option is wrong.
 
@@ -88,6 +91,8 @@ def make_spec(
         gradient_uplink=advice.gradient_uplink,
         last_uplink=advice.last_uplink,
         downlink=advice.downlink,
+        moves_codec=every == "auto" and codec is None and text in link_settings.BITS,
+        topology=topology,
         until_tokens=until_tokens,
         epochs=epochs,
         script=script,

@@ -14,8 +14,17 @@ import typer
 from plesio import extras
 from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, serve, services, tasks
 from plesio.cli import runs as pool_runs
-from plesio.cli.options import TLS_HELP, StoreUrl, check_folder, check_local, is_loopback, read_address
-from plesio.cli.output import say
+from plesio.cli.options import (
+    TLS_HELP,
+    AsJson,
+    StoreUrl,
+    check_folder,
+    check_local,
+    is_loopback,
+    read_address,
+    read_every,
+)
+from plesio.cli.output import print_json, say
 from plesio.cli.scripts import ScriptCommand
 from plesio.errors import PlesioError, UserError
 from plesio.version import VERSION
@@ -29,16 +38,15 @@ LISTEN_HELP = (
     "HOST:PORT for the coordinator; the synchronizer takes PORT + 1. With 0.0.0.0:7700, other machines can join."
 )
 STRATEGY_HELP = (
-    "decoupled (local steps; waits for a quorum), localsgd or diloco (local steps; waits for all learners), sync (merges "
-    "every step), async (parameter server). With settings: 'decoupled(every=16, k=2)'. To change it during the run: 'sync "
-    "until tokens=200k; decoupled'."
+    "When learners exchange their work; `plesio strategies` lists all. With settings: 'decoupled(every=16, k=2)'. To change "
+    "it during the run: 'sync until tokens=200k; decoupled'. From a file: plan.toml or plan.py:NAME."
 )
 CODEC_HELP = (
     "Codec for changes of the model; `plesio codecs` lists all. Default: int8, or int4 if other machines can join; for "
-    "sync and async, none."
+    "strategies that send gradients, none."
 )
-EVERY_HELP = "Local steps between two pushes. Default: 32; for decoupled, 8 or as many as the link needs."
-START_HELP = "Synchronous rounds at the start, if the strategy has local steps. Default for decoupled: up to 60."
+EVERY_HELP = "Local steps between two pushes. 'auto': steps and codec follow the link. Default: see `plesio strategies`."
+START_HELP = "Synchronous rounds before the local steps. Default: up to 60 for decoupled and streaming."
 TENSORBOARD_HELP = "Write TensorBoard event files to RUN/tensorboard. Needs `pip install 'plesio\\[tensorboard]'`."
 KEEP_HELP = "How many of the newest snapshots to keep. A few older ones, spread over the run, are also kept."
 TOKEN_HELP = "File with the run's token; created if missing. Default with --listen: RUN/token."
@@ -89,7 +97,7 @@ def run(
     learners: Annotated[int, typer.Option(help="How many processes train.", min=1)] = 2,
     strategy: Annotated[str, typer.Option(help=STRATEGY_HELP)] = "decoupled",
     codec: Annotated[Optional[str], typer.Option(help=CODEC_HELP)] = None,
-    every: Annotated[Optional[int], typer.Option(help=EVERY_HELP, min=1)] = None,
+    every: Annotated[Optional[str], typer.Option(help=EVERY_HELP, metavar="N|auto")] = None,
     start_rounds: Annotated[Optional[int], typer.Option(help=START_HELP, min=0)] = None,
     until_tokens: Annotated[Optional[int], typer.Option(help="Stop after this many committed tokens.", min=1)] = None,
     epochs: Annotated[Optional[int], typer.Option(help="Stop after this many passes over the data.", min=1)] = None,
@@ -131,7 +139,7 @@ def run(
         learners=learners,
         strategy=strategy,
         codec=codec,
-        every=every,
+        every=read_every(every),
         start_rounds=start_rounds,
         until_tokens=until_tokens,
         epochs=epochs,
@@ -175,6 +183,20 @@ def join(
     from plesio.cli import launch
 
     launch.join_run(address, token_file, scripts.find(script, module), tuple(context.args), learners, name, runs, tls)
+
+
+@app.command()
+def strategies(as_json: AsJson = False) -> None:
+    """List the strategies of `plesio run --strategy`: what each is for, what it costs, and its settings.
+
+    A cost of '1 model' is the model's parameters in the run's codec. Compose your own with 'strategy(every=16, ...)'.
+    """
+    from plesio.training.strategies.text import explain
+
+    if as_json:
+        print_json({"strategies": explain()})
+        return
+    print("\n\n".join("{name}({settings}): {what}\n  Cost: {cost}\n  Source: {source}".format(**x) for x in explain()))
 
 
 @app.command()

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Optional
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional
 
 import typer
 
@@ -137,6 +137,15 @@ def read_address(text: str, what: str) -> tuple[str, int]:
     if "," in host:
         split(host, int(port))
     return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def read_every(text: str | None) -> int | Literal["auto"] | None:
+    """Read the option --every. Raises UserError unless it is 'auto' or a number of steps."""
+    if text is None or text == "auto":
+        return None if text is None else "auto"
+    if not (text.isascii() and text.isdigit() and int(text)):
+        raise UserError(f"'--every {text}' needs a whole number of at least 1, or 'auto'")
+    return int(text)
 
 
 def is_loopback(host: str) -> bool:

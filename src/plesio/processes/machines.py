@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from pathlib import Path
+
+from plesio.processes import delay
 
 BURST = "32kb"
 QUEUE = "400ms"  # packets that would wait longer than this for the link are dropped
@@ -26,7 +29,10 @@ def port(letter: str) -> str:
 class Machines:
     """Machines a, b, c ... with the addresses 10.77.0.1, .2, .3 ... Owns a namespace for each machine and for the switch."""
 
-    def __init__(self, letters: str = "abc") -> None:
+    def __init__(self, letters: str = "abc", round_trip_s: float = 0.0) -> None:
+        self.round_trip_s = round_trip_s  # between two machines
+        self._taps: list[int] = []
+        self._delay: subprocess.Popen[bytes] | None = None
         self.names = {letter: f"plesio-{os.getpid()}-{letter}" for letter in letters}
         self.hub = f"plesio-{os.getpid()}-hub"
 
@@ -37,12 +43,26 @@ class Machines:
         shell("ip", "-n", self.hub, "link", "set", "switch", "up")
         for letter, name in self.names.items():
             shell("ip", "netns", "add", name)
-            wire = ["link", "add", "eth0", "type", "veth", "peer", "name", port(letter), "netns", self.hub]
-            shell("ip", "-n", name, *wire)
+            self._wire(letter)
             shell("ip", "-n", self.hub, "link", "set", port(letter), "master", "switch", "up")
             shell("ip", "-n", name, "addr", "add", f"{self.address(letter)}/24", "dev", "eth0")
             for device in ("lo", "eth0"):
                 shell("ip", "-n", name, "link", "set", device, "up")
+        if self._taps:  # a round trip passes four links
+            pairs = map("{},{}".format, self._taps[::2], self._taps[1::2])
+            words = [sys.executable, "-m", delay.__name__, str(self.round_trip_s / 4), *pairs]
+            self._delay = subprocess.Popen(words, stdin=subprocess.PIPE, pass_fds=self._taps)
+
+    def _wire(self, letter: str) -> None:
+        """Create the two ends of a machine's link."""
+        if not self.round_trip_s:
+            peer = ["peer", "name", port(letter), "netns", self.hub]
+            shell("ip", "-n", self.names[letter], "link", "add", "eth0", "type", "veth", *peer)
+            return
+        for space, device in self._ends(letter):
+            self._taps.append(delay.open_tap(tap := f"plesio{os.getpid()}"))
+            shell("ip", "link", "set", tap, "netns", space)
+            shell("ip", "-n", space, "link", "set", tap, "name", device)
 
     def address(self, letter: str) -> str:
         """Return the machine's IP address."""
@@ -77,6 +97,10 @@ class Machines:
 
     def close(self) -> None:
         """Delete the namespaces that `build` has created."""
+        if self._delay is not None:
+            self._delay.communicate()
+        while self._taps:
+            os.close(self._taps.pop())
         for name in (*self.names.values(), self.hub):
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True, timeout=20)
 

@@ -15,6 +15,7 @@ from plesio.codecs.adaptive import FIRST_RUNG, HYSTERESIS, LADDER, TIME_SHARE, C
 from plesio.records import Contribution, Version
 from plesio.training.learner.codec_thread import CodecThread
 from plesio.training.tensors.flat import Layout
+from plesio.training.tensors.updates import Values
 
 NORMAL = torch.randn(1 << 16, generator=torch.Generator().manual_seed(1))
 BITS = [8 * codec.wire_bytes(NORMAL.shape, NORMAL.dtype) / len(NORMAL) for codec in LADDER]
@@ -104,11 +105,11 @@ class SlowLink:
 
 def test_a_learner_passes_link_measurements_to_its_codec() -> None:
     link: Any = SlowLink()
-    coding = CodecThread(link, queue.SimpleQueue())
-    coding.set_codec("adaptive", True, Layout(["w"], [(256, 256)], torch.float32))
+    coding = CodecThread(link, queue.SimpleQueue(), Layout(["w"], [(256, 256)], torch.float32))
+    coding.set_codec("adaptive", True)
     for seq in range(2):
-        push = Contribution("run", "a", 1, seq, (Version(1, 0),), 1, 1)
-        coding.push(push, NORMAL.clone(), b"", b"")
+        push = Contribution("run", "a", 1, seq, (Version(1, 0),), 1, 1, codec="adaptive")
+        coding.push(push, Values.whole(NORMAL.flatten().clone()), b"", b"")
         coding.wait()
     coding.stop()
     assert FIRST_RUNG == 1 and link.sizes[0] > 6 * link.sizes[1], "int8 at first, then sign"

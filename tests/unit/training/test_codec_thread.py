@@ -14,6 +14,7 @@ from plesio.records import Contribution, Version
 from plesio.training import protocol as m
 from plesio.training.learner.codec_thread import CodecThread, NewestParameters
 from plesio.training.tensors.flat import Layout
+from plesio.training.tensors.updates import Values
 
 Events = queue.SimpleQueue[tuple[Any, Any]]
 
@@ -21,7 +22,7 @@ Events = queue.SimpleQueue[tuple[Any, Any]]
 @pytest.fixture
 def codec_thread() -> Iterator[CodecThread]:
     connection: Any = None
-    codec_thread = CodecThread(connection, queue.SimpleQueue())
+    codec_thread = CodecThread(connection, queue.SimpleQueue(), Layout(["w"], [(1,)], torch.float32))
     yield codec_thread
     codec_thread.stop()
 
@@ -39,7 +40,7 @@ def waiting(codec_thread: CodecThread) -> list[tuple[int, float]]:
     while not codec_thread.events.empty():
         message, value = codec_thread.events.get()
         made, value = codec_thread.take(message) if isinstance(message, NewestParameters) else (message, value)
-        found.append((made.version.number, value.item()))
+        found.append((made.version.number, value.flat.item()))
     return found
 
 
@@ -49,7 +50,7 @@ def test_only_the_newest_parameters_wait_for_the_main_thread(codec_thread: Codec
     assert codec_thread.events.qsize() == 1
     message, _ = codec_thread.events.get()
     made, value = codec_thread.take(message)
-    assert (made.version.number, value.item(), made.evaluator) == (49, 49.0, "a")
+    assert (made.version.number, value.flat.item(), made.evaluator) == (49, 49.0, "a")
     arrive(codec_thread, "params", 1, 50)
     assert waiting(codec_thread) == [(50, 50.0)]
 
@@ -78,6 +79,7 @@ def test_versions_after_a_reset_do_not_overtake_earlier_ones(codec_thread: Codec
 @pytest.mark.parametrize("codec", ["none", "int8", "int4"])
 def test_a_change_with_nan_is_reported_as_a_diverged_training(codec: str, codec_thread: CodecThread) -> None:
     value = torch.full((8,), torch.nan)
-    codec_thread.set_codec(codec, True, Layout.of({"weight": value}))
-    codec_thread.push(Contribution("r", "a", 1, 1, (Version(1, 0),), 1, 1, codec=codec), value, b"", b"")
+    codec_thread.layout = Layout.of({"weight": value})
+    codec_thread.set_codec(codec, True)
+    codec_thread.push(Contribution("r", "a", 1, 1, (Version(1, 0),), 1, 1, codec=codec), Values.whole(value), b"", b"")
     assert "the training has diverged" in str(codec_thread.events.get(timeout=150)[0])

@@ -11,7 +11,6 @@ import torch
 from torch import nn
 
 from plesio import codecs
-from plesio.codecs.packets import Packet
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
@@ -28,6 +27,7 @@ from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.compression import decompress
 from plesio.training.tensors.flat import unpack_state
+from plesio.training.tensors.updates import Update
 
 SPEC = RunSpec(run="r", learners=1, schedule=Schedule.of(DiLoCo(every=4)), downlink="int8")
 
@@ -77,13 +77,13 @@ def merge(outer: OuterState, learners: list[Learner], number: int) -> None:
         learner.work(10 * number + seed)
         delta = learner.take_delta()
         kept.append(learner.changed_buffers())
-        packets.append(codecs.parse("none").encode(delta, None)[0])
+        packets.append(Update({delta.ranges[0]: codecs.parse("none").encode(delta.flat, None)[0]}))
     factors = (1 / len(learners),) * len(learners)
     order = CloseRound(Version(1, number), (), factors, len(learners), False, "", "")
     kind, data = outer.merge(order, packets, (), SPEC.schedule.phases[0].strategy)
     merged = outer.merge_buffers(factors, kept)
     for learner in learners:
-        learner.advance(kind, codecs.decode(Packet.from_bytes(data)), merged, b"")
+        learner.advance(kind, Update.from_bytes(data).decode(learner.layout), merged, b"")
 
 
 def synchronizer(folder: Path) -> Synchronizer:

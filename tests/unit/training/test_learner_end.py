@@ -23,6 +23,7 @@ from plesio.training.strategies.presets import Decoupled, Sync
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.tensors.flat import pack_state, unpack_state
 from plesio.training.tensors.optimizers import MeanStep
+from plesio.training.tensors.updates import Values
 
 
 class NoConnection:
@@ -67,7 +68,7 @@ class Learner:
         self.give_state(Version(1, 86), 1.0)
         self.engine.join()
         self.engine.push_log.add_step(1)
-        self.engine.participant._push(torch.ones(4), last=False)
+        self.engine.participant._push(Values.whole(torch.ones(4)), last=False)
 
     def give(self, message: Any) -> None:
         self.engine.participant._on_event(message, None)
@@ -139,7 +140,7 @@ def test_a_delta_with_nan_is_an_error_even_if_the_run_rolls_back_before_it_is_en
     participant.events.put((e.RollBack("a", 1, 2, version, (), 0), None))
     participant.events.put((m.VersionMade(version, "state", {}), unpack_state(data)))
     learner.engine.push_log.add_step(1)
-    participant._push(torch.full((4,), torch.nan), last=False)
+    participant._push(Values.whole(torch.full((4,), torch.nan)), last=False)
     with pytest.raises(CodecError, match="contains NaN"):
         participant.handle_arrived()
 

@@ -19,6 +19,7 @@ from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import unpack_state
 from plesio.training.tensors.optimizers import merge_steps
+from plesio.training.tensors.updates import Values
 
 
 class Everything(nn.Module):
@@ -76,7 +77,7 @@ def train(learners: list[Learner], strategy: Any, rounds: int = 2) -> OuterState
             value, step = (replica.take_delta(), b"") if strategy.kind == "local" else replica.take_gradient()
             kept.append(replica.changed_buffers())
             steps.append(step)
-            packet = outer.codec.encode(value, outer.codec.init(value))[0].to_bytes()
+            packet = outer.codec.encode(value.flat, outer.codec.init(value.flat))[0].to_bytes()
             packets.append(outer.check(packet, kept[-1], step, strategy.kind))
         factors = (0.75, 0.25)
         order = CloseRound(Version(1, number), (), factors, 2, False, "", "")
@@ -85,7 +86,7 @@ def train(learners: list[Learner], strategy: Any, rounds: int = 2) -> OuterState
         value, merged = codecs.decode(codecs.Packet.from_bytes(data)), outer.merge_buffers(factors, kept)
         step = merge_steps(steps, factors) if strategy.kind == "replicated" else b""
         for learner in learners:
-            learner.replica.advance(what, value.clone(), merged, step)
+            learner.replica.advance(what, Values.whole(value.clone()), merged, step)
     if strategy.kind == "replicated":  # at the end of such rounds, a learner uploads its state
         outer.load(learners[0].replica.copy_state()())
     for learner in learners:
@@ -170,7 +171,7 @@ def test_a_frozen_copy_that_follows_the_model_needs_an_optimizer_in_local_rounds
         target.data.mul_(0.9).add_(online.data, alpha=0.1)
     if optimized:
         replica.check_frozen()
-        deltas = dict(zip(replica.layout.names, replica.layout.views(replica.take_delta()), strict=True))
+        deltas = dict(zip(replica.layout.names, replica.layout.views(replica.take_delta().flat), strict=True))
         torch.testing.assert_close(deltas["target.weight"], before - model["target"].weight)
         return
     with pytest.raises(UserError, match="'target.weight', .* give it to the optimizer, too"):

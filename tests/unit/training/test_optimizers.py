@@ -9,12 +9,14 @@ import pytest
 import torch
 
 from plesio.errors import CodecError, UserError
-from plesio.training.tensors.optimizers import ServedOptimizer, export_state, read_rule, rule_of
+from plesio.training.tensors.optimizers import export_state
+from plesio.training.tensors.served import ServedOptimizer, read_rule, rule_of
 
 MAKERS: dict[str, Any] = {
     "sgd": lambda groups: torch.optim.SGD(groups, lr=0.1, momentum=0.9, nesterov=True, weight_decay=0.01),
     "adam": lambda groups: torch.optim.Adam(groups, lr=0.02, amsgrad=True),
     "adamw": lambda groups: torch.optim.AdamW(groups, lr=0.02, betas=(0.8, 0.95)),
+    "adagrad": lambda groups: torch.optim.Adagrad(groups, lr=0.02, lr_decay=0.1),
 }
 
 
@@ -36,7 +38,7 @@ def test_it_steps_like_the_learners_optimizer_through_rate_changes_and_a_restart
         optimizer.param_groups[0]["lr"] = 0.3 / (1 + count)
         if count == 3:
             served = ServedOptimizer(theirs, served.state())
-        served.step(rule_of(optimizer, mine), [p.grad for p in mine])
+        served.step(read_rule(rule_of([optimizer], mine), len(mine)), [p.grad for p in mine])
         optimizer.step()
     for one, other in zip(mine, theirs, strict=True):
         assert torch.equal(one, other)
@@ -47,8 +49,8 @@ def test_an_optimizer_that_the_synchronizer_does_not_have_is_refused() -> None:
     class Adam(torch.optim.SGD):
         """Has the name of torch's Adam, but is another class."""
 
-    with pytest.raises(UserError, match="only the optimizers SGD, Adam, AdamW of torch.optim"):
-        rule_of(Adam(parameters(), lr=0.1), parameters())
+    with pytest.raises(UserError, match="only the optimizers SGD, Adam, AdamW, Adagrad, SparseAdam of torch.optim"):
+        rule_of([Adam(parameters(), lr=0.1)], parameters())
 
 
 GOOD = {"lr": 0.1, "momentum": 0.0, "dampening": 0.0, "weight_decay": 0.0, "nesterov": False, "maximize": False}

@@ -14,6 +14,7 @@ from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.presets import DiLoCo, Sync
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors.flat import Layout, pack_state, unpack_state
+from plesio.training.tensors.updates import Update
 
 VALUES = 600_001  # more than a piece
 FACTORS = (0.5, 0.3, 0.2)
@@ -35,7 +36,7 @@ def pushes(text: str, dtype: torch.dtype = torch.float32) -> list[Packet]:
 
 
 def merged(state: OuterState, packets: list[Packet], strategy: Strategy) -> tuple[str, Tensor]:
-    kind, data = state.merge(ORDER, packets, [b""] * 3, strategy)
+    kind, data = state.merge(ORDER, [Update({(0, *packet.shape): packet}) for packet in packets], [b""] * 3, strategy)
     return kind, decode(Packet.from_bytes(data))
 
 
@@ -54,7 +55,7 @@ def test_a_round_is_nesterov_with_the_weighted_mean(text: str) -> None:
         kind, sent = merged(state, packets, strategy)
         assert kind == "params"
         torch.testing.assert_close(state.theta.double(), theta, rtol=1e-5, atol=1e-5)
-        torch.testing.assert_close(state.momentum.double(), moved, rtol=1e-5, atol=1e-5)
+        torch.testing.assert_close(state.outer_optimizer.momentum.double(), moved, rtol=1e-5, atol=1e-5)
         assert torch.equal(sent, state.theta)
 
 
@@ -72,17 +73,9 @@ def test_a_model_of_another_dtype_is_summed_in_no_fewer_bits_than_float32(dtype:
 def test_where_nothing_is_lost_on_the_way_down_the_model_is_held_once() -> None:
     state = outer_of("none")
     merged(state, pushes("int8"), DiLoCo(every=4))
-    held = {each.data_ptr() for each in (state.theta, state.shadow, state.momentum, state._mean) if each.numel()}
+    held = {each.data_ptr() for each in (state.theta, state.shadow, state.outer_optimizer.momentum)}
     assert len(held) == 2, "parameters, which are the shadow, and momentum"
     assert torch.equal(unpack_state(state.dense())[1], state.theta)
-
-
-def test_the_mean_of_gradients_is_let_go_when_local_steps_begin() -> None:
-    state = outer_of("none")
-    merged(state, pushes("int8"), Sync())
-    assert state._mean.numel() == VALUES
-    merged(state, pushes("int8"), DiLoCo(every=4))
-    assert not state._mean.numel()
 
 
 def test_a_shadow_of_what_was_lost_on_the_way_down_is_what_learners_have() -> None:
@@ -114,7 +107,7 @@ def test_learners_keep_up_with_the_server_s_model(downlink: str) -> None:
     learner = torch.zeros(3000)
     for _ in range(60):
         state.theta += torch.randn(3000, generator=draw)
-        kind, data = state._encode_change()
+        kind, data = state._encode_change([(0, 3000)], {})
         assert kind == "delta"
         accumulate(Packet.from_bytes(data), learner, 1.0)
         assert torch.equal(learner, state.shadow)

@@ -16,7 +16,6 @@ import pytest
 import torch
 
 from plesio import codecs
-from plesio.codecs import Packet
 from plesio.core.refusals import MAX_KINDS, OTHERS, REASON_LENGTH, WHO_LENGTH, WINDOW_S, Refusals
 from plesio.core.shared_facts import Fact
 from plesio.errors import CodecError, WireError
@@ -45,6 +44,7 @@ from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout, pack_state
 from plesio.training.tensors.models import tensors_of
+from plesio.training.tensors.updates import Update
 from plesio.wire.resumable import MessagePart
 
 SPEC = RunSpec(run="r", learners=1, schedule=Schedule.of(Strategy(name="decoupled", every=8)))
@@ -238,7 +238,7 @@ def test_a_push_that_is_not_finite_is_refused(codec: str, bad: float) -> None:
     values = torch.zeros(3)
     chosen = codecs.parse(codec)
     good, _ = chosen.encode(values, None)
-    assert isinstance(outer.check(good.to_bytes(), b"", b"", "local"), Packet)
+    assert isinstance(outer.check(good.to_bytes(), b"", b"", "local"), Update)
     values[1] = bad
     packet, _ = chosen.encode(values, None)
     with pytest.raises(CodecError, match="NaN or Inf"):
@@ -309,8 +309,8 @@ def test_a_client_may_report_short_refusals_and_a_slot_none() -> None:
             poolmessages.decode("to", poolmessages.encode(long))
 
 
-def packet_of(value: float, codec: str = "none") -> Packet:
-    return codecs.parse(codec).encode(torch.tensor([0.0, value, 0.0]), None)[0]
+def packet_of(value: float, codec: str = "none") -> Update:
+    return Update({(0, 3): codecs.parse(codec).encode(torch.tensor([0.0, value, 0.0]), None)[0]})
 
 
 @pytest.mark.parametrize("codec", ["none", "int8"])

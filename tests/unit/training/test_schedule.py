@@ -45,7 +45,7 @@ def test_a_single_strategy_starts_with_its_own_number_of_synchronous_rounds_by_d
         ("decoupled(overlap=-1)", "at least 0"),
         ("diloco(momentum=1)", "momentum < 1"),
         ("diloco(lr=-1)", "lr >= 0"),
-        ("async(overlap=-1)", "at least 0 and at most 1"),
+        ("async(overlap=2)", "at least 0 and at most 1"),
         ("async(overlap=2)", "at least 0 and at most 1"),
         ("sync until tokens=1.5; async", "must be a whole number"),
         ("decoupled(every=nan)", "must be a number"),

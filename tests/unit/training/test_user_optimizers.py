@@ -19,6 +19,7 @@ from plesio.training.learner.replica import Replica
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.tensors.flat import unpack_state
 from plesio.training.tensors.optimizers import merge_steps
+from plesio.training.tensors.updates import Values
 
 LEARNERS, STEPS, JOINS_AT = 2, 8, 5
 Iterate = Callable[[nn.Module, Any, Tensor, Tensor, int], None]
@@ -225,10 +226,10 @@ def train(make: Callable[[Any], Any], iterate: Iterate, device: str = "cpu") -> 
             made = learner.optimizers if len(learner.optimizers) > 1 else learner.optimizers[0]
             iterate(learner.model, made, x[count, number], y[count, number], count)
         pushes = [learner.replica.take_gradient() for learner in learners]
-        mean = sum(gradient for gradient, _ in pushes) / LEARNERS
+        mean = sum(gradient.flat for gradient, _ in pushes) / LEARNERS
         for learner in learners:
             learner.replica.advance(
-                "gradient", mean.clone(), b"", merge_steps([step for _, step in pushes], [1.0] * LEARNERS)
+                "gradient", Values.whole(mean.clone()), b"", merge_steps([step for _, step in pushes], [1.0] * LEARNERS)
             )
     return learners, alone
 
@@ -381,7 +382,7 @@ def test_a_learner_can_get_the_step_of_an_optimizer_before_its_script_has_made_i
         second_phase(learner.model, None, x, y, 4)
         gradient, step = learner.replica.take_gradient()
         for each in (learner, *others):
-            each.replica.advance("gradient", gradient.clone(), b"", step)
+            each.replica.advance("gradient", Values.whole(gradient.flat.clone()), b"", step)
     for name, value in first.model.state_dict().items():
         assert torch.equal(value, second.model.state_dict()[name])
 

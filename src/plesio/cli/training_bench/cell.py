@@ -36,6 +36,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     limit_s: float
     kill_s: float | None = None
     slower: float = 1.0
+    round_trip_s: float = 0.0
     task: str = "text"
     seed: int = 0
 
@@ -69,7 +70,7 @@ class Cell(msgspec.Struct, frozen=True, kw_only=True):
 
 def run_cell(method: TrainingMethod, mbps: float, conditions: Conditions, folder: Path) -> Cell:
     """Simulate the machines, train, and return the results. `mbps`: the rate of each machine's link; 0: no limit."""
-    with network(mbps / conditions.slower, conditions.learners) as machines:
+    with network(mbps / conditions.slower, conditions.learners, conditions.round_trip_s) as machines:
         sent = sum(machines.sent_bytes("b")) if machines else 0
         training = Training(method, machines, conditions, folder)
         try:
@@ -90,12 +91,12 @@ def run_cell(method: TrainingMethod, mbps: float, conditions: Conditions, folder
 
 
 @contextlib.contextmanager
-def network(mbps: float, learners: int) -> Iterator[Machines | None]:
+def network(mbps: float, learners: int, round_trip_s: float = 0.0) -> Iterator[Machines | None]:
     """Simulate a machine for each learner. Without a limit, all learners run directly on this computer; yield None."""
     if not mbps:
         yield None
         return
-    machines = Machines(string.ascii_lowercase[:learners])
+    machines = Machines(string.ascii_lowercase[:learners], round_trip_s)
     try:
         machines.build()
         for letter in machines.names:

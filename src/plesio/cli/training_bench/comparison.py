@@ -59,9 +59,9 @@ def compare(
     planned = cells_of(parse_methods(methods), read_rates(mbps)) * rounds
     if any(rate for _, rate in planned):
         restart_with_permission()
-    if conditions.kill_s is not None and not all(rate for _, rate in planned):
+    if (conditions.kill_s is not None or conditions.round_trip_s) and not all(rate for _, rate in planned):
         raise UserError(
-            "--kill-s kills a simulated machine, and only links with a limit have such machines; set --mbps above 0"
+            "--kill-s and --round-trip-ms need simulated machines, which only links with a limit have; set --mbps above 0"
         )
     torch.set_num_threads(1)  # measuring the checkpoints must leave cores for the learners
     size = sum(parameter.numel() for parameter in WORKLOADS[conditions.task].model().parameters())
@@ -103,6 +103,7 @@ def describe(conditions: Conditions, size: int, model_size: int | None) -> str:
     return (
         f"{conditions.learners} learners train {WORKLOADS[conditions.task].what} with {size / 1e6:.2f}M parameters{scaled}; "
         f"a step takes at least {conditions.step_s:g} s; links have a burst of {BURST} and a queue of {QUEUE}"
+        + (f"; a round trip takes {conditions.round_trip_s * 1e3:g} ms" if conditions.round_trip_s else "")
     )
 
 

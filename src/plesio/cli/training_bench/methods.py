@@ -10,6 +10,7 @@ import shlex
 
 import msgspec
 
+from plesio.cli.options import read_every
 from plesio.codecs import parse as parse_codec
 from plesio.errors import UserError
 from plesio.training.strategies.text import parse as parse_schedule
@@ -63,9 +64,9 @@ def _check(strategy: str, options: dict[str, str]) -> None:
     """Raise UserError now if `plesio run` would refuse these options."""
     if unknown := [name for name in options if name not in OPTIONS]:
         raise UserError(f"--strategies: {unknown[0]} cannot be compared; possible are {', '.join(OPTIONS)}")
-    numbers = {name: options[name] for name in OPTIONS[1:] if name in options}
-    if wrong := [f"{name} {value}" for name, value in numbers.items() if not value.isdigit()]:
-        raise UserError(f"--strategies: {wrong[0]!r} needs a whole number")
-    every, start_rounds = (int(numbers[name]) if name in numbers else None for name in OPTIONS[1:])
+    rounds = options.get("--start-rounds")
+    if rounds is not None and not rounds.isdigit():
+        raise UserError(f"--strategies: '--start-rounds {rounds}' needs a whole number")
+    every, start_rounds = read_every(options.get("--every")), None if rounds is None else int(rounds)
     parse_schedule("decoupled" if strategy == DEFAULT else strategy, every, start_rounds)
     parse_codec(options.get("--codec", "none"))

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 
+from plesio.training.strategies.schedule import Schedule
+
 STATE_STEPS = 40  # a whole model is as large as the changes of this many training steps
-Step = tuple[tuple[int, int], int]  # (id of a unit, number of the training step in this unit)
+Step = tuple[tuple[int, int], int]  # (id of a unit, number of the training step in this unit * cells + cell)
+
+
+def cells_of(schedule: Schedule) -> int:
+    """Return into how many cells a simulated model is divided. Each fragment consists of whole cells."""
+    return math.lcm(*(phase.strategy.fragments for phase in schedule.phases))
 
 
 class Content:

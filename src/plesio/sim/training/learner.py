@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from plesio.records import Contribution, Dataset, Version
+from plesio.records import Contribution, Dataset, Fragment, Version
 from plesio.sim.network import Network, SimConnection
-from plesio.sim.training.content import Content, Step
+from plesio.sim.training.content import Content, Step, cells_of
 from plesio.sim.world import Process, World
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
@@ -59,6 +59,11 @@ class SimLearner(Process):
         self.leave_request: s.Leave | None = None
         self.released: Callable[[], None] = lambda: None  # called when the coordinator lets this learner leave
         self.leave: Callable[[], None] = self.ask_to_leave
+
+    @property
+    def cells(self) -> int:
+        assert self.arrivals.spec is not None
+        return cells_of(self.arrivals.spec.schedule)
 
     def create(self, model: Content) -> None:
         """Begin with this model, as if the learner's script had created it."""
@@ -146,13 +151,11 @@ class SimLearner(Process):
         if strategy.sends == "gradient":
             if self.push_log.unsent.steps:
                 self._push(False, self.push_log.base)
-            if len(self.push_log.in_flight) > strategy.overlap:
-                return
-        elif self.push_log.is_due(strategy):
+        elif not self.push_log.must_wait(strategy) and self.arrivals.is_due(self.step_s):
             if self.push_log.is_full():
                 return
             self._push(False, self.push_log.base)
-        elif strategy.overlap == 0 and self.push_log.in_flight:
+        if self.push_log.must_wait(strategy):
             return
         count, least = self._units_wanted()
         if len(self.units) <= least and self.asked is None:
@@ -164,7 +167,7 @@ class SimLearner(Process):
             self.stepping = self.step_count
             time_s = self.step_s * self.world.rng.uniform(0.8, 1.2)
             self.later(time_s, self._stepped, self.stepping, self.units[0], self.push_log.base)
-        elif self.nothing_left and self.push_log.unsent.steps:
+        elif self.nothing_left and self.push_log.has_work:
             self._push(True, self.push_log.base)
 
     def _stepped(self, count: int, unit: UnitId, base: Version) -> None:
@@ -176,7 +179,7 @@ class SimLearner(Process):
         done.add(step)
         ends = len(done) == self.steps_per_unit
         self.push_log.add_step(1, (unit,), ends, self._train(unit, step))
-        self.unsent.append((unit, step))
+        self.unsent += [(unit, step * self.cells + cell) for cell in range(self.cells)]
         if ends:
             self.units.popleft()
             del self.done_steps[unit]
@@ -185,10 +188,12 @@ class SimLearner(Process):
         self._advance()
 
     def _push(self, last: bool, base: Version) -> None:
-        push = self.push_log.make_push("none", self.step_s, last)
+        fragment = self.push_log.next_fragment(self.arrivals.strategy().fragments, last)
+        push = self.push_log.make_push(self.arrivals.codec(), self.step_s, last, fragment=fragment)
         push = msgspec.structs.replace(push, bases=(base,))
-        self.pushes[push.seq] = (push, self._pack(tuple(self.unsent)))
-        self.unsent = []
+        steps = tuple(x for x in self.unsent if fragment.index in (None, x[1] % self.cells * fragment.of // self.cells))
+        self.pushes[push.seq] = (push, self._pack(steps, push.codec, fragment))
+        self.unsent = sorted(set(self.unsent).difference(steps))
         self._send_bulk(m.Push(push), self.pushes[push.seq][1])
 
     def _units_wanted(self) -> tuple[int, int]:
@@ -199,7 +204,7 @@ class SimLearner(Process):
         """Compute a training step, and return its loss. Here, there is nothing to compute."""
         return None
 
-    def _pack(self, steps: tuple[Step, ...]) -> tuple[Step, ...]:
+    def _pack(self, steps: tuple[Step, ...], codec: str, fragment: Fragment) -> tuple[Step, ...]:
         """Return the data of a push with these steps."""
         return steps
 

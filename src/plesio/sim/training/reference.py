@@ -3,6 +3,7 @@
 It checks these invariants. I1: a unit of data is applied at most once, and never leased again afterwards. I2: each
 committed version belongs to the newest lineage (each rollback begins a new one), and has a higher number than all
 versions committed earlier. I4: a gradient is merged only into the version after the one for which it was computed.
+With the barrier Bounded, no learner is further ahead of another one than the bound allows.
 
 In the end, each unit is either applied (the model learned all of it) or partial (the model learned a part).
 """
@@ -17,9 +18,10 @@ import msgspec
 
 from plesio.core.shared_facts import Fact
 from plesio.records import Contribution, Dataset, Span, Version
-from plesio.sim.training.content import Content
+from plesio.sim.training.content import Content, cells_of
 from plesio.training.core import facts as f
 from plesio.training.core.state import DurableRun, apply
+from plesio.training.strategies.barrier import Bounded
 from plesio.training.strategies.schedule import Schedule, Timeline
 
 UnitId = tuple[int, int]
@@ -37,7 +39,8 @@ class RunReference:
 
     def __init__(self, schedule: Schedule, steps: int) -> None:
         self.schedule = schedule
-        self.steps = steps
+        self.steps = steps * cells_of(schedule)
+        self.clocks: dict[str, int] = {}
         self.shadow = DurableRun()
         self.facts = 0
         self.holder: dict[UnitId, tuple[str, int]] = {}  # unit -> the (learner, generation) that leased it last
@@ -184,6 +187,15 @@ class RunReference:
                 assert push.base == Version(self.lineage, number - 1), f"I4: {key} on {push.base} in round {number}"
             assert timeline.at(push.base.number + 1).kind == kind, f"I4: {key} was made for another kind of round"
         self.rounds[number] = fact.pushes
+        barrier = Timeline(self.schedule, fact.ends).at(number).barrier
+        if isinstance(barrier, Bounded):
+            slowest = min(self.clocks.values(), default=0)
+            pushed = Counter(name for name, generation, _ in fact.pushes if generation == self.generation[name])
+            counted = {name: self.clocks.get(name, slowest) + pushed[name] for name in fact.clocks}
+            assert counted == fact.clocks and counted.keys() <= self.live, f"I4: the clocks are {counted}, not as in {fact}"
+            gap = max(counted.values(), default=0) - min(counted.values(), default=0)
+            assert gap <= barrier.s, f"I4: the merged steps {counted} differ by more than {barrier.s}"
+        self.clocks = fact.clocks
 
     def _merged(self, fact: f.VersionMerged) -> None:
         assert fact.version.lineage == self.lineage and fact.version.number == self.newest + 1 in self.rounds
@@ -227,7 +239,7 @@ class RunReference:
             assert name in self.live and generation == self.generation[name]
         self._return(back)
         self.accepted = {k: c for k, c in self.accepted.items() if k in self.merged_ever}
-        self.rounds.clear()
+        self.rounds, self.clocks = {}, {}
         self.newest, self.lineage = self.committed_number, fact.lineage
 
     def _went_back(self, fact: f.WentBack) -> None:

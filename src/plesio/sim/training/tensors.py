@@ -1,7 +1,7 @@
 """Simulated training runs with real models: learners and the synchronizer use their real tensors, codecs included.
 
 Messages still contain the lists of steps by which `RunReference` checks the run. The tensors' bytes travel with them.
-A step is computed when it ends, so a version that arrives during a step is applied before this computation.
+A step is computed when it ends. As in a real learner, a version that arrives during a step waits until then.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from plesio import codecs
-from plesio.codecs import Packet
-from plesio.records import Version
+from plesio.records import Fragment, Version
+from plesio.sim.network import SimConnection
 from plesio.sim.training.cluster import Cluster
 from plesio.sim.training.content import Content, Packed, Step
 from plesio.sim.training.learner import SimLearner
@@ -27,13 +26,14 @@ from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.arrivals import Advance, LoadVersion
 from plesio.training.core.units import UnitId
-from plesio.training.learner.feedback import Encoder
+from plesio.training.learner.feedback import UpdateEncoder
 from plesio.training.learner.loop import units_ahead
 from plesio.training.learner.replica import Replica
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors.flat import unpack_state
 from plesio.training.tensors.optimizers import merge_steps
+from plesio.training.tensors.updates import Update
 
 FROZEN = "frozen"  # the name under which the simulated disk keeps frozen parameters
 
@@ -59,8 +59,22 @@ class TensorLearner(SimLearner):
         super().__init__(*args)
         self.script = script
         self.replica = Replica(*script.make(), script.held_out)
-        self.encoder: Encoder | None = None
+        self.encoder: UpdateEncoder | None = None
         self._codec = ("", False)  # the codec's text, and whether it encodes deltas
+        self._waiting: list[tuple[SimConnection, Any, Any]] = []  # versions that have arrived during the running step
+
+    def receive(self, connection: SimConnection, message: Any, payload: Any) -> None:
+        if isinstance(message, m.VersionMade) and (self.stepping or self._waiting):
+            self._waiting.append((connection, message, payload))
+        else:
+            super().receive(connection, message, payload)
+
+    def _advance(self) -> None:
+        while self._waiting and not self.stepping:
+            connection, made, payload = self._waiting.pop(0)
+            if connection is self.bulk:
+                self._version(made, payload)
+        super()._advance()
 
     def _units_wanted(self) -> tuple[int, int]:
         ahead = units_ahead(self.arrivals.strategy(), self.steps_per_unit)
@@ -69,16 +83,16 @@ class TensorLearner(SimLearner):
     def _train(self, unit: UnitId, step: int) -> float | None:
         return self.script.train(self.replica.models, self.replica.optimizers.optimizers, unit)
 
-    def _pack(self, steps: tuple[Step, ...]) -> Packed:
+    def _pack(self, steps: tuple[Step, ...], codec: str, fragment: Fragment) -> Packed:
         assert self.encoder is not None
         rule = b""
         if self.replica.kind == "local":
-            value = self.replica.take_delta()
+            value = self.replica.take_delta(fragment)
         else:
             value, rule = self.replica.take_gradient()
-        packet, residual = self.encoder.encode(value)
-        self.replica.add_residual(residual)
-        return Packed.of(steps, packet.to_bytes(), self.replica.changed_buffers(), rule)
+        update, residual = self.encoder.encode(value, None, codec)
+        self.replica.add_residuals([] if residual is None else [residual])
+        return Packed.of(steps, update.to_bytes(), self.replica.changed_buffers(), rule)
 
     def _state(self) -> Content:
         return self.content.with_data(self.replica.copy_state()())
@@ -90,7 +104,7 @@ class TensorLearner(SimLearner):
         super()._rejoin()
 
     def _advance_to(self, made: m.VersionMade, payload: Any, order: Advance) -> None:
-        value = codecs.decode(Packet.from_bytes(payload.data))
+        value = Update.from_bytes(payload.data).decode(self.replica.layout)
         self.replica.advance(made.kind, value, made.buffers, made.step, self._in_flight())
         if made.evaluator == self.name:
             self._evaluate(made.version)
@@ -130,12 +144,13 @@ class TensorLearner(SimLearner):
     def _enter_round(self) -> None:
         """Prepare the replica and the codec for the next round."""
         assert self.arrivals.spec is not None
-        kind = self.arrivals.strategy().kind
+        kind = (strategy := self.arrivals.strategy()).kind
+        self.replica.mix, self.replica.pull = strategy.mix, self.arrivals.pull()
         if self.replica.set_kind(kind) and self.encoder is not None:
             self.encoder.reset()
         codec = self.arrivals.spec.uplink_of(kind), kind == "local"
         if codec != self._codec:
-            self._codec, self.encoder = codec, Encoder(*codec, self.replica.layout)
+            self._codec, self.encoder = codec, UpdateEncoder(*codec, self.replica.layout)
 
 
 class TensorSynchronizer(SimSynchronizer):
@@ -155,9 +170,9 @@ class TensorSynchronizer(SimSynchronizer):
     def _merge_data(self, order: e.CloseRound, pushes: list[Any]) -> tuple[str, Any, bytes, bytes]:
         assert self.outer is not None
         strategy = self.versions.strategy_of(order.version.number)
-        packets = [self.outer.check(push.data, push.buffers, push.rule, strategy.kind) for push in pushes]
+        updates = [self.outer.check(x.data, x.buffers, x.rule, strategy.kind, self.versions.cuts) for x in pushes]
         rules = [push.rule for push in pushes]
-        kind, data = self.outer.merge(order, packets, rules, strategy)
+        kind, data = self.outer.merge(order, updates, rules, strategy)
         buffers = self.outer.merge_buffers(order.factors, [push.buffers for push in pushes])
         steps = Packed.of((step for push in pushes for step in push), data)
         if strategy.kind == "replicated":

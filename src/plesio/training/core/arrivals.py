@@ -12,6 +12,7 @@ import msgspec
 
 from plesio.records import Version
 from plesio.training.core import effects as e
+from plesio.training.core import link_settings
 from plesio.training.core.push_log import PushLog
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.units import UnitId
@@ -81,13 +82,39 @@ class Arrivals(msgspec.Struct):
     spec: RunSpec | None = None
     lineage: int = 0
     ends: tuple[int, ...] = ()  # number of the last version in each finished phase; see Timeline
-    steps: int = 0  # how many optimizer steps of all learners the base contains
+    live: int = 0  # this field and the next one: see RoundClosed
+    fastest_s: float = 0.0
     holds_final: bool = False  # the base is the run's last version, as far as the learner knows
     run_over: bool = False
     last_gradient: int = 0  # pushes up to this number contain gradients; later pushes can contain deltas
     roll_back: e.RollBack | None = None  # an announced roll-back whose state file has not arrived yet
     stashed: Stashed = []  # versions that follow a roll-back, but arrived before its announcement
     created: str = ""  # digest of the state that the script has created; '' once the learner has loaded a version
+
+    @property
+    def steps(self) -> int:
+        """How many optimizer steps of all learners the base contains."""
+        return self.push_log.seen
+
+    def pull(self) -> float:
+        """Return `Strategy.pull` for the next push."""
+        assert self.spec is not None
+        return self.strategy().pull(self.live or self.spec.learners)
+
+    def is_due(self, step_s: float, cost_steps: float = 0.0) -> bool:
+        """Return whether a delta is due. `step_s`: how long this learner's steps take. See `PushLog.is_due`."""
+        speed = min(1.0, self.fastest_s / step_s) if self.fastest_s and step_s else 1.0
+        return self.push_log.is_due(self.strategy(), cost_steps, speed)
+
+    def codec(self) -> str:
+        """Return the codec for the next push."""
+        assert self.spec is not None
+        strategy, log = self.strategy(), self.push_log
+        if not self.spec.moves_codec or strategy.kind != "local":
+            return self.spec.uplink_of(strategy.kind)
+        if log.exchange is None:
+            return self.spec.uplink
+        return link_settings.next_codec(log.exchange[0], log.exchange[1] * strategy.fragments)
 
     def strategy(self) -> Strategy:
         """Return the strategy of the round that follows the learner's base version."""
@@ -164,7 +191,8 @@ class Arrivals(msgspec.Struct):
         if kind != "local":
             self.last_gradient = self.push_log.seq
         acked = self.push_log.advance(version, self._merged_seq(made))
-        self.ends, self.steps, self.holds_final = made.ends, made.steps, self.holds_final or made.final
+        self.ends, self.push_log.seen, self.holds_final = made.ends, made.steps, self.holds_final or made.final
+        self.live, self.fastest_s = made.live, made.fastest_s
         rejoin = timeline.reloads_at(version.number) and not self.holds_final
         return Advance(acked, made.donor == self.push_log.name and not rejoin, rejoin)
 
@@ -198,7 +226,7 @@ class Arrivals(msgspec.Struct):
         unseen = [q for q in self.push_log.in_flight if q > roll_back.committed_seq and q not in roll_back.voided]
         late = [q for q in unseen if q <= self.last_gradient]
         lost = not keep_work and (unseen or self.push_log.unsent.steps)
-        if self.push_log.has_split_unit(roll_back.voided) or late or lost:
+        if self.push_log.has_split_unit(roll_back.voided) or self.push_log.has_fragments or late or lost:
             return RejoinRun("work under way was lost with the synchronizer")
         returned, dropped = self.push_log.roll_back(made.version, roll_back.voided, keep_work, roll_back.committed_seq)
         self.roll_back = None
@@ -206,7 +234,7 @@ class Arrivals(msgspec.Struct):
 
     def _load(self, made: VersionMade, action: LoadVersion) -> LoadVersion:
         self.push_log.base, self.lineage = made.version, made.version.lineage
-        self.ends, self.steps = made.ends, made.steps
+        self.ends, self.push_log.seen = made.ends, made.steps
         self.holds_final = False
         self.created = ""
         return action

@@ -161,6 +161,10 @@ class CloseRound(Effect, frozen=True):
     steps: int = 0
     averaging: bool = False
     chance: float = 0.0
+    seen: tuple[int, ...] = ()
+    live: int = 0
+    fastest_s: float = 0.0
+    codec: str = ""
 
 
 class TakeSnapshot(Effect, frozen=True):

@@ -82,7 +82,7 @@ class RoundClosed(Fact, frozen=True):
     strategy: str
     pushes: tuple[tuple[str, int, int], ...]  # (learner, generation, number) of each push in the round
     factors: tuple[float, ...]  # one for each push: its weight in the merge; see merge.py and `rounds._share_of_round`
-    contributors: int  # how many learners pushed in this round; with merge rule 'each': in the last few rounds
+    contributors: int  # how many learners pushed in this round; with Free and Bounded: in the last few rounds
     live: int  # number of live learners
     tokens: int
     final: bool  # the run is over after this version
@@ -92,6 +92,10 @@ class RoundClosed(Fact, frozen=True):
     ends: tuple[int, ...] = ()  # number of the last version in each finished phase; see Timeline
     averaging: bool = False  # whether plain averaging replaces the strategy's outer optimizer in this round
     chance: float = 0.0  # for the adaptive outer step; see `start.chance_cosine`
+    seen: tuple[int, ...] = ()  # for a parameter server: how many steps the base of each push contains
+    clocks: dict[str, int] = {}  # with the barrier Bounded: learner that takes part -> number of its merged pushes
+    fastest_s: float = 0.0  # how long a step of the fastest learner takes; 0: unknown
+    codec: str = ""  # the codec of this version, if it is not the run's usual one
 
 
 class VersionMerged(Fact, frozen=True):

@@ -100,7 +100,7 @@ def units_after_roll_back(state: DurableRun) -> tuple[tuple[Span, ...], tuple[Sp
     """
     back = [unit.id for unit in state.unit_table.in_state(TaskState.MERGED)]
     again: list[UnitId] = []
-    deltas = state.strategy_after_roll_back.sends == "delta"
+    deltas = state.strategy_after_roll_back.kind == "local"
     for unit in state.unit_table.in_state(TaskState.HELD):
         member = state.members[unit.owner]
         alive = member.live and member.generation == unit.generation
@@ -140,7 +140,7 @@ def malformed(push: Contribution) -> str:
         return "it has no valid base version"
     if push.seq < 1:
         return "its number is not positive"
-    if not all(0 <= count < MAX_COUNT for count in (push.tokens, push.steps, push.weight)):
+    if not all(0 <= count < MAX_COUNT for count in (push.tokens, push.steps, push.weight, push.seen)):
         return "its count of tokens or steps is out of range"
     if not (math.isfinite(push.step_s) and push.step_s >= 0.0):
         return "its time per step must be a finite number of seconds, at least 0"

@@ -4,6 +4,7 @@ synchronous rounds at the start. Pure."""
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 import msgspec
 
@@ -42,3 +43,19 @@ def choose(
         start_rounds = START_ROUNDS if exchange_s <= step_s else 0
         found.append(LinkSettings(codec, every, start_rounds, exchange_s, START_ROUNDS * exchange_s))
     return next((settings for settings in found if settings.every <= USUAL_EVERY), found[-1])
+
+
+def next_codec(codec: str, exchange_steps: int) -> str:
+    """Return the codec for a learner's next pushes. `exchange_steps`: how many steps an exchange took with `codec`.
+
+    The more exact codec needs twice the time. A margin keeps the codec from changing back and forth.
+    """
+    exact, small = BITS
+    if exchange_steps > USUAL_EVERY / 2:
+        return small
+    return exact if exchange_steps <= USUAL_EVERY / 6 else codec
+
+
+def codec_of_version(pushed: Iterable[str]) -> str:
+    """Return the codec for a version whose pushes had these codecs. It must fit the slowest link."""
+    return min((codec for codec in pushed if codec in BITS), key=BITS.__getitem__, default="")

@@ -29,7 +29,7 @@ def bounded(tx: RunTransaction, push: Contribution) -> Contribution:
     others = [found for other, found in largest.items() if other != name and durable.members[other].seq >= KNOWN_PUSHES]
     usual_tokens, usual_steps = (max(counts) for counts in zip((unit_size, 1), *others, strict=True))
     if others:
-        factor = PUSH_FACTOR if durable.timeline.at(push.base.number + 1).sends == "delta" else STEP_FACTOR
+        factor = PUSH_FACTOR if durable.timeline.at(push.base.number + 1).kind == "local" else STEP_FACTOR
         in_step, most_steps = min(in_step, STEP_FACTOR * usual_tokens), factor * usual_steps
         in_push = most_steps * usual_tokens
     tokens = int(max(push.tokens, push.weight)) // max(1, push.steps)  # number of tokens in one step

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from plesio.records import Contribution, Version
+from plesio.records import WHOLE, Contribution, Fragment, Version
 from plesio.training.core.units import UnitId, to_spans
 from plesio.training.strategies.base import MAX_IN_FLIGHT, Strategy
 
@@ -15,6 +15,7 @@ PATIENCE = 4
 # mostly correct the change that the new version made to the learner's model.
 SETTLING_STEPS = 6
 COST_SHARE = 0.05  # a self-paced learner pushes so rarely that exchanges take at most this share of its time
+OVERDUE = 2  # a learner pushes each fragment at least once in about this many times `fragments` pushes
 MOST_STEPS = 128  # COST_SHARE never requires more than this number of steps between two pushes
 
 
@@ -30,6 +31,8 @@ class UnsentWork(msgspec.Struct):
     begun: set[UnitId] = set()
     loss_sum: float = 0.0
     losses: int = 0
+    codec: str = ""  # this field and the next one are set when the work is pushed
+    fragmented: bool = False  # whether the push contains a fragment of the model, or completes earlier fragments
 
     @property
     def loss(self) -> float | None:
@@ -46,6 +49,13 @@ class UnsentWork(msgspec.Struct):
         self.losses += other.losses
 
 
+class OwedWork(msgspec.Struct):
+    """The units that were finished before a push of a fragment, and the fragments that were not pushed since."""
+
+    units: set[UnitId]
+    fragments: set[int]
+
+
 class PushLog(msgspec.Struct):
     """What a learner has trained and pushed in one generation. The training loop and `Arrivals` change it, on one thread."""
 
@@ -58,6 +68,10 @@ class PushLog(msgspec.Struct):
     in_flight: dict[int, UnsentWork] = {}  # push number -> its work, for pushes that are sent but not merged yet
     partly_pushed: dict[UnitId, list[int]] = {}  # unit -> numbers of the pushes sent while it was unfinished
     merged_at: int = 0  # `unsent.steps` when the version with the learner's newest push arrived
+    seen: int = 0  # how many optimizer steps of all learners the base contains
+    owed: list[OwedWork] = []  # oldest first. A unit ends for the run only when all fragments contain its steps.
+    cut: int = 1  # the number of fragments to which `owed` refers
+    exchange: tuple[str, int] | None = None  # the codec of the last merged push, and the steps taken until its version came
 
     def add_step(
         self, tokens: int, units: Iterable[UnitId] = (), ends: bool = False, loss: float | None = None
@@ -82,26 +96,73 @@ class PushLog(msgspec.Struct):
         self.unsent.begun.discard(unit)
         self.unsent.ended.add(unit)
 
-    def is_due(self, strategy: Strategy, cost_steps: float = 0.0) -> bool:
-        """Return whether a push is due: after `strategy.every` steps. If `every` is over 1, also await the unit's end.
+    def is_due(self, strategy: Strategy, cost_steps: float = 0.0, speed: float = 1.0) -> bool:
+        """Return whether a push is due: after `every / fragments` steps. If `every` is over 1, also await the unit's end.
 
         With a self-paced strategy, the former push must have been merged SETTLING_STEPS steps ago, too. If the merge takes
         PATIENCE times as many steps as the former push contains, send the next push anyway, so that a kill loses less work.
-        `cost_steps`: how long an exchange interrupts the learner's loop, in steps.
+        `cost_steps`: how long an exchange interrupts the learner's loop, in steps. `speed`: relative to the fastest learner.
         """
-        if self.unsent.steps < strategy.every or (self.unsent.begun and strategy.every > 1):
+        steps = max(1, int(strategy.every // strategy.fragments * (speed if strategy.dynamic else 1)))
+        if self.unsent.steps < steps or (self.unsent.begun and strategy.every > 1):
             return False
         if not strategy.self_paced:
             return True
         former = max((work.steps for work in self.in_flight.values()), default=0)
-        for_link = PATIENCE * former or self.merged_at + SETTLING_STEPS
-        return self.unsent.steps >= max(for_link, min(MOST_STEPS, cost_steps / COST_SHARE))
+        for_link = PATIENCE * former or self.merged_at + SETTLING_STEPS // strategy.fragments
+        return self.unsent.steps >= max(for_link, min(MOST_STEPS / strategy.fragments, cost_steps / COST_SHARE))
 
     def is_full(self) -> bool:
         """Return whether the learner must not push again until one of its pushes is merged."""
         return len(self.in_flight) >= MAX_IN_FLIGHT
 
-    def make_push(self, codec: str, step_s: float, last: bool, weight: float = 0.0) -> Contribution:
+    def must_wait(self, strategy: Strategy) -> bool:
+        """Return whether the learner must take no step until one of its pushes is merged; see Strategy.overlap."""
+        if not self.in_flight or strategy.overlap is None:
+            return False
+        if strategy.sends == "gradient":
+            return len(self.in_flight) > strategy.overlap
+        return self._steps_since(min(self.in_flight)) >= strategy.overlap
+
+    def _steps_since(self, seq: int) -> int:
+        return self.unsent.steps + sum(work.steps for later, work in self.in_flight.items() if later > seq)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether some steps are not pushed yet, or only in some fragments."""
+        return bool(self.unsent.steps or self.owed)
+
+    @property
+    def has_fragments(self) -> bool:
+        """Whether some steps are merged only in some fragments."""
+        return bool(self.owed) or any(work.fragmented for work in self.in_flight.values())
+
+    def next_fragment(self, fragments: int, whole: bool) -> Fragment:
+        """Choose the fragment for the next push. `whole`: whether the push must contain all unsent work.
+
+        All learners prefer the fragment of the next round, so that versions stay small. A slow learner misses rounds, so
+        it must catch up on a fragment that it has skipped for too long.
+        """
+        assert self.base is not None
+        if whole or fragments == 1 or (self.owed and self.cut != fragments):
+            return Fragment(None, fragments)
+        if len(self.owed) >= OVERDUE * fragments:
+            return Fragment(min(self.owed[0].fragments), fragments)
+        return Fragment((self.base.number + len(self.in_flight)) % fragments, fragments)
+
+    def _defer_ends(self, work: UnsentWork, fragment: Fragment) -> None:
+        """Let a push end only the units that it completes in all fragments, and name the others as begun."""
+        work.fragmented = fragment.index is not None or bool(self.owed)
+        owed, self.owed, self.cut = [*self.owed, OwedWork(work.ended, set(range(fragment.of)))], [], fragment.of
+        work.ended = set()
+        for entry in owed:
+            entry.fragments = set() if fragment.index is None else entry.fragments - {fragment.index}
+            (work.begun if entry.fragments else work.ended).update(entry.units)
+            self.owed += [entry] if entry.fragments else []
+
+    def make_push(
+        self, codec: str, step_s: float, last: bool, weight: float = 0.0, fragment: Fragment = WHOLE
+    ) -> Contribution:
         """Return the description of a push with all unsent work. `last`: whether the learner has no more units for now.
 
         `weight`: see Contribution.
@@ -109,14 +170,15 @@ class PushLog(msgspec.Struct):
         assert self.base is not None
         self.seq += 1
         work, self.unsent, self.merged_at = self.unsent, UnsentWork(), 0
-        self.in_flight[self.seq] = work
+        self.in_flight[self.seq], work.codec = work, codec
+        self._defer_ends(work, fragment)
         continued = to_spans((work.ended | work.begun) & self.partly_pushed.keys())
         for unit in work.begun:
             self.partly_pushed.setdefault(unit, []).append(self.seq)
         return Contribution(
             self.run, self.name, self.generation, self.seq, (self.base,), work.tokens, work.steps, to_spans(work.ended),
             to_spans(work.begun), codec, step_s=step_s, continued=continued, weight=weight, last=last,
-            loss=work.loss,
+            loss=work.loss, seen=self.seen,
         )  # fmt: skip
 
     def advance(self, version: Version, merged_seq: int) -> list[int]:
@@ -124,6 +186,8 @@ class PushLog(msgspec.Struct):
         self.base = version
         if self.seq in self.in_flight and self.seq <= merged_seq:
             self.merged_at = self.unsent.steps
+        if merged_seq in self.in_flight:
+            self.exchange = self.in_flight[merged_seq].codec, self._steps_since(merged_seq)
         return self._drop([seq for seq in self.in_flight if seq <= merged_seq])
 
     def push_refused(self, seq: int, reason: str) -> list[int]:
@@ -161,7 +225,7 @@ class PushLog(msgspec.Struct):
     def restart(self, generation: int) -> None:
         """Start a new generation, and drop all unmerged work. The coordinator leases the units of that work again."""
         self.generation, self.base, self.seq, self.merged_at = generation, None, 0, 0
-        self.unsent, self.in_flight, self.partly_pushed = UnsentWork(), {}, {}
+        self.unsent, self.in_flight, self.partly_pushed, self.owed = UnsentWork(), {}, {}, []
 
     def _drop(self, seqs: list[int]) -> list[int]:
         for seq in seqs:

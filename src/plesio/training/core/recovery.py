@@ -61,7 +61,7 @@ def roll_back(tx: RunTransaction, planned: bool = False) -> None:
     if durable.strategy_after_roll_back.sends == "gradient":
         voided += tuple(push.id for push in durable.held)
     tx.emit(f.RolledBack(durable.committed, durable.lineage + 1, returned, reheld, voided, partial, planned))
-    tx.volatile.quorum_s = None
+    tx.volatile.quorum_s = tx.volatile.opened_s = None
     tx.volatile.admitting.clear()
     for member in durable.live_members:
         tx.heartbeats(member.name).base = None
@@ -120,5 +120,6 @@ def close_round_effect(closed: f.RoundClosed) -> e.CloseRound:
     """Return the message that tells the synchronizer to merge the pushes of a closed round."""
     return e.CloseRound(
         closed.version, closed.pushes, closed.factors, closed.contributors, closed.final, closed.donor,
-        closed.evaluator, closed.ends, closed.steps, closed.averaging, closed.chance,
+        closed.evaluator, closed.ends, closed.steps, closed.averaging, closed.chance, closed.seen, closed.live,
+        closed.fastest_s, closed.codec,
     )  # fmt: skip

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
+
 from plesio.records import Contribution, PushId, Version
 from plesio.training.core import facts as f
-from plesio.training.core import guard, ledger, recovery, same_data, start
+from plesio.training.core import guard, ledger, link_settings, recovery, same_data, start
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
 from plesio.training.strategies import merge
-from plesio.training.strategies.barrier import RoundView
+from plesio.training.strategies.barrier import Bounded, Free, RoundView
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.schedule import Timeline
 
@@ -55,11 +58,14 @@ def close_when_ready(tx: RunTransaction) -> None:
     phase_uncommitted = durable.timeline.changes_at(durable.merged.number) and durable.committed != durable.merged
     if durable.merging is not None or not durable.held or phase_uncommitted or _waits_for_learners(tx):
         return
-    verdict = tx.strategy().barrier.judge(_view(tx), tx.now_s)
+    if volatile.opened_s is None:
+        volatile.opened_s = tx.now_s
+    view = _view(tx)
+    verdict = tx.strategy().barrier.judge(view, tx.now_s)
     if verdict.quorum and volatile.quorum_s is None:
         volatile.quorum_s = tx.now_s
     if verdict.close:
-        _close(tx)
+        _close(tx, view, verdict.ahead)
     else:
         volatile.recheck_s = verdict.recheck_s
 
@@ -106,41 +112,70 @@ def _waits_for_learners(tx: RunTransaction) -> bool:
 
 
 def _view(tx: RunTransaction) -> RoundView:
+    volatile, expected = tx.volatile, expected_tokens(tx)
     held: dict[str, float] = {}
     for push in tx.durable.held:
         held[push.contributor] = held.get(push.contributor, 0.0) + push.tokens
-    steps = [beats.step_s for beats in tx.volatile.heartbeats.values() if beats.step_s]
-    return RoundView(expected_tokens(tx), held, tx.volatile.quorum_s, min(steps, default=0.0), tx.volatile.merge_s)
+    step_s = min((beats.step_s for beats in volatile.heartbeats.values() if beats.step_s), default=0.0)
+    clocks = _clocks(tx, expected, tx.durable.held)
+    return RoundView(expected, held, volatile.quorum_s, step_s, volatile.merge_s, volatile.opened_s, clocks)
 
 
-def _close(tx: RunTransaction) -> None:
+def _clocks(tx: RunTransaction, names: Iterable[str], pushes: Iterable[Contribution]) -> dict[str, int]:
+    """With the barrier Bounded, count the merged pushes of these learners, and `pushes`.
+
+    A learner that is new, or was left out of the last round, begins at the count of the slowest one.
+    """
+    if not isinstance(tx.strategy().barrier, Bounded):
+        return {}
+    known, members = tx.durable.clocks, tx.durable.members
+    more = Counter(push.contributor for push in pushes if push.generation == members[push.contributor].generation)
+    slowest = min(known.values(), default=0)
+    return {name: known.get(name, slowest) + more[name] for name in names}
+
+
+def _factors(tx: RunTransaction, held: list[Contribution], every: float) -> tuple[float, ...]:
+    """Return the factor of each push in the merge. `every`: the mean number of steps in the change of a parameter."""
+    durable, strategy = tx.durable, tx.strategy()
+    assert durable.merged is not None
+    round_steps = strategy.every * max(1, len(durable.live_members))
+    ages = [max(0, durable.steps_merged - push.seen) // round_steps for push in held]
+    factors = merge.weights(strategy.merge, held, ages)
+    if strategy.sends != "delta":
+        return factors
+    share = _share_of_round(tx, {push.contributor for push in held})
+    if durable.merged.number < strategy.fragments and strategy.outer.adaptive and not any(push.last for push in held):
+        share *= start.first_share(every)
+    return tuple(share * factor for factor in factors)
+
+
+def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
+    """Close the round. `ahead`: the learners whose pushes stay for a later round."""
     durable, volatile = tx.durable, tx.volatile
     assert durable.spec is not None and durable.merged is not None
-    strategy = tx.strategy()
-    number = durable.merged.number + 1
-    held = sorted(durable.held, key=lambda c: (c.contributor, c.seq)) if strategy.merge != "each" else durable.held
-    pushes = tuple(push.id for push in held)
-    factors = merge.weights(strategy.merge, held)
-    senders, last = {push.contributor for push in held}, any(push.last for push in held)
-    every = sum(push.steps for push in held) / len(senders)
-    if strategy.kind == "local":
-        share = _share_of_round(tx, senders)
-        if number == 1 and strategy.outer.adaptive and not last:
-            share *= start.first_share(every)
-        factors = tuple(share * factor for factor in factors)
-    names = list(dict.fromkeys(push.contributor for push in durable.held if tx.is_ready(push.contributor)))
-    tokens = sum(push.tokens for push in durable.held)
+    strategy, number = tx.strategy(), durable.merged.number + 1
+    held = [push for push in durable.held if push.contributor not in ahead]
+    names = list(dict.fromkeys(push.contributor for push in held if tx.is_ready(push.contributor)))
+    tokens = sum(push.tokens for push in held)
+    after = durable.timeline.after_round(number, durable.tokens_merged + tokens, start.ends_now(tx, tokens))
+    if after.ends != durable.ends:  # no push may stay for another phase
+        held = list(durable.held)
+        tokens = sum(push.tokens for push in held)
+    if strategy.merge != "each":
+        held.sort(key=lambda push: (push.contributor, push.seq))
+    pushes, senders, last = tuple(x.id for x in held), {x.contributor for x in held}, any(x.last for x in held)
+    every = strategy.fragments * sum(push.steps for push in held) / len(senders)
     target = durable.spec.until_tokens
     final = ledger.all_merged(durable, frozenset(pushes)) or (
         target is not None and durable.tokens_merged + tokens >= target
     )
-    after = durable.timeline.after_round(number, durable.tokens_merged + tokens, start.ends_now(tx, tokens))
+    moves = durable.spec.moves_codec and strategy.kind == "local"
     tx.emit(
         f.RoundClosed(
             version=Version(durable.lineage, number),
             strategy=strategy.name,
             pushes=pushes,
-            factors=factors,
+            factors=_factors(tx, held, every),
             contributors=len(senders | _recent_contributors(tx, strategy)),
             live=len(durable.live_members),
             tokens=tokens,
@@ -151,13 +186,17 @@ def _close(tx: RunTransaction) -> None:
             ends=after.ends,
             averaging=bool(durable.setbacks) or not every or (final and (last or strategy.outer.adaptive)),
             chance=start.chance_cosine(every, durable.steps_merged / max(1, len(durable.live_members))),
+            seen=tuple(push.seen for push in held) if strategy.kind == "served" else (),
+            clocks=_clocks(tx, view.expected, held) if after.ends == durable.ends else {},
+            fastest_s=view.step_s,
+            codec=link_settings.codec_of_version(push.codec for push in held) if moves else "",
         )
     )
     if not durable.identical:
         live = (push for push in held if push.contributor in volatile.heartbeats)
         if same := same_data.find(volatile.first_pushes, live):
             tx.emit(f.IdenticalUpdates(same))
-    volatile.quorum_s, volatile.closed_s = None, tx.now_s
+    volatile.opened_s, volatile.quorum_s, volatile.closed_s = None, None, tx.now_s
     assert durable.merging is not None
     tx.order(recovery.close_round_effect(durable.merging))
 
@@ -174,8 +213,8 @@ def _share_of_round(tx: RunTransaction, contributors: set[str]) -> float:
 
 
 def _recent_contributors(tx: RunTransaction, strategy: Strategy) -> set[str]:
-    """With merge rule 'each', return the live learners that sent the newest merged pushes; else an empty set."""
-    if strategy.merge != "each":
+    """If rounds do not collect pushes, return the live learners that sent the newest merged ones; else an empty set."""
+    if not isinstance(strategy.barrier, Free | Bounded):
         return set()
     live = [member.name for member in tx.durable.live_members]
     return set(tx.durable.recent_contributors[-2 * len(live) :]) & set(live)

@@ -68,6 +68,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     snapshot: str = ""  # file name of the committed version's snapshot
     ends: tuple[int, ...] = ()  # number of the last version in each finished phase; see Timeline
     recent_contributors: tuple[str, ...] = ()  # senders of the newest merged pushes, in the order of merging
+    clocks: dict[str, int] = {}  # see RoundClosed
     tokens: int = 0  # number of tokens in committed versions
     steps: int = 0  # number of optimizer steps of all learners in committed versions
     synchronizer: str = ""  # incarnation of the newest synchronizer process
@@ -227,7 +228,7 @@ def _contribution_voided(state: DurableRun, fact: f.ContributionVoided) -> None:
 
 def _round_closed(state: DurableRun, fact: f.RoundClosed) -> None:
     pushes = set(fact.pushes)
-    state.merging, state.ends = fact, fact.ends
+    state.merging, state.ends, state.clocks = fact, fact.ends, fact.clocks
     state.recent_contributors = (*state.recent_contributors, *(push[0] for push in fact.pushes))[-RECENT:]
     state.provisional.append(fact)
     if known := [(push.loss, push.steps) for push in state.held if push.id in pushes and push.loss is not None]:
@@ -284,7 +285,7 @@ def _rolled_back(state: DurableRun, fact: f.RolledBack) -> None:
     for name, generation, seq in fact.voided:
         if state.members[name].generation == generation:
             state.members[name].void(seq)
-    state.held, state.provisional, state.merging = [], [], None
+    state.held, state.provisional, state.merging, state.clocks = [], [], None, {}
     state.losses.candidates = {}
     state.lineage, state.ends = fact.lineage, state.timeline.as_of(fact.to.number).ends
     state.merged = state.committed = Version(fact.lineage, fact.to.number)  # the committed version, in the new lineage

@@ -28,6 +28,7 @@ class VolatileRun(msgspec.Struct):
     script_epochs: int = 0  # see SetFirst.epochs
     all_ended: bool = False  # whether every learner's script has ended by itself
     donor: str = ""  # the learner that was asked to upload a state file
+    opened_s: float | None = None  # since when the round under way has had a push and could have closed
     quorum_s: float | None = None  # when the round under way reached its quorum; None: not yet
     merge_s: float = 0.0  # average seconds from the closing of a round until its version is merged
     closed_s: float = 0.0  # when the last round was closed

@@ -22,7 +22,7 @@ from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.schedule import Timeline
 from plesio.wire.typed import WireMessage
 
-HISTORY = 8  # how many versions are kept for learners that reconnect
+HISTORY, HISTORY_BYTES = 8, 128 << 20  # limits of the versions that are kept for learners that reconnect; the newest stays
 MISSED_FACTOR = 2  # send a state file if the missed changes are more than this many times as large as the parameters
 MAX_HELD_PER_LEARNER = 4  # how many pushes of one learner may wait for their round
 
@@ -31,7 +31,8 @@ class VersionMade(WireMessage, frozen=True):
     """The header of a version that a learner receives. `kind` says what the payload is.
 
     'gradient': the encoded mean gradient. 'delta': the encoded change since the version before. 'params': all encoded
-    parameters. 'state': a compressed state file, that is, all parameters, buffers and optimizer states. 'same':
+    parameters. 'values': some encoded parameters. These four are Updates (see tensors/updates.py).
+    'state': a compressed state file, that is, all parameters, buffers and optimizer states. 'same':
     nothing, because the learner's script has created a state with the same `digest`. 'gap': nothing; the learner must
     join again, because it missed deleted versions. `merged`: each learner's newest merged push: (generation, seq).
     `buffers`: the new buffers; b'' if unchanged. `final`, `donor`, `evaluator`, `ends`: see RoundClosed. `step`: an encoded
@@ -49,6 +50,8 @@ class VersionMade(WireMessage, frozen=True):
     step: bytes = b""
     steps: int = 0
     digest: str = ""
+    live: int = 0  # this field and the next one: see RoundClosed
+    fastest_s: float = 0.0
 
     def replacing(self, older: VersionMade) -> VersionMade:
         """Return a copy for a learner that skips `older`. If `buffers` or `evaluator` is empty, take it from `older`."""
@@ -174,9 +177,11 @@ class Versions:
             self.donors[order.donor] = self.generation(order.donor)
         made = VersionMade(
             order.version, kind, dict(self.merged), order.final, order.donor, order.evaluator, buffers, self.ends, step,
-            self.steps,
+            self.steps, live=order.live, fastest_s=order.fastest_s,
         )  # fmt: skip
         self.history.append((made, payload))
+        while len(self.history) > 1 and sum(len(payload) for _, payload in self.history) > HISTORY_BYTES:
+            self.history.popleft()
         return made, s.Merged(self.incarnation, order.version, seconds)
 
     def snapshot_due(self) -> Version | s.SnapshotWritten | None:
@@ -245,6 +250,12 @@ class Versions:
         made = version.lineage == self.lineage and version.number <= self.newest.number
         return (version if made and self.strategy_of(version.number).kind == "replicated" else None), []
 
+    @property
+    def cuts(self) -> set[int]:
+        """The numbers of fragments that pushes may have."""
+        assert self.spec is not None
+        return {1, *(phase.strategy.fragments for phase in self.spec.schedule.phases)}
+
     def strategy_of(self, number: int) -> Strategy:
         """Return the strategy of the round that makes version `number`."""
         assert self.spec is not None
@@ -287,7 +298,7 @@ class Versions:
         Changes that are made while a new learner downloads a state file are queued, so that it need not download it again.
         `parameter_bytes`: the size of the model's parameters.
         """
-        if learner not in self.waiting and made.kind == "delta" and queued_bytes > MISSED_FACTOR * parameter_bytes:
+        if made.kind in ("delta", "values") and queued_bytes > MISSED_FACTOR * parameter_bytes:
             self.waiting.add(learner)
         return learner not in self.waiting
 

@@ -14,12 +14,11 @@ import torch
 from safetensors.torch import load, save
 from torch import Tensor
 
-from plesio import codecs
-from plesio.codecs.packets import Packet
 from plesio.codecs.pieces import zstd
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout, unpack_state
 from plesio.training.tensors.models import FILE
+from plesio.training.tensors.updates import Update, write_rows
 
 ALIGN = 64
 DENSE = 0.75  # if a larger share of the values has changed, a difference saves too little
@@ -59,9 +58,11 @@ class WeightsImage:
         """Return the trained parameters, the buffers and the files, by name."""
         return self.layout.named(self.flat, "") | load(bytes(self._rest))
 
-    def add_delta(self, packet: memoryview, new_buffers: bytes) -> None:
+    def add_delta(self, data: memoryview, new_buffers: bytes) -> None:
         """Apply a version as the synchronizer has applied it to `OuterState.shadow`."""
-        codecs.accumulate(Packet.from_bytes(packet), self.flat, 1.0)
+        update = Update.from_bytes(data)
+        update.add_to(self.flat, 1.0)
+        write_rows(update.rows, self.layout, self.flat)
         if new_buffers:
             others = load(bytes(self._rest))
             self._rest[:] = save(others | buffers.unpack(new_buffers, others))

@@ -1,4 +1,4 @@
-"""The learner's codec thread: it encodes pushes, decodes versions, and adds up the encoding errors (residuals) of deltas."""
+"""The learner's codec thread: it encodes pushes, decodes versions, and keeps the encoding errors (residuals) of deltas."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
-from torch import Tensor
 
 from plesio import codecs
-from plesio.codecs.packets import Packet
 from plesio.errors import CodecError
 from plesio.records import Contribution, Version
 from plesio.training import protocol as m
 from plesio.training.learner.background import EventLoopThread
 from plesio.training.learner.connection import LearnerConnection
-from plesio.training.learner.feedback import Encoder
+from plesio.training.learner.feedback import UpdateEncoder
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.compression import compress, decompress
 from plesio.training.tensors.flat import Layout, unpack_state
+from plesio.training.tensors.updates import Update, Values
 from plesio.training.tracing import Kind, SpanRecorder
 
 DIVERGED = (
@@ -47,32 +46,30 @@ class CodecThread:
     While this event waits, newer parameters replace those in it, so that versions do not pile up.
     """
 
-    def __init__(self, connection: LearnerConnection, events: queue.SimpleQueue[tuple[Any, Any]]) -> None:
+    def __init__(self, connection: LearnerConnection, events: queue.SimpleQueue[tuple[Any, Any]], layout: Layout) -> None:
+        self.layout = layout
         self.connection = connection
         self.events = events
         self.spans = SpanRecorder()  # timed spans of this thread
         self.packets: dict[int, bytes] = {}  # `seq` of a push in flight -> its encoded bytes
-        self.encoder: Encoder | None = None
+        self.encoder: UpdateEncoder | None = None
         self._codec: tuple[str, bool] | None = None  # (text, deltas) of the last call of `set_codec`
         self._encoded_s = 0.0  # when the encoding of the last push began; 0: there was no push yet
-        self._residual: Tensor | None = None  # the sum of the encoding errors of all deltas since `take_residual`
+        self._residuals: list[Values] = []  # the encoding errors of all deltas since `take_residuals`
         self._newest: NewestParameters | None = None  # the object that waits in `events`, if any
-        self._lock = threading.Lock()  # protects _residual and _newest
+        self._lock = threading.Lock()  # protects _residuals and _newest
         self._thread = EventLoopThread("plesio-codec", self._report)
         self._thread.start()
 
-    def set_codec(self, text: str, deltas: bool, layout: Layout) -> None:
+    def set_codec(self, text: str, deltas: bool) -> None:
         """Use this codec for all later pushes. See Encoder for the arguments. Raises UserError for a wrong `text`."""
         if (text, deltas) != self._codec:
             self._codec = text, deltas
-            self._thread.call(setattr, self, "encoder", Encoder(text, deltas, layout))
+            self._thread.call(setattr, self, "encoder", UpdateEncoder(text, deltas, self.layout))
 
-    def push(self, push: Contribution, value: Tensor, own_buffers: bytes, rule: bytes, codec: str = "") -> None:
-        """Encode and send a push. `value`: (n,), a gradient or delta; it is overwritten.
-
-        `codec`: replaces the usual codec, for this push only. For the rest, see protocol.Push.
-        """
-        self._submit(self._push, push, value, own_buffers, rule, codec)
+    def push(self, push: Contribution, value: Values, own_buffers: bytes, rule: bytes) -> None:
+        """Encode a gradient or delta with `push.codec`, and send it. `value` is overwritten. See protocol.Push."""
+        self._submit(self._push, push, value, own_buffers, rule)
 
     def upload(self, version: Version, pack: Callable[[], bytes], width: int) -> None:
         """Send a state file of `version` to the synchronizer. `pack`: returns its bytes; runs on the codec thread.
@@ -101,10 +98,10 @@ class CodecThread:
                 self._newest = None
         return event.made, event.value
 
-    def take_residual(self) -> Tensor | None:
-        """Return the sum, (n,), of the encoding errors of all deltas since the last call. Return None if there were none."""
+    def take_residuals(self) -> list[Values]:
+        """Return the encoding errors of all deltas since the last call."""
         with self._lock:
-            found, self._residual = self._residual, None
+            found, self._residuals = self._residuals, []
         return found
 
     def drop_packets(self, seqs: Iterable[int]) -> None:
@@ -123,7 +120,7 @@ class CodecThread:
         self._encoded_s = 0.0
         self.packets.clear()
         with self._lock:
-            self._newest = self._residual = None
+            self._newest, self._residuals = None, []
 
     def wait(self) -> None:
         """Wait until the thread has done all work that it was given."""
@@ -133,25 +130,26 @@ class CodecThread:
         """Let the thread do all work that it was given, and then end it. Returns when it has ended."""
         self._thread.stop(timeout_s=None)
 
-    def _push(self, push: Contribution, value: Tensor, own_buffers: bytes, rule: bytes, codec: str = "") -> None:
+    def _push(self, push: Contribution, value: Values, own_buffers: bytes, rule: bytes) -> None:
         assert self.encoder is not None
         began_s = time.monotonic()
         link = None
-        if self.encoder.codec.varies and self._encoded_s and (bytes_per_s := self.connection.bytes_per_s()):
+        if self.encoder.varies and self._encoded_s and (bytes_per_s := self.connection.bytes_per_s()):
             link = codecs.LinkEstimate(bytes_per_s, began_s - self._encoded_s)
         self._encoded_s = began_s
         try:
-            packet, residual = self.encoder.encode(value, link, codec)
+            update, residual = self.encoder.encode(value, link, push.codec)
         except CodecError as error:
-            if bool(value.isfinite().all()):
+            if all(part.isfinite().all() for (part,) in value.beside()):
                 raise
             raise CodecError(DIVERGED) from error
-        if not codecs.is_finite(packet):  # the synchronizer would refuse this packet
+        finite = (*map(codecs.is_finite, update.packets.values()), *(x.values.isfinite().all() for x in value.rows.values()))
+        if not all(finite):  # the synchronizer would refuse this push
             raise CodecError(DIVERGED)
-        data = packet.to_bytes()
+        data = update.to_bytes()
         if residual is not None:
             with self._lock:
-                self._residual = residual if self._residual is None else self._residual.add_(residual)
+                self._residuals.append(residual)
         self.packets[push.seq] = data
         self.spans.add(Kind.ENCODE, began_s, time.monotonic() - began_s, push.seq)
         push = msgspec.structs.replace(push, digest=digest(data), size_bytes=len(data))
@@ -162,8 +160,8 @@ class CodecThread:
         value: Any = None
         if made.kind == "state":
             value = unpack_state(decompress(payload or b""))
-        elif made.kind in ("gradient", "delta", "params"):
-            value = codecs.decode(Packet.from_bytes(payload or b""))
+        elif made.kind in ("gradient", "delta", "params", "values"):
+            value = Update.from_bytes(payload or b"").decode(self.layout)
         self.spans.add(Kind.DECODE, began_s, time.monotonic() - began_s, made.version.number)
         if made.kind != "params":
             self.events.put((made, value))

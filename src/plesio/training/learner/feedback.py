@@ -14,7 +14,8 @@ from torch import Tensor
 
 from plesio.codecs import ErrorFeedback, LinkEstimate, Packet, encoding_error, parse, with_feedback, with_link_estimate
 from plesio.codecs.states import has_residual
-from plesio.training.tensors.flat import Layout
+from plesio.training.tensors.flat import Layout, Range
+from plesio.training.tensors.updates import Update, Values
 
 EXACT = (torch.float32, torch.float64)  # in parameters of other dtypes, a small residual would be rounded away
 
@@ -53,3 +54,29 @@ class Encoder:
         """Drop the codec's state. Returns whether the state had a residual."""
         found, self.state = has_residual(self.state), None
         return found
+
+
+class UpdateEncoder:
+    """Encodes pushes, with one Encoder for each range of the model. The arguments are those of Encoder."""
+
+    def __init__(self, text: str, deltas: bool, layout: Layout) -> None:
+        self.text, self.deltas, self.layout = text, deltas, layout
+        self.varies = parse(text).varies
+        self._encoders: dict[Range, Encoder] = {}
+
+    def encode(self, values: Values, link: LinkEstimate | None = None, text: str = "") -> tuple[Update, Values | None]:
+        """Return (update, residual); see `Encoder.encode`."""
+        packets, lossy = {}, []
+        size = sum(stop - start for start, stop in values.ranges)
+        for span, (part,) in zip(values.ranges, values.beside(), strict=True):
+            if span not in self._encoders:
+                self._encoders[span] = Encoder(self.text, self.deltas, self.layout.part(span))
+            share = link and link._replace(window_s=link.window_s * len(part) / size)
+            packets[span], residual = self._encoders[span].encode(part, share, "" if text == self.text else text)
+            if residual is not None:  # it has taken the place of `part`
+                lossy.append(span)
+        return Update(packets, values.rows), Values(values.flat, tuple(lossy)) if lossy else None
+
+    def reset(self) -> bool:
+        """Drop the codec's state. Returns whether the state had a residual."""
+        return any([encoder.reset() for encoder in self._encoders.values()])

@@ -216,6 +216,8 @@ class LearnerEngine:
         `tokens` in the mean of all learners. For each earlier step, pass this weight as `weight`, and 0 as `tokens`.
         """
         participant, units = self.participant, self.participant.units
+        if weight and self.replica.optimizers.collects:
+            return
         spent_s = self.meter.enter()
         if self.settings.slowdown > 1.0:
             time.sleep(spent_s * (self.settings.slowdown - 1.0))
@@ -267,23 +269,25 @@ class LearnerEngine:
             self._push_gradient()
 
     def _push_gradient(self, weight: float = 0.0) -> None:
-        overlap = self.arrivals.strategy().overlap
+        strategy = self.arrivals.strategy()
         self.participant.push_gradient(weight)
-        self.meter.phase = "waiting"
-        self.participant.handle_until(lambda: len(self.push_log.in_flight) <= overlap)
+        self._wait(lambda: self.push_log.must_wait(strategy))
         self.participant.handle_arrived()
-        self.meter.phase = "training"
 
     def _push_delta_when_due(self) -> None:
         strategy = self.arrivals.strategy()
-        if not self.push_log.is_due(strategy, self.meter.exchange_steps):
+        self._wait(lambda: self.push_log.must_wait(strategy))
+        if self.replica.kind != "local" or not self.arrivals.is_due(self.meter.step_s, self.meter.exchange_steps):
             return
-        self.meter.phase = "waiting"
-        self.participant.handle_until(lambda: not self.push_log.is_full())
+        self._wait(self.push_log.is_full)
         if not self.arrivals.run_over and self.push_log.unsent.steps:
             self.participant.push_delta(last=False, ending=self._is_ending())
-        if strategy.overlap == 0:
-            self.participant.handle_until(lambda: not self.push_log.in_flight)
+        self._wait(lambda: self.push_log.must_wait(strategy))
+
+    def _wait(self, must_wait: Callable[[], bool]) -> None:
+        if must_wait():
+            self.meter.phase = "waiting"
+            self.participant.handle_until(lambda: not must_wait())
         self.meter.phase = "training"
 
     def _is_ending(self) -> bool:
@@ -307,8 +311,8 @@ class LearnerEngine:
         if unstepped:
             self.push_log.add_units(self.participant.units.working)
             self.participant.units.end()
-        if self.arrivals.strategy().sends == "delta":
-            if self.push_log.unsent.steps or unstepped:
+        if self.arrivals.strategy().kind == "local":
+            if self.push_log.has_work or unstepped:
                 self.participant.push_delta(last=True, ending=self._is_ending())
                 return True
         elif unstepped:

@@ -15,10 +15,9 @@ from typing import Any
 
 import msgspec
 import torch
-from torch import Tensor
 
 from plesio.errors import InternalError, ModelMismatch, UserError
-from plesio.records import Dataset, Version
+from plesio.records import WHOLE, Dataset, Fragment, Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
@@ -31,6 +30,7 @@ from plesio.training.learner.meter import Meter
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.units import LeasedUnits
 from plesio.training.synchronizer.snapshots import digest
+from plesio.training.tensors.updates import Values
 from plesio.training.tracing import Kind, SpanRecorder, report
 from plesio.wire.tls import Tls
 
@@ -78,7 +78,7 @@ class Participant:
         self.connection = LearnerConnection(
             settings.coordinator, settings.token, self._identity(), self._on_event, self._metrics, settings.tls, self.meter
         )  # fmt: skip
-        self.codec_thread = CodecThread(self.connection, self.events)
+        self.codec_thread = CodecThread(self.connection, self.events, self.layout)
 
     def _identity(self) -> LearnerIdentity:
         """Return the identity with which the learner joins. It gets a new incarnation each time it joins again."""
@@ -109,7 +109,7 @@ class Participant:
         self._push(gradient, last=False, step=step, weight=weight)
 
     def push_delta(self, last: bool, ending: bool = False) -> None:
-        """Push all unsent changes of the model. `last`: whether the learner has no more work for now.
+        """Push the unsent changes of the next fragment. `last`: whether the learner has no more work for now.
 
         `ending`: whether the training probably ends with this push. Then a coarse codec must not leave a part unsent.
         """
@@ -118,30 +118,31 @@ class Participant:
         if codec:
             self.codec_thread.wait()  # wait for the residual of the former push
         self.replica.check_frozen()
-        self.replica.add_residual(self.codec_thread.take_residual())
-        delta = self.replica.take_delta()
+        self.replica.add_residuals(self.codec_thread.take_residuals())
+        fragment = self.push_log.next_fragment(self.arrivals.strategy().fragments, last or self.leaving)
+        delta = self.replica.take_delta(fragment)
         self.meter.push_s = min(self.meter.push_s or math.inf, time.monotonic() - began_s)
-        self._push(delta, last, codec=codec)
+        self._push(delta, last, codec=codec, fragment=fragment)
 
     def push_residual(self) -> None:
         """At the end of the script, push the part of its work that a coarse codec has not sent yet."""
         assert self.arrivals.spec is not None
         self.codec_thread.wait()
-        self.replica.add_residual(self.codec_thread.take_residual())
+        self.replica.add_residuals(self.codec_thread.take_residuals())
         if (codec := self.arrivals.spec.last_uplink) and self.replica.residual is not None:
             residual, self.replica.residual = self.replica.residual, None
             self.replica.reset_buffers()  # the script may have changed its model after the training
-            self._push(residual, last=True, codec=codec)
+            self._push(Values(residual, self.layout.ranges()), last=True, codec=codec)
 
-    def _push(self, value: Tensor, last: bool, step: bytes = b"", weight: float = 0.0, codec: str = "") -> None:
-        """Let the codec thread encode `value`, (n,), and send it as a push. This overwrites `value`.
+    def _push(
+        self, value: Values, last: bool, step: bytes = b"", weight: float = 0.0, codec: str = "", fragment: Fragment = WHOLE
+    ) -> None:
+        """Let the codec thread encode `value`, and send it as a push. This overwrites `value`.
 
         `step`: with a gradient, the settings of the optimizer's step; see protocol.Push. `codec`: replaces the usual one.
         """
-        assert self.arrivals.spec is not None and self.replica.kind is not None
-        text = codec or self.arrivals.spec.uplink_of(self.replica.kind)
-        push = self.push_log.make_push(text, self.meter.step_s, last, weight)
-        self.codec_thread.push(push, value, self.replica.changed_buffers(), step, codec)
+        push = self.push_log.make_push(codec or self.arrivals.codec(), self.meter.step_s, last, weight, fragment)
+        self.codec_thread.push(push, value, self.replica.changed_buffers(), step)
 
     def _upload(self, version: Version) -> None:
         """Send a state file of the base, which is `version`, to the synchronizer."""
@@ -276,9 +277,9 @@ class Participant:
         elif isinstance(action, LoadVersion):
             self._load(made.version, value, action)
 
-    def _advance(self, made: m.VersionMade, value: Tensor, action: Advance) -> None:
+    def _advance(self, made: m.VersionMade, value: Values, action: Advance) -> None:
         self._drop_pushes(action.acked)
-        self.replica.add_residual(self.codec_thread.take_residual())
+        self.replica.add_residuals(self.codec_thread.take_residuals())
         self.replica.advance(made.kind, value, made.buffers, made.step, self._packets_in_flight())
         if made.evaluator == self.settings.name:
             self._evaluate(made.version)
@@ -292,7 +293,7 @@ class Participant:
     def _load(self, version: Version, value: Any, action: LoadVersion) -> None:
         if action.rolled_back:
             self.codec_thread.wait()  # the thread may still be encoding pushes whose packets are needed here
-            self.replica.add_residual(self.codec_thread.take_residual())
+            self.replica.add_residuals(self.codec_thread.take_residuals())
             packets = self.codec_thread.packets  # a push has no packet if its encoding failed; `events` has the error
             self.replica.return_deltas(packets[seq] for seq in action.returned if seq in packets)
         self._drop_pushes([*action.returned, *action.acked])
@@ -322,10 +323,11 @@ class Participant:
         """Record the new base, and prepare the replica and the codec for the next rounds."""
         assert self.arrivals.spec is not None
         self.connection.identity.base = version
-        kind = self.arrivals.strategy().kind
+        kind = (strategy := self.arrivals.strategy()).kind
+        self.replica.mix, self.replica.pull = strategy.mix, self.arrivals.pull()
         if self.replica.set_kind(kind):  # a residual of gradients must not be added to deltas
             self._reset_residual()
-        self.codec_thread.set_codec(self.arrivals.spec.uplink_of(kind), kind == "local", self.layout)
+        self.codec_thread.set_codec(self.arrivals.spec.uplink_of(kind), kind == "local")
 
     def _reset_residual(self) -> bool:
         """Drop the encoding errors of earlier pushes that the codec keeps. Returns whether there were any errors.
@@ -333,7 +335,7 @@ class Participant:
         The learner's model can contain such errors, too, as changes that are not sent yet. They stay; see feedback.py.
         """
         found = self.codec_thread.reset_encoder()
-        self.replica.add_residual(self.codec_thread.take_residual())
+        self.replica.add_residuals(self.codec_thread.take_residuals())
         return self.replica.has_residual or found
 
     def _drop_pushes(self, seqs: list[int]) -> None:

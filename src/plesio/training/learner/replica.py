@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable
 import torch
 from torch import Tensor
 
-from plesio import codecs
-from plesio.codecs.packets import Packet
 from plesio.errors import UserError
+from plesio.records import WHOLE, Fragment
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers
-from plesio.training.tensors.flat import Layout, pack_state
+from plesio.training.tensors.flat import Layout, Range, pack_state
 from plesio.training.tensors.models import config_files, tensors_of
+from plesio.training.tensors.updates import Update, Values, write_rows
 
 
 class Replica:
@@ -28,6 +28,7 @@ class Replica:
     `base`: the newest version that has arrived. `anchor`: the model's parameters without its unsent changes.
     The next delta to push is anchor - parameters: like a gradient, it points away from the better model.
     `residual`: the part of that delta that comes from encoding errors of earlier pushes; None if there were none.
+    `mix`: see Strategy. `pull`: see Strategy.pull; with it, the model keeps its distance from the anchor.
     """
 
     def __init__(
@@ -42,7 +43,8 @@ class Replica:
         self.buffers = tensors.kept
         self.base_buffers = buffers.copy(self.buffers)
         self._marks: dict[str, float] | None = None  # the result of `buffers.marks` at the last `load`
-        self.layout = Layout.of(tensors.trained, buffers.describe(self.buffers), tensors.aliases, tensors.untrained)
+        described = buffers.describe(self.buffers)
+        self.layout = Layout.of(tensors.trained, described, tensors.aliases, tensors.untrained, tensors.sparse)
         self.parameters: list[Tensor] = list(tensors.trained.values())
         frozen = {
             id(t): name[len(buffers.FROZEN) :] for name, t in self.buffers.items() if name.startswith(buffers.FROZEN)
@@ -53,35 +55,61 @@ class Replica:
         self.base = torch.empty_like(self._scratch)
         self.anchor = torch.empty_like(self._scratch)
         self.residual: Tensor | None = None
+        self.mix = self.pull = 0.0
         self._unsent: Tensor | None = None  # (n,): after `show_base`, the changes that `hide_base` will restore
 
     def set_kind(self, kind: Kind) -> bool:
         """Prepare for rounds of this kind. Returns whether this changes what the learner pushes (gradients or deltas)."""
         former, self.kind = self.kind, kind
-        self.optimizers.paused = kind != "local"
+        self.optimizers.paused, self.optimizers.served = kind != "local", kind == "served"
         if former == "replicated" and kind != "replicated":
             self.layout.gather(self.parameters, self.base)
             self.anchor.copy_(self.base)
         return former is not None and (former == "local") != (kind == "local")
 
-    def take_gradient(self) -> tuple[Tensor, bytes]:
-        """Return the last step's gradient, (n,), and the `rule` for protocol.Push. The caller may change the tensor."""
+    def take_gradient(self) -> tuple[Values, bytes]:
+        """Return the last step's gradient, and the `rule` for protocol.Push. The caller may change the tensors."""
         gradient, step = self.optimizers.take_gradient()
         return gradient, self.optimizers.rule() if self.kind == "served" else step
 
-    def take_delta(self) -> Tensor:
-        """Return the unsent changes as a delta, (n,), and count them as sent. The caller may change the tensor."""
-        local = self.layout.gather(self.parameters, self._scratch)
-        delta = self.anchor - local
-        self.anchor.copy_(local)
-        self.residual = None
+    def take_delta(self, fragment: Fragment = WHOLE) -> Values:
+        """Return a fragment of the unsent changes as a delta, and count it as sent. The caller may change the tensor."""
+        delta = Values(torch.empty_like(self.base), self.layout.ranges(fragment))
+        self.layout.gather(self.parameters, self._scratch, delta.ranges)
+        for change, anchor, local in delta.beside(self.anchor, self._scratch):
+            torch.sub(anchor, local, out=change)
+            anchor.sub_(change.mul_(self.pull)) if self.pull else anchor.copy_(local)
+        self._move_model(delta, 1.0)
+        if fragment.index is None:
+            self.residual = None
+        for start, stop in delta.ranges if self.residual is not None else ():
+            self.residual[start:stop] = 0  # type: ignore[index]
         return delta
 
-    def add_residual(self, residual: Tensor | None) -> None:
-        """Add the encoding error of earlier pushes to the unsent changes. `residual`: (n,)."""
-        if residual is not None:
-            self.anchor.add_(residual)
-            self.residual = residual if self.residual is None else self.residual.add_(residual)
+    def _move_model(self, change: Values, sign: float) -> None:
+        """With `pull`, move the model as far as a push moves the run's model, but in the other direction."""
+        if self.pull:
+            self.layout.gather(self.parameters, self._scratch, change.ranges)
+            for part, local in change.beside(self._scratch):
+                local.add_(part, alpha=sign)
+            self.layout.scatter(self._scratch, self.parameters, change.ranges)
+
+    def add_residuals(self, residuals: Iterable[Values]) -> None:
+        """Add the encoding errors of earlier pushes to the unsent changes."""
+        for residual in residuals:
+            self._count_as_unsent(residual)
+            if self.residual is None and residual.ranges == self.layout.ranges():
+                self.residual = residual.flat
+                continue
+            self.residual = torch.zeros_like(self.base) if self.residual is None else self.residual
+            for error, total in residual.beside(self.residual):
+                total.add_(error)
+
+    def _count_as_unsent(self, delta: Values) -> None:
+        for part, anchor in delta.beside(self.anchor):
+            anchor.add_(part)
+        if self._unsent is None:
+            self._move_model(delta, -1.0)
 
     @property
     def has_residual(self) -> bool:
@@ -91,7 +119,7 @@ class Replica:
     def return_deltas(self, packets: Iterable[bytes]) -> None:
         """Count the changes in these packets as unsent again, because their pushes were rolled back."""
         for data in packets:
-            codecs.accumulate(Packet.from_bytes(data), self.anchor, 1.0)
+            self._count_as_unsent(Update.from_bytes(data).decode(self.layout))
 
     def changed_buffers(self) -> bytes:
         """Return the model's buffers that differ from those of the base; b'' if all are equal."""
@@ -138,7 +166,7 @@ class Replica:
         self._remember_buffers()
         self.base.copy_(flat)
         if keep_work:
-            self._rebase(in_flight)
+            self._rebase(in_flight, self.layout.ranges())
             return
         self.optimizers.load(tensors)
         self.layout.scatter(flat, self.parameters)
@@ -155,12 +183,12 @@ class Replica:
         self.base_buffers, self._marks = buffers.copy(self.buffers), buffers.marks(self.buffers)
 
     def advance(
-        self, kind: str, value: Tensor, new_buffers: bytes, step: bytes, in_flight: Iterable[bytes] = ()
+        self, kind: str, value: Values, new_buffers: bytes, step: bytes, in_flight: Iterable[bytes] = ()
     ) -> None:
         """Apply the next version to the base and the model.
 
-        `value`: (n,). kind 'gradient': the optimizers step on this mean gradient, as `step`, an encoded MeanStep, says.
-        kind 'delta': `value` is added to the base. kind 'params': `value` replaces the base.
+        kind 'gradient': the optimizers step on this mean gradient, as `step`, an encoded MeanStep, says.
+        kind 'delta': `value` is added to the base. Other kinds: it replaces these parts of the base.
         `new_buffers`: the buffers that have changed, as `buffers.pack` returns them.
         `in_flight`: packets of this learner's deltas that the version does not contain yet; the model keeps their changes.
         """
@@ -169,16 +197,17 @@ class Replica:
             buffers.write(values, self.buffers)
             buffers.write(values, self.base_buffers)
         if kind == "gradient":
-            self.optimizers.apply(self.layout.views(value), step)
+            self.optimizers.apply(value.gradients(self.layout), step)
             return
-        if kind == "delta":
-            self.base.add_(value)
-        else:
-            self.base.copy_(value)
+        for new, base in value.beside(self.base):
+            base.add_(new) if kind == "delta" else base.copy_(new)
         if self.kind == "local":
-            self._rebase(in_flight)
-        else:
-            self.layout.scatter(self.base, self.parameters)
+            self._rebase(in_flight, value.ranges, self.mix)
+            return
+        self.layout.scatter(self.base, self.parameters, value.ranges)
+        write_rows(value.rows, self.layout, self.base)
+        for index, (indices, rows) in value.rows.items():
+            self.parameters[index].detach()[indices] = rows.to(self.parameters[index].device)
 
     def discard_steps(self) -> None:
         """Undo the steps since the last push, but keep the encoding errors of earlier pushes."""
@@ -239,14 +268,20 @@ class Replica:
             self.layout.scatter(local, self.parameters)
         return loss
 
-    def _rebase(self, in_flight: Iterable[bytes]) -> None:
-        """Apply the unsent changes and the deltas in flight to the new base.
+    def _rebase(self, in_flight: Iterable[bytes], ranges: tuple[Range, ...], mix: float = 0.0) -> None:
+        """Apply the unsent changes and the deltas in flight to these ranges of the new base.
 
         A delta is old minus new parameters. So anchor = base - deltas in flight; parameters += anchor - old anchor.
         """
-        local = self.layout.gather(self.parameters, self._scratch)
-        local.sub_(self.anchor)
-        self.anchor.copy_(self.base)
-        for data in in_flight:
-            codecs.accumulate(Packet.from_bytes(data), self.anchor, -1.0)
-        self.layout.scatter(local.add_(self.anchor), self.parameters)
+        trains, updates = self._unsent is None, [Update.from_bytes(data) for data in in_flight]
+        self.layout.gather(self.parameters, self._scratch, ranges)
+        for start, stop in ranges:
+            local, anchor = self._scratch[start:stop], self.anchor[start:stop]
+            old = anchor.clone() if mix and trains else None
+            local.sub_(anchor)
+            anchor.copy_(self.base[start:stop])
+            for update in updates:
+                update.add_to(self.anchor, -1.0, (start, stop))
+            local.add_(anchor if old is None else anchor.lerp_(old, mix))
+        if not (self.pull and trains):
+            self.layout.scatter(self._scratch, self.parameters, ranges)

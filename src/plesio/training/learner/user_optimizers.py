@@ -24,10 +24,11 @@ from plesio.training.tensors.optimizers import (
     from_tensor,
     load_state,
     read_step,
-    rule_of,
     settings_of,
     to_tensor,
 )
+from plesio.training.tensors.served import rule_of, unserved
+from plesio.training.tensors.updates import Values, gradient_values
 
 SCALING = ("grad_scale", "found_inf")  # attributes that torch's GradScaler sets on an optimizer during its step
 SETTINGS = "optim.settings"  # the name of a tensor with the settings of all parameter groups
@@ -56,10 +57,11 @@ class UserOptimizers:
         self.frozen = frozen
         self.paused = False
         self.skipping = False
+        self.served = False  # whether the synchronizer takes the steps
         self.before_step: Callable[[], None] = lambda: None
         self.after_step: Callable[[Optimizer, Any], None] | None = None
         self.stepped = False  # whether any optimizer has stepped in the last `apply`
-        self.recorded: Tensor | None = None  # (n,): the gradients of the last step, with zeros for unused parameters
+        self.recorded: Values | None = None  # the gradients of the last step, with zeros for unused parameters
         self._step = MeanStep(())
         self._applying = False
         self._running: Callable[[], Any] = lambda: None  # returns the StepArguments of the step under way, or None
@@ -72,7 +74,7 @@ class UserOptimizers:
         self._outer: dict[int, Optimizer] = {}  # id of a stepper -> the script's optimizer that contains it or is it
         self.steppers: list[Optimizer] = []
         self._state: Mapping[str, Tensor] = {}  # the argument of the last `load`
-        self._early: list[tuple[list[Tensor], bytes]] = []  # postponed `apply` calls: their optimizer is not made yet
+        self._early: list[tuple[list[Tensor | None], bytes]] = []  # postponed `apply` calls: their optimizer is not made yet
         for optimizer in optimizers:
             self._add(optimizer)
         self._needs_state = any(optimizer.state for optimizer in self.steppers)
@@ -182,25 +184,29 @@ class UserOptimizers:
             self._loss = closure()
         return lambda: self._loss
 
+    @property
+    def collects(self) -> bool:
+        """Whether the gradients of several optimizers' steps go into one push."""
+        return self.served and len(self.steppers) > 1
+
     def _record(self, optimizer: Optimizer) -> None:
         """Store the gradients and the settings of this optimizer's step."""
         own = {id(p) for group in optimizer.param_groups for p in group["params"]}
         gradients = [p.grad if id(p) in own else None for p in self.parameters]
-        for name, gradient in zip(self.layout.names, gradients, strict=True):
-            if gradient is not None and gradient.layout != torch.strided:
-                raise UserError(
-                    f"the gradient of {name!r} is sparse, which synchronous rounds do not support; make it dense "
-                    "(sparse=False), or use `--strategy localsgd`"
-                )
-        unused = tuple(i for i, gradient in enumerate(gradients) if gradient is None)
-        self.recorded = torch.empty(self.layout.numel, dtype=self.layout.dtype)
-        filled = [
-            p.new_zeros(()).expand(p.shape) if g is None else g for p, g in zip(self.parameters, gradients, strict=True)
-        ]
-        self.layout.gather(filled, self.recorded)
         scale = getattr(optimizer, SCALING[0], None)
-        if scale is not None:
-            self.recorded.div_(float(scale))
+        values = gradient_values(self.layout, self.parameters, gradients, None if scale is None else float(scale))
+        unused = tuple(i for i, gradient in enumerate(gradients) if gradient is None)
+        if self.collects and self.recorded is not None:
+            if len({*unused, *self._step.unused}) < len(gradients):
+                raise UserError(
+                    "a parameter gets two optimizer steps for one batch, which a parameter server cannot take for a script "
+                    "with several optimizers; use another strategy"
+                )
+            for part, earlier in values.beside(self.recorded.flat):
+                part.add_(earlier)
+            values = values._replace(rows={**self.recorded.rows, **values.rows})
+            unused = tuple(sorted(set(unused) & set(self._step.unused)))
+        self.recorded = values
         groups = [tuple(map(settings_of, o.param_groups)) if o is optimizer else None for o in self.steppers]
         loss = self._loss.detach() if isinstance(self._loss, Tensor) else self._loss
         self._step = MeanStep(tuple(groups), unused, None if loss is None else float(loss))
@@ -220,7 +226,7 @@ class UserOptimizers:
 
     def record_nothing(self) -> None:
         """Record gradients of zero, for a push in a round in which this learner steps no optimizer."""
-        self.recorded = torch.zeros(self.layout.numel, dtype=self.layout.dtype)
+        self.recorded = Values(torch.zeros(self.layout.numel, dtype=self.layout.dtype), self.layout.ranges(dense=True))
         self._step = MeanStep((None,) * len(self.steppers), tuple(range(len(self.parameters))))
 
     def _changes(self) -> float:
@@ -237,14 +243,14 @@ class UserOptimizers:
             "use `--strategy localsgd`, which needs no gradients, or another optimizer"
         )
 
-    def take_gradient(self) -> tuple[Tensor, bytes]:
-        """Return the recorded gradients, (n,), and the encoded MeanStep of the last step."""
+    def take_gradient(self) -> tuple[Values, bytes]:
+        """Return the recorded gradients, and the encoded MeanStep of the last step."""
         gradient, self.recorded = self.recorded, None
         if gradient is None:
             raise UserError("learner.step(...) was called before optimizer.step(); call optimizer.step() first")
         return gradient, msgspec.msgpack.encode(self._step)
 
-    def apply(self, mean: list[Tensor], step: bytes) -> None:
+    def apply(self, mean: list[Tensor | None], step: bytes) -> None:
         """Take a step on the mean gradient.
 
         `mean`: for each parameter, a tensor of its shape. `step`: an encoded MeanStep.
@@ -252,7 +258,7 @@ class UserOptimizers:
         settings = read_step(step)
         self.stepped = any(wanted is not None for wanted in settings.groups)
         if self._early or any(group is not None for group in settings.groups[len(self.steppers) :]):
-            self._early.append(([gradient.clone() for gradient in mean], step))
+            self._early.append(([None if x is None else x.clone() for x in mean], step))
             return
         gradients = {id(p): g for p, g in zip(self.parameters, mean, strict=True)}
         for index in settings.unused:
@@ -268,7 +274,7 @@ class UserOptimizers:
                 )
             self._apply(optimizer, wanted, gradients, settings.loss)
 
-    def _apply(self, optimizer: Optimizer, wanted: Any, gradients: dict[int, Tensor], loss: float | None) -> None:
+    def _apply(self, optimizer: Optimizer, wanted: Any, gradients: dict[int, Any], loss: float | None) -> None:
         """Step once on `gradients`, with the settings `wanted`. Then restore the script's own gradients and settings."""
         changed: list[tuple[dict[str, Any], str, Any, Any]] = []
         own_gradients = [(p, p.grad) for group in optimizer.param_groups for p in group["params"]]
@@ -345,8 +351,6 @@ class UserOptimizers:
 
     def rule(self) -> bytes:
         """Return the settings with which the synchronizer runs the optimizer. Raises UserError if it cannot run it."""
-        if len(self.steppers) > 1:
-            raise UserError(
-                f"strategy 'async' supports one optimizer, but this script has {len(self.steppers)}; use another strategy"
-            )
-        return rule_of(self.steppers[0], self.parameters)
+        if len(self.steppers) > len(self.optimizers):  # an optimizer inside another one
+            raise UserError(unserved(next(x for x in self.optimizers if len(list(with_inner(x))) > 1)))
+        return rule_of(self.steppers, self.parameters, self.layout.sparse, self._step.unused)

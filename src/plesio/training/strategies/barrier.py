@@ -1,7 +1,8 @@
 """Barriers: the rules for when a round closes. Pure; no clock, no tensors.
 
 `Free` closes a round at its first push. `All` waits for every expected learner. `Quorum` waits for k learners that
-together push over half of the expected tokens, and then for a grace period. Sources: arXiv 2311.08105 and 2604.21428.
+together push over half of the expected tokens, and then for a grace period. `Bounded` holds back the pushes of learners
+that are too far ahead. Sources: arXiv 2311.08105 and 2604.21428, and Ho 2013.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ class RoundView(msgspec.Struct, frozen=True):
     quorum_s: float | None  # when the quorum was reached, on the caller's clock; None: not yet
     step_s: float  # estimated seconds that the fastest learner needs for one step
     merge_s: float  # estimated seconds from the closing of a round until its version is merged
+    opened_s: float | None = None  # when the round got its first push; None: unknown
+    clocks: dict[str, int] = {}  # expected learner -> number of its pushes, those in this round included
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -31,6 +34,7 @@ class Verdict(msgspec.Struct, frozen=True):
     close: bool
     quorum: bool = False
     recheck_s: float | None = None
+    ahead: frozenset[str] = frozenset()  # learners whose pushes must wait for a later round
 
 
 class All(msgspec.Struct, frozen=True, tag="all"):
@@ -45,8 +49,8 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
     """Close a round when enough learners have pushed, and a grace period is over.
 
     At least k learners must have pushed, and all pushes together must contain over half of the expected tokens.
-    `k`: 0 means half of the expected learners, rounded up. The grace period is `gamma * (overlap * step_s - merge_s)`
-    seconds, at least 0. It delays no learner that continues for `overlap` steps after a push.
+    `k`: 0 means half of the expected learners, rounded up. The grace period is `gamma` times the time that remains of
+    `overlap` steps after the wait for the quorum and a merge. So the first learner gets its version within these steps.
     """
 
     k: int = 0
@@ -58,6 +62,8 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
             raise ValueError(
                 f"k={self.k} is not valid; give the number of learners in a quorum, or 0 for half of the learners"
             )
+        if not 0 <= self.gamma < math.inf or self.overlap < 0:
+            raise ValueError(f"gamma={self.gamma} and overlap={self.overlap} of a quorum must be at least 0")
 
     def judge(self, view: RoundView, now_s: float) -> Verdict:
         if not view.held:
@@ -69,7 +75,8 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
         if len(view.held) < needed or not enough:
             return Verdict(close=False)
         since_s = now_s if view.quorum_s is None else view.quorum_s
-        until_s = since_s + max(0.0, self.gamma * (self.overlap * view.step_s - view.merge_s))
+        waited_s = 0.0 if view.opened_s is None else since_s - view.opened_s
+        until_s = since_s + max(0.0, self.gamma * (self.overlap * view.step_s - waited_s - view.merge_s))
         return Verdict(close=now_s >= until_s, quorum=True, recheck_s=until_s)
 
 
@@ -80,4 +87,19 @@ class Free(msgspec.Struct, frozen=True, tag="free"):
         return Verdict(close=bool(view.held), quorum=bool(view.held))
 
 
-Barrier = All | Quorum | Free  # each has a method `judge`, which decides whether a round closes
+class Bounded(msgspec.Struct, frozen=True, tag="bounded"):
+    """Merge a push as soon as its learner is at most `s` pushes ahead of the slowest one. The learner waits until then."""
+
+    s: int = 2
+
+    def __post_init__(self) -> None:
+        if self.s < 0:
+            raise ValueError(f"s={self.s} is not valid; give the number of steps that a learner may be ahead, at least 0")
+
+    def judge(self, view: RoundView, now_s: float) -> Verdict:
+        limit = min(view.clocks.values(), default=0) + self.s
+        ahead = frozenset(name for name in view.held if view.clocks.get(name, 0) > limit)
+        return Verdict(close=len(ahead) < len(view.held), ahead=ahead)
+
+
+Barrier = All | Quorum | Free | Bounded  # each has a method `judge`, which decides whether a round closes

@@ -7,16 +7,20 @@ and outer.py takes the outer optimizer's step.
 from __future__ import annotations
 
 import math
-from typing import Literal
+from collections.abc import Iterator
+from typing import Literal, get_args
 
 import msgspec
 
-from plesio.training.strategies.barrier import All, Barrier
+from plesio.training.strategies.barrier import All, Barrier, Bounded, Free
 
 MAX_IN_FLIGHT = 2  # how many pushes of one learner may be sent but not merged yet
 
-Sends = Literal["gradient", "delta"]
-Merge = Literal["mean", "token-weighted", "tokens", "each"]
+MAX_FRAGMENTS = 256
+
+Sends = Literal["gradient", "delta", "params"]
+Merge = Literal["mean", "token-weighted", "tokens", "age-weighted", "radial", "each"]
+Scaling = Literal["none", "inverse", "sqrt"]
 Kind = Literal["replicated", "served", "local"]
 
 
@@ -29,12 +33,15 @@ class Outer(msgspec.Struct, frozen=True):
     lr: float | None = 1.0
     momentum: float = 0.0
     adaptive: bool = False  # whether `momentum` is only an upper limit; see `outer.adaptive_step`
+    delayed: bool = False  # whether the momentum is applied only once per whole round; see `outer.delayed_step`
 
     def __post_init__(self) -> None:
         if self.lr is not None and not 0.0 <= self.lr < math.inf:
             raise ValueError(f"lr={self.lr} is not valid; the outer optimizer needs a finite lr >= 0")
         if not 0.0 <= self.momentum < 1.0:
             raise ValueError(f"momentum={self.momentum} is not valid; the outer optimizer needs 0 <= momentum < 1")
+        if self.adaptive and (self.delayed or self.lr is None):
+            raise ValueError("an adaptive outer optimizer needs a number as its lr, and cannot be delayed")
 
     def rate(self, contributors: int) -> float:
         """Return the outer optimizer's learning rate for a round in which this number of learners took part."""
@@ -44,36 +51,87 @@ class Outer(msgspec.Struct, frozen=True):
 
 
 class Strategy(msgspec.Struct, frozen=True, kw_only=True):
-    """How learners train in one phase of a run. Raises ValueError for a setting that is out of range.
+    """How learners train in one phase of a run. Raises ValueError for settings that are out of range or do not fit together.
 
-    `every`: number of steps between two pushes of a learner (H in papers).
-    `self_paced`: whether `every` is only the smallest number. Each learner then chooses a number that fits its link and
-        its machine; see `PushLog.is_due`.
-    `sends`: what a push contains: 'gradient', or 'delta': the learner's parameters at its last push minus its current ones.
-    `optimizer`: who applies gradients. 'learner': each learner applies the mean gradient with its own optimizer.
-        'server': the synchronizer applies each gradient, with the settings of the learner's optimizer.
-    `overlap`: with 0, a learner waits for the merged version after each push. With more, it takes the next steps at once.
+    `sends`: what a push contains: a 'gradient'; a 'delta', which is the change of the learner's parameters since its last
+        push; or with 'params', a part of their distance from the run's model.
+    `every`: number of steps after which a learner has pushed all parameters once (H in papers).
+    `fragments`: into how many parts the model is cut. A learner pushes one after `every / fragments` steps.
+    `barrier`: when a round closes: `All()`, `Quorum(k)`, `Bounded(s)` or `Free()`.
+    `merge`: how pushes are weighted: 'mean', 'tokens', 'token-weighted', 'age-weighted', 'radial' or 'each'. With gradients,
+        'each' makes the synchronizer a parameter server. Otherwise, each learner's optimizer applies the mean gradient.
+    `outer`: the optimizer that applies the merged delta.
+    `overlap`: how many steps a learner may take until its push is merged (tau in papers); None: no limit.
+    `mix`: the share of its difference from a new version that a learner keeps (alpha in papers).
+    `self_paced`: whether `every` is only the smallest number. Each learner then takes as many steps as its link needs.
+    `dynamic`: whether a slower learner takes fewer steps, so that all learners push equally often.
+    `regional_every`: steps between two exchanges of the learners of one region; 0: none.
+    `elasticity`: with 'params', the share of their mean distance by which all learners together move the run's model.
+    `compensation`: for a parameter server, how strongly it corrects a gradient for the steps that it has missed.
+    `scaling`: a gradient that has missed t steps gets the learning rate lr ('none'), lr / t ('inverse') or
+        lr / sqrt(1 + t) ('sqrt').
+    `codec`: the codec for pushes, unless the user names one.
     `warmup_rounds`: largest number of synchronous rounds before this phase, unless the user sets a number.
-    See core/start.py.
     """
 
-    name: str
-    every: int = 1
-    self_paced: bool = False
+    name: str = "strategy"
     sends: Sends = "delta"
+    every: int = 1
+    fragments: int = 1
     barrier: Barrier = All()
     merge: Merge = "mean"
     outer: Outer = Outer()
-    optimizer: Literal["learner", "server"] = "learner"
-    overlap: int = 0
+    overlap: int | None = 0
+    mix: float = 0.0
+    self_paced: bool = False
+    dynamic: bool = False
+    regional_every: int = 0
+    elasticity: float = 0.9
+    compensation: float = 0.0
+    scaling: Scaling = "none"
+    codec: str = ""
     warmup_rounds: int = 0
 
     def __post_init__(self) -> None:
+        for problem in (*self._out_of_range(), *self._conflicts()):
+            raise ValueError(problem)
+
+    def _out_of_range(self) -> Iterator[str]:
+        for key, names in (("sends", Sends), ("merge", Merge), ("scaling", Scaling)):
+            if getattr(self, key) not in get_args(names):
+                yield f"{key}={getattr(self, key)!r} is not valid; choose one of {', '.join(get_args(names))}"
+        if not isinstance(self.barrier, Barrier) or not isinstance(self.outer, Outer):
+            yield "the barrier must be All(), Quorum(k), Bounded(s) or Free(), and the outer optimizer an Outer(...)"
         if self.every < 1:
-            raise ValueError(f"every={self.every} is not valid; it must be at least 1 step")
-        if self.overlap < 0 or (self.sends == "gradient" and self.overlap >= MAX_IN_FLIGHT):
-            most = f" and at most {MAX_IN_FLIGHT - 1}" if self.sends == "gradient" else ""
-            raise ValueError(f"overlap={self.overlap} is not valid; it must be at least 0{most}")
+            yield f"every={self.every} is not valid; it must be at least 1 step"
+        if not 1 <= self.fragments <= MAX_FRAGMENTS or self.every % self.fragments:
+            yield f"fragments={self.fragments} is not valid; it must divide every={self.every}, and be 1 to {MAX_FRAGMENTS}"
+        for key in ("overlap", "regional_every", "compensation", "warmup_rounds"):
+            if not 0 <= (getattr(self, key) or 0) < math.inf:
+                yield f"{key}={getattr(self, key)} is not valid; it must be at least 0"
+        if not 0 <= self.mix <= 1:
+            yield f"mix={self.mix} is not valid; it must be 0 to 1"
+        if not 0 < self.elasticity <= 1:
+            yield f"elasticity={self.elasticity} is not valid; it must be above 0 and at most 1"
+
+    def _conflicts(self) -> Iterator[str]:
+        for field in msgspec.structs.fields(self):
+            sends, value = _ONLY_WITH.get(field.name, (self.sends,)), getattr(self, field.name)
+            if self.sends not in sends and value != field.default:
+                yield f"{field.name}={value} needs sends={sends[0]}, but this strategy sends {self.sends}"
+        if self.merge not in _MERGES[self.sends]:
+            yield f"merge={self.merge} does not fit sends={self.sends}; choose {' or '.join(_MERGES[self.sends])}"
+        if self.kind == "served" and self.overlap not in range(MAX_IN_FLIGHT):
+            yield f"overlap={self.overlap} is not valid; it must be at least 0 and at most {MAX_IN_FLIGHT - 1}"
+        needs_server = self.overlap != 0 or self.compensation or self.scaling != "none"
+        if self.kind == "replicated" and (needs_server or isinstance(self.barrier, Bounded | Free)):
+            yield "overlap, compensation, scaling and the barriers Free and Bounded need a parameter server; set merge=each"
+        if isinstance(self.barrier, Bounded) and self.overlap != 0:
+            yield "the barrier Bounded needs overlap=0, because only a learner that waits keeps the bound"
+        if self.self_paced and self.overlap is not None:
+            yield "a learner that waits for its merge cannot hide its pushes; set overlap=none, or a number as `every`"
+        if self.regional_every and (self.fragments > 1 or self.mix or self.regional_every >= self.every):
+            yield f"regional_every={self.regional_every} needs a larger `every`, one fragment and mix=0"
 
     @property
     def kind(self) -> Kind:
@@ -82,6 +140,26 @@ class Strategy(msgspec.Struct, frozen=True, kw_only=True):
         'replicated': every learner. 'served': the synchronizer. 'local': the synchronizer, but each learner also
         has work that is not pushed yet.
         """
-        if self.sends == "delta":
+        if self.sends != "gradient":
             return "local"
-        return "replicated" if self.optimizer == "learner" else "served"
+        return "served" if self.merge == "each" else "replicated"
+
+    def pull(self, learners: int) -> float:
+        """With 'params', return the share of its distance that a learner pushes, among this many learners; otherwise 0.
+
+        With more than half, the learner and the run's model would pass each other.
+        """
+        return min(0.5, self.elasticity / max(1, learners)) if self.sends == "params" else 0.0
+
+
+_ONLY_WITH: dict[str, tuple[Sends, ...]] = {  # setting -> what a strategy must send to have it
+    **dict.fromkeys(("every", "self_paced", "dynamic"), ("delta", "params")),
+    **dict.fromkeys(("fragments", "outer", "mix", "regional_every"), ("delta",)),
+    **dict.fromkeys(("compensation", "scaling"), ("gradient",)),
+    "elasticity": ("params",),
+}
+_MERGES: dict[Sends, tuple[Merge, ...]] = {
+    "gradient": ("tokens", "mean", "each"),
+    "delta": ("mean", "tokens", "token-weighted", "age-weighted", "radial"),
+    "params": ("each",),
+}

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from plesio.records import Contribution
-from plesio.training.strategies.base import Merge
+from plesio.training.strategies.base import Merge, Scaling
 
 
-def weights(rule: Merge, contributions: Sequence[Contribution]) -> tuple[float, ...]:
+def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[int] = ()) -> tuple[float, ...]:
     """Return one factor for each push. The merged value is the sum of factor * decoded push.
 
-    The rule gives each learner a weight. 'mean': 1. 'tokens': the learner's tokens. 'token-weighted': tokens^2 / steps
-    (arXiv 2604.21428). Then the weights are scaled, so that their sum is 1. If a learner sent several pushes, each push
-    gets the learner's whole weight, because deltas add up. With the rule 'each', every factor is 1. A gradient's `weight`
-    replaces its tokens.
+    The rule gives each learner a weight. 'mean': 1. 'tokens': the learner's tokens. 'token-weighted' and 'radial':
+    tokens^2 / steps (arXiv 2604.21428). Then the weights are scaled, so that their sum is 1. If a learner sent several
+    pushes, each push gets the learner's whole weight, because deltas add up. A gradient's `weight` replaces its tokens.
+    'each': every factor is 1. 'age-weighted': the factors of 'mean', each divided by sqrt(1 + age).
+    `ages`: for each push, how many whole rounds were merged after its base.
     """
     if rule == "each":
         return (1.0,) * len(contributions)
@@ -23,13 +25,22 @@ def weights(rule: Merge, contributions: Sequence[Contribution]) -> tuple[float, 
     for item in contributions:
         tokens[item.contributor] = tokens.get(item.contributor, 0.0) + (item.weight or item.tokens)
         steps[item.contributor] = steps.get(item.contributor, 0.0) + item.steps
+    if rule == "age-weighted":
+        return tuple((1 + age) ** -0.5 / len(tokens) for age in ages)
     if rule == "mean":
         raw = dict.fromkeys(tokens, 1.0)
     elif rule == "tokens":
         raw = tokens
     else:
-        raw = {name: tokens[name] ** 2 / max(steps[name], 1.0) for name in tokens}
+        raw = {name: tokens[name] ** 2 / steps[name] for name in tokens if steps[name]}
+        usual = sum(raw.values()) / max(1, len(raw))  # for a push without steps, which has the rest of earlier work
+        raw = {name: raw.get(name, usual) for name in tokens}
     total = sum(raw.values())
     if total <= 0.0:
         raw, total = dict.fromkeys(tokens, 1.0), float(len(tokens))
     return tuple(raw[item.contributor] / total for item in contributions)
+
+
+def rate_factor(scaling: Scaling, missed: int) -> float:
+    """Return the factor for the learning rate of a gradient that has missed this many steps."""
+    return {"none": 1.0, "inverse": 1 / max(1, missed), "sqrt": 1 / math.sqrt(1 + missed)}[scaling]

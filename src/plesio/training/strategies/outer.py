@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 import torch
 from torch import Tensor
 
@@ -54,6 +56,42 @@ def adaptive_step(
         beta = outer.momentum * rounds / (rounds + 2.0) * min(1.0, max(0.0, 2.0 * min(cosine, float(state[1]))))
         state[0] += 1.0
         _step(part, m, d, outer.lr, beta, share)
+
+
+def delayed_step(
+    outer: Outer, theta: Tensor, momentum: Tensor, delta: Tensor, contributors: int, share: float, merged: Tensor
+) -> None:
+    """Apply the delta at once, but the momentum only when the shares add up to a whole round (arXiv 2401.09135).
+
+    Momentum at each push would apply a learner's delta several times in one round. `merged`: (), the sum of the shares so
+    far. `momentum` is kept multiplied by beta, so that it can collect the round's deltas, too. For the rest, see `step`.
+    """
+    rate = outer.rate(contributors)
+    momentum.add_(delta)
+    theta.sub_(delta, alpha=rate)
+    if merged.add_(share) > 1.0 - 1e-9:
+        merged.sub_(1.0).clamp_(min=0.0)
+        theta.sub_(momentum.mul_(outer.momentum), alpha=rate)
+
+
+def radial_mean(deltas: Iterable[tuple[Tensor, float]], sizes: list[int], plain: Sequence[bool]) -> Tensor:
+    """Merge the length and the direction of each parameter's deltas separately (arXiv 2604.21428). Returns (n,).
+
+    A plain mean of M independent deltas is sqrt(M) times shorter than they are; this one keeps their mean length.
+    `deltas`: each learner's delta, (n,), and its factor. `sizes`: the parameters' sizes. `plain`: which get a plain mean.
+    """
+    total, lengths = None, [0.0] * len(sizes)
+    for delta, factor in deltas:
+        total = torch.zeros_like(delta) if total is None else total
+        for index, (own, sums) in enumerate(zip(torch.split(delta, sizes), torch.split(total, sizes), strict=True)):
+            length = float(own.norm())
+            lengths[index] += factor * length
+            sums.add_(own, alpha=factor if plain[index] or not length else factor / length)
+    assert total is not None
+    for sums, length, is_plain in zip(torch.split(total, sizes), lengths, plain, strict=True):
+        if not is_plain and (norm := float(sums.norm())):
+            sums.mul_(length / norm)
+    return total
 
 
 def _step(theta: Tensor, momentum: Tensor, delta: Tensor, rate: float, beta: float, share: float) -> None:

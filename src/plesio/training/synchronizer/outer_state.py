@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
@@ -12,17 +14,19 @@ from safetensors.torch import save
 from torch import Tensor
 
 from plesio import codecs
-from plesio.codecs.merging import sums_dtype
-from plesio.codecs.packets import Packet
+from plesio.codecs.packets import Packet, dtype_of
 from plesio.errors import CodecError
-from plesio.records import Version
+from plesio.records import Fragment, Version
 from plesio.training.core.effects import CloseRound
-from plesio.training.strategies import outer
-from plesio.training.strategies.base import Kind, Outer, Strategy
+from plesio.training.strategies.base import Kind, Strategy
+from plesio.training.synchronizer.outer_step import PREFIX, OuterOptimizer, Terms, by_range
+from plesio.training.synchronizer.parameter_server import ParameterServer
 from plesio.training.tensors import buffers
-from plesio.training.tensors.flat import Layout, pack_state, unpack_state
+from plesio.training.tensors.flat import Layout, Range, pack_state, unpack_state
 from plesio.training.tensors.models import FILE, model_files
-from plesio.training.tensors.optimizers import ServedOptimizer, read_rule, read_step, without_state
+from plesio.training.tensors.optimizers import read_step, without_state
+from plesio.training.tensors.served import read_rule
+from plesio.training.tensors.updates import Rows, Update, write_rows
 
 LARGEST = 1e15  # the largest magnitude allowed in a push; sums of squares of larger values overflow in float32
 GROWTH = 1000.0  # a delta's values may be at most this many times the largest value in the model or in earlier deltas
@@ -31,30 +35,25 @@ GROWTH = 1000.0  # a delta's values may be at most this many times the largest v
 class OuterState:
     """The newest version of the model. `theta`: its parameters. `shadow`: its parameters as the learners have decoded them.
 
-    theta, shadow and the outer optimizer's momentum are vectors of shape (n,), in the model's dtype. If versions are
+    theta and shadow are vectors of shape (n,), in the model's dtype. If versions are
     sent with a lossless codec, shadow is the same tensor as theta. Owned by the synchronizer's tensor thread.
     """
 
     def __init__(self, downlink: str, frozen: bytes = b"") -> None:
         """`frozen`: an earlier result of `frozen_file`; b'' if there is none."""
         self.codec = codecs.parse(downlink)
-        # This codec encodes theta - shadow. That difference includes earlier encoding errors, so it needs no ErrorFeedback.
-        self._changes = codecs.without_feedback(self.codec).under_feedback()
+        self._changes = _change_codec(downlink)
         self.layout: Layout | None = None
         self.theta = torch.empty(0)
         self.shadow = torch.empty(0)
-        self.momentum = torch.empty(0)
-        self.agreement = torch.zeros(outer.BLOCKS, 2, dtype=torch.float64)  # see `outer.adaptive_step`
+        self.outer_optimizer: OuterOptimizer | None = None
         self.optimizer: dict[str, Tensor] = {}
         self.buffers: dict[str, Tensor] = load_tensors(frozen) if frozen else {}
         # The names of all buffers that learners have ever sent. A version with changed buffers contains all these buffers.
         self.changed: set[str] = set()
         self.files: dict[str, Tensor] = {}  # the models' configuration files; see `models.config_files`
-        self.served: ServedOptimizer | None = None  # the optimizer for 'served' rounds; see Strategy.kind
-        self._gradient_state: Any = None
-        self._feedback: Any = None
-        self._change_state: Any = None
-        self._mean = torch.empty(0)  # memory that `_average` reuses for its result
+        self.served: ParameterServer | None = None  # for 'served' rounds; see Strategy.kind
+        self._encoders: dict[tuple[Any, Range], tuple[Any, Any]] = {}  # (codec, range) -> (codec for the range, its state)
         # The largest magnitude in the loaded model, and the largest magnitude in any accepted delta.
         self._largest_parameter = self._largest_delta = 0.0
 
@@ -72,23 +71,21 @@ class OuterState:
         self.shadow = tensors.get("shadow", self.theta)
         if self._changes.needs_feedback:
             self.shadow = self.shadow.clone()
-        self.momentum = tensors.get("momentum", torch.zeros_like(self.theta)).clone()
-        self.agreement = tensors.get("agreement", torch.zeros_like(self.agreement)).clone()
+        self.outer_optimizer = OuterOptimizer(self.layout, self.theta, tensors)
         self.optimizer = {k: v for k, v in tensors.items() if k.startswith("optim.")}
         self.buffers = buffers.frozen(self.buffers) | _buffers_in(tensors)
         self.files = {k: v for k, v in tensors.items() if k.startswith(FILE)}
         self._largest_parameter = _largest(self.theta)
         self._largest_delta = float(tensors.get("largest_delta", 0.0))
-        self.served = self._feedback = self._change_state = None
-        self.codec, self._changes = map(self.layout.bound, (self.codec, self._changes))
+        self.served, self._encoders = None, {}
 
     def dump(self) -> bytes:
         """Return the newest version as a state file, with the outer optimizer's state, but without frozen parameters."""
-        assert self.layout is not None
+        assert self.layout is not None and self.outer_optimizer is not None
         extra = {
             "shadow": self.shadow,
-            "momentum": self.momentum,
-            "agreement": self.agreement,
+            "momentum": self.outer_optimizer.momentum,
+            **self.outer_optimizer.history,
             "largest_delta": torch.tensor(self._largest_delta),
             **{buffers.PREFIX + name: buffer for name, buffer in buffers.copy(self.buffers).items()},
             **self.files,
@@ -107,7 +104,7 @@ class OuterState:
         return save(found) if found else b""
 
     def _optimizer_state(self) -> dict[str, Tensor]:
-        return self.optimizer if self.served is None else self.served.state()
+        return self.optimizer if self.served is None else self.served.optimizer.state()
 
     def model_files(self) -> dict[str, bytes]:
         """Return the files that users load: a complete state_dict for each model, and the models' configurations."""
@@ -122,35 +119,52 @@ class OuterState:
         layout, theta, tensors = unpack_state(data)
         if self.layout is not None and layout.signature() != self.layout.signature():
             raise CodecError("the uploaded state belongs to another model")
-        if tensors.keys() & {"shadow", "momentum", "agreement", "largest_delta"}:
+        if any(name.startswith(("shadow", "momentum", PREFIX, "largest_delta")) for name in tensors):
             raise CodecError("the uploaded state contains the outer optimizer's state, which learners do not have")
         if not bool(theta.isfinite().all()):
             raise CodecError("the uploaded state contains NaN or Inf")
         if buffers.describe(buffers.frozen(self.buffers) | _buffers_in(tensors)) != layout.buffers:
             raise CodecError("the uploaded state's buffers do not match its model")
 
-    def check(self, data: bytes | memoryview, mine: bytes, rule: bytes, kind: Kind) -> Packet:
+    def check(self, data: bytes | memoryview, mine: bytes, rule: bytes, kind: Kind, cuts: Collection[int] = (1,)) -> Update:
         """Parse a learner's push. Raises CodecError unless the push fits this model.
 
         `mine`: the buffers that came with the push. `rule`: see protocol.Push. `kind`: the kind of round; see Strategy.kind.
+        `cuts`: the numbers of fragments that the run's strategies have.
         """
-        buffers.unpack(mine, self.buffers)
-        packet = Packet.from_bytes(data)
-        if self.layout is None:
-            raise CodecError("a push arrived before the synchronizer had a model")
-        if packet.shape != (self.layout.numel,):
-            raise CodecError(f"a push has shape {packet.shape}, but the model has {self.layout.numel} parameters")
-        if not codecs.is_finite(packet):
+        update = Update.from_bytes(data)
+        self.check_header(update.packets.keys(), mine, rule, kind, cuts)
+        assert self.layout is not None
+        if not all(map(codecs.is_finite, update.packets.values())):
             raise CodecError("a push contains NaN or Inf")
+        if kind == "served" and any(dtype_of(packet) != self.layout.dtype for packet in update.packets.values()):
+            raise CodecError(f"a gradient must have the model's dtype, {self.layout.dtype}")
+        if kind == "local" and update.rows:
+            raise CodecError("a delta cannot have sparse rows")
+        update.check_rows(self.layout)
+        return update
+
+    def check_header(self, ranges: Collection[Range], mine: bytes, rule: bytes, kind: Kind, cuts: Collection[int]) -> None:
+        """Check all parts of a push except its values; see `check`."""
+        buffers.unpack(mine, self.buffers)
+        if (layout := self.layout) is None:
+            raise CodecError("a push arrived before the synchronizer had a model")
+        if kind == "local":
+            fits = any(set(ranges) <= set(layout.ranges(Fragment(None, count))) for count in cuts)
+        else:
+            fits = set(ranges) == set(layout.ranges(dense=True))
+        if not fits:
+            size = sum(stop - start for start, stop in ranges)
+            raise CodecError(f"a push has shape ({size},), which does not fit the model's {layout.numel} parameters")
         if kind == "served":
-            read_rule(rule, len(self.layout.names))
+            read_rule(rule, len(layout.names), layout.sparse)
         elif kind == "replicated":
             read_step(rule)
-        return packet
 
-    def excess(self, packet: Packet, kind: Kind) -> str:
+    def excess(self, update: Update, kind: Kind) -> str:
         """Return why the values of a push would destroy the model, or '' if they would not. Call it after `check`."""
-        largest = max(_largest(piece) for _, piece in codecs.merged([packet], [1.0]))
+        pieces = (piece for packet in update.packets.values() for _, piece in codecs.merged([packet], [1.0]))
+        largest = max((*map(_largest, pieces), *(_largest(rows.values) for rows in update.rows.values())), default=0.0)
         known = max(1.0, self._largest_parameter, self._largest_delta)
         if not largest <= (min(LARGEST, GROWTH * known) if kind == "local" and self._largest_delta else LARGEST):
             return f"its update contains the value {largest:.3g}, which is far too large"
@@ -159,68 +173,26 @@ class OuterState:
         return ""
 
     def merge(
-        self, order: CloseRound, packets: Sequence[Packet], rules: Sequence[bytes], strategy: Strategy
+        self, order: CloseRound, updates: Sequence[Update], rules: Sequence[bytes], strategy: Strategy
     ) -> tuple[str, bytes]:
         """Merge the pushes of a round into the next version. Returns (kind, payload), as VersionMade describes them.
 
         Raises CodecError if the result is not finite. This object is then unusable.
         """
+        assert self.layout is not None and self.outer_optimizer is not None
         if strategy.kind == "served":
-            return self._serve(packets, rules)
+            if self.served is None:
+                self.served, self.optimizer = ParameterServer(self.layout, self.theta, self.optimizer), {}
+            rows = self.served.apply(order, updates, rules, strategy)
+            return self._encode_change(self.layout.ranges(dense=True), rows)
+        terms = by_range(order, updates)
         if strategy.kind == "replicated":
-            return "gradient", self._encode_gradient(self._average(packets, order.factors).to(self.theta.dtype))
+            return "gradient", self._encode_gradient(terms, _mean_rows(updates, order.factors, self.layout))
         # From now on, each learner's optimizer has its own state. The saved one is outdated, and would triple downloads.
         self.optimizer, self.served = without_state(self.optimizer), None
-        rule = Outer() if order.averaging else strategy.outer
-        averaged = self._averaged_untrained(packets, order.factors)
-        self.step(rule, packets, order.factors, order.contributors, order.chance)
-        for parameter, value, momentum in averaged:
-            parameter.copy_(value)
-            momentum.zero_()
-        return self._encode_change()
-
-    def _averaged_untrained(self, packets: Sequence[Packet], factors: Sequence[float]) -> list[tuple[Tensor, ...]]:
-        """Return (view of theta, its value after plain averaging, view of the momentum) for each untrained parameter.
-
-        The script moves a target network or a moving average towards its model. With momentum, it would overshoot.
-        """
-        if self.layout is None or not self.layout.untrained:
-            return []
-        views = map(self.layout.untrained_views, (self.theta, self._average(packets, factors), self.momentum))
-        return [(parameter, parameter - delta, momentum) for parameter, delta, momentum in zip(*views, strict=True)]
-
-    def step(
-        self, rule: Outer, packets: Sequence[Packet], factors: Sequence[float], contributors: int, chance: float = 0.0
-    ) -> None:
-        """Let the outer optimizer apply the weighted sum of the packets. `chance`: see RoundClosed."""
-        share = min(1.0, sum(factors))
-        share = 1.0 if share > 1.0 - 1e-9 else share
-        if rule.adaptive:
-            mean = self._average(packets, factors)
-            outer.adaptive_step(rule, self.theta, self.momentum, mean, chance, share, self.agreement)
-            return
-        self._mean = torch.empty(0)
-        for start, sums in codecs.merged(packets, factors):  # in pieces that fit the processor's cache
-            own = slice(start, start + len(sums))
-            outer.step(rule, self.theta[own], self.momentum[own], sums, contributors, share)
-
-    def _average(self, packets: Sequence[Packet], factors: Sequence[float]) -> Tensor:
-        """Return the weighted sum of the packets: shape (n,), float32 or wider. The next call overwrites the result."""
-        dtype = sums_dtype(packets)
-        if (self._mean.shape, self._mean.dtype) != (packets[0].shape, dtype):
-            self._mean = torch.empty(packets[0].shape, dtype=dtype)
-        for _ in codecs.merged(packets, factors, self._mean):
-            pass
-        return self._mean
-
-    def _serve(self, packets: Sequence[Packet], rules: Sequence[bytes]) -> tuple[str, bytes]:
-        """Take one optimizer step for each pushed gradient. Returns (kind, payload), as VersionMade describes them."""
-        assert self.layout is not None
-        if self.served is None:
-            self.served = ServedOptimizer(self.layout.views(self.theta), self.optimizer)
-        for packet, rule in zip(packets, rules, strict=True):
-            self.served.step(rule, self.layout.views(codecs.decode(packet)))
-        return self._encode_change()
+        for span, own in terms.items():
+            self.outer_optimizer.step(order, strategy, span, own)
+        return self._encode_change(_disjoint(terms, self.layout), {}, order.codec)
 
     def merge_buffers(self, factors: Sequence[float], parts: Sequence[bytes]) -> bytes:
         """Merge `parts`, the buffers that came with pushes. Returns all buffers that ever changed; b'' if none came."""
@@ -229,31 +201,64 @@ class OuterState:
         self.changed.update(merged)
         return buffers.pack({name: self.buffers[name] for name in sorted(self.changed)}) if merged else b""
 
-    def _encode_gradient(self, mean: Tensor) -> bytes:
-        _check_merged(mean)
-        if self._feedback is None:
-            self._feedback = codecs.with_feedback(self.codec)
-            self._gradient_state = self._feedback.init(mean)
-        packet, self._gradient_state = self._feedback.encode(mean, self._gradient_state)
-        data: bytes = packet.to_bytes()
-        return data
+    def _encode(self, codec: codecs.Codec, span: Range, values: Tensor) -> Packet:
+        """Encode the values of a range. Each range has its own state of the codec."""
+        assert self.layout is not None
+        if (codec, span) not in self._encoders:
+            bound = self.layout.part(span).bound(codec)
+            self._encoders[codec, span] = bound, bound.init(values)
+        bound, state = self._encoders[codec, span]
+        packet, state = bound.encode(values, state)
+        self._encoders[codec, span] = bound, state
+        return packet  # type: ignore[no-any-return]
 
-    def _encode_change(self) -> tuple[str, bytes]:
-        """Encode theta - shadow, the change that learners do not have yet. Later changes correct the codec's errors.
+    def _encode_gradient(self, terms: dict[Range, Terms], rows: dict[int, Rows]) -> bytes:
+        codec = codecs.with_feedback(self.codec)
+        means = ((span, _checked(own.total().to(self.theta.dtype))) for span, own in terms.items())
+        return Update({span: self._encode(codec, span, mean) for span, mean in means}, rows).to_bytes()
 
-        With a lossless codec, encode theta itself instead. This takes no more bytes, and is exact.
+    def _encode_change(self, ranges: Sequence[Range], rows: dict[int, Rows], text: str = "") -> tuple[str, bytes]:
+        """Encode these ranges of theta - shadow, the change that learners lack. Later changes correct the codec's errors.
+
+        With a lossless codec, encode theta itself instead. This takes no more bytes, and is exact. `text`: another codec.
         """
-        _check_merged(self.theta)
-        if not self._changes.needs_feedback:
-            self.shadow = self.theta
-            packet, _ = self._changes.encode(self.theta, self._changes.init(self.theta))
-            return "params", packet.to_bytes()
-        change = self.theta - self.shadow
-        if self._change_state is None:
-            self._change_state = self._changes.init(change)
-        packet, self._change_state = self._changes.encode(change, self._change_state)
-        codecs.accumulate(packet, self.shadow, 1.0)
-        return "delta", packet.to_bytes()
+        assert self.layout is not None
+        lossless, packets = not self._changes.needs_feedback, {}
+        if lossless and self.shadow is not self.theta:  # the run has had a lossy codec
+            self.shadow, ranges = self.theta, self.layout.ranges()
+        for start, stop in ranges:
+            theta, shadow = _checked(self.theta[start:stop]), self.shadow[start:stop]
+            codec = _change_codec(text) if text else self._changes
+            packets[start, stop] = self._encode(codec, (start, stop), theta if lossless else theta - shadow)
+            if not lossless:
+                codecs.accumulate(packets[start, stop], shadow, 1.0)
+        for own in rows.values():
+            _checked(own.values)
+        write_rows(rows, self.layout, self.shadow)
+        whole = sum(stop - start for start, stop in ranges) == self.layout.numel
+        return "delta" if not lossless else "params" if whole else "values", Update(packets, rows).to_bytes()
+
+
+@functools.cache
+def _change_codec(text: str) -> codecs.Codec:
+    """Return the codec for theta - shadow. That difference includes earlier encoding errors, so it needs no feedback."""
+    return codecs.without_feedback(codecs.parse(text)).under_feedback()
+
+
+def _disjoint(ranges: Collection[Range], layout: Layout) -> Sequence[Range]:
+    """Return these ascending ranges. If pushes from phases with different fragments overlap, return all ranges instead."""
+    overlap = any(first[1] > second[0] for first, second in itertools.pairwise(ranges))
+    return layout.ranges() if overlap else list(ranges)
+
+
+def _mean_rows(updates: Sequence[Update], factors: Sequence[float], layout: Layout) -> dict[int, Rows]:
+    """Return the weighted sum of the pushes' sparse gradients."""
+    sums: dict[int, Tensor] = {}
+    for update, factor in zip(updates, factors, strict=True):
+        for index, (indices, values) in update.rows.items():
+            term = Rows(indices, values * factor).to_sparse(layout.shapes[index])
+            sums[index] = sums[index] + term if index in sums else term
+    return {index: Rows.of(total) for index, total in sums.items()}
 
 
 def _buffers_in(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -263,13 +268,16 @@ def _buffers_in(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
 
 def _largest(values: Tensor) -> float:
     """Return the largest absolute value; NaN if the tensor contains one."""
+    if not values.numel():
+        return 0.0
     lowest, highest = torch.aminmax(values)
     return float(torch.maximum(-lowest, highest))
 
 
-def _check_merged(values: Tensor) -> None:
+def _checked(values: Tensor) -> Tensor:
     if not math.isfinite(_largest(values)):
         raise CodecError("the merged model contains NaN or Inf")
+    return values
 
 
 def snapshot_name(version: Version) -> str:

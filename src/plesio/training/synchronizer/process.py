@@ -269,9 +269,9 @@ class Synchronizer:
             return
         pushes = [push.data for push in held]
         strategy = self.versions.strategy_of(order.version.number)
-        packets, rules = [push.packet for push in pushes], [push.rule for push in pushes]
+        updates, rules = [push.update for push in pushes], [push.rule for push in pushes]
         try:
-            kind, payload = await self._in_thread(self.outer.merge, order, packets, rules, strategy)
+            kind, payload = await self._in_thread(self.outer.merge, order, updates, rules, strategy)
         except CodecError as error:
             names = ", ".join(dict.fromkeys(name for name, *_ in order.pushes))
             advice = "the snapshots are intact; lower the learning rate, then continue with `plesio resume`"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from plesio.codecs.packets import Packet
 from plesio.errors import CodecError, WireError
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
@@ -13,6 +12,7 @@ from plesio.training.core.versions import MAX_HELD_PER_LEARNER, Versions
 from plesio.training.identities import LearnerGenerations
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.synchronizer.snapshots import digest
+from plesio.training.tensors.updates import Update
 from plesio.wire import channel as wire
 from plesio.wire.frames import Limits
 from plesio.wire.receive_buffers import BufferPool
@@ -25,7 +25,7 @@ STATE_FACTOR, STATE_BYTES = 8, 64 << 20  # largest payload: 8 times the model's 
 class PushData(NamedTuple):
     """The contents of a push that passed all checks. buffers, rule: see protocol.Push."""
 
-    packet: Packet
+    update: Update
     buffers: bytes
     rule: bytes
 
@@ -109,11 +109,11 @@ class Receiver:
         if push.digest != digest(payload):
             raise CodecError(f"the digest of push {push.seq} does not match its bytes")
         kind = self.versions.strategy_of(push.base.number + 1).kind
-        packet = self.outer.check(payload, message.buffers, message.rule, kind)
-        if reason := self.outer.excess(packet, kind):
+        update = self.outer.check(payload, message.buffers, message.rule, kind, self.versions.cuts)
+        if reason := self.outer.excess(update, kind):
             self.tell(s.PushTooLarge(push.contributor, push.generation, reason))
             raise CodecError(reason)  # closes the connection, so that a lost report is repeated with the push
-        self.tell(self.versions.hold(push, PushData(packet, message.buffers, message.rule)))
+        self.tell(self.versions.hold(push, PushData(update, message.buffers, message.rule)))
 
     def forget(self, learner: str) -> None:
         """Drop the unfinished message of a learner that has left, and free its memory."""

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import bisect
+import functools
+import itertools
 import json
+import math
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from types import MappingProxyType
@@ -15,6 +19,10 @@ from torch import Tensor
 
 from plesio.codecs import Codec, for_flat_parameters
 from plesio.errors import CodecError, UserError
+from plesio.records import WHOLE, Fragment
+
+Range = tuple[int, int]  # the values from start to stop - 1 of a flat vector
+RANGE_VALUES = 1 << 22  # a larger model is encoded and merged in several ranges, so that this needs little memory
 
 
 class Layout:
@@ -28,6 +36,7 @@ class Layout:
         buffers: str = "",
         aliases: Mapping[str, str] = MappingProxyType({}),
         untrained: Sequence[str] = (),
+        sparse: Sequence[str] = (),
     ) -> None:
         self.untrained = list(untrained)  # see ModelTensors
         self.buffers = buffers  # the model's buffers, as `buffers.describe` returns them
@@ -37,11 +46,15 @@ class Layout:
         self.dtype = dtype
         self.sizes = [int(torch.Size(s).numel()) for s in self.shapes]
         self.numel = sum(self.sizes)
+        self.starts = [0, *itertools.accumulate(self.sizes)]
+        self.sparse = [self.names.index(name) for name in sparse]  # the indices of parameters with sparse gradients
+        self.ranges, self.parts = functools.cache(self._ranges), functools.cache(self._parts)
+        self.part = functools.cache(self._part)
 
     @classmethod
     def of(
         cls, parameters: Mapping[str, Tensor], buffers: str = "", aliases: Mapping[str, str] = MappingProxyType({}),
-        untrained: Sequence[str] = (),
+        untrained: Sequence[str] = (), sparse: Sequence[str] = (),
     ) -> Layout:  # fmt: skip
         """Return the layout of these parameters. `buffers`: see `buffers.describe`. The others: see ModelTensors.
 
@@ -54,7 +67,7 @@ class Layout:
             found = ", ".join(sorted(str(d) for d in dtypes))
             raise UserError(f"the model's parameters have several dtypes ({found}); convert them, e.g. model.float()")
         shapes = [tuple(p.shape) for p in parameters.values()]
-        return cls(list(parameters), shapes, dtypes.pop(), buffers, aliases, untrained)
+        return cls(list(parameters), shapes, dtypes.pop(), buffers, aliases, untrained, sparse)
 
     def signature(self) -> str:
         """Return a digest of the layout. Models with equal names, shapes and dtypes have equal digests."""
@@ -64,7 +77,8 @@ class Layout:
         """Return the layout as text, to be stored in a state file."""
         dtype = str(self.dtype).removeprefix("torch.")
         found = {"names": self.names, "shapes": self.shapes, "dtype": dtype, "buffers": self.buffers}
-        return json.dumps({**found, "aliases": self.aliases} | ({"untrained": self.untrained} if self.untrained else {}))
+        rare = {"untrained": self.untrained, "sparse": [self.names[index] for index in self.sparse]}
+        return json.dumps({**found, "aliases": self.aliases} | {key: names for key, names in rare.items() if names})
 
     @classmethod
     def from_json(cls, text: str) -> Layout:
@@ -77,11 +91,56 @@ class Layout:
             raw["buffers"],
             raw["aliases"],
             raw.get("untrained", ()),
+            raw.get("sparse", ()),
         )
 
     def bound(self, codec: Codec) -> Codec:
         """Return this codec, prepared for flat vectors with this layout."""
         return for_flat_parameters(codec, self.names, self.shapes)
+
+    def _ranges(self, fragment: Fragment = WHOLE, dense: bool = False) -> tuple[Range, ...]:
+        """Return the ranges of a fragment. `dense`: instead, return those of all parameters without sparse gradients."""
+        if dense:
+            edges = [0, *(self.starts[index + side] for index in self.sparse for side in (0, 1)), self.numel]
+            spans = list(zip(edges[::2], edges[1::2], strict=True))
+        else:
+            spans = self._cut(0, self.numel, fragment.of)
+            spans = spans if fragment.index is None else [spans[fragment.index]]
+        found = (x for start, stop in spans for x in self._cut(start, stop, -(-(stop - start) // RANGE_VALUES)))
+        return tuple((start, stop) for start, stop in found if start < stop)
+
+    def _cut(self, start: int, stop: int, count: int) -> list[Range]:
+        """Cut a range into `count` ranges of about equal size. Cuts lie between the rows of a parameter."""
+        edges = []
+        for at in (start + (stop - start) * number // count for number in range(count)):
+            index = bisect.bisect_right(self.starts, at) - 1
+            row = self._row_size(index)
+            edges.append(self.starts[index] + round((at - self.starts[index]) / row) * row)
+        return list(itertools.pairwise([*edges, stop]))
+
+    def _row_size(self, index: int) -> int:
+        return math.prod(self.shapes[index][1:])
+
+    def _parts(self, span: Range) -> list[tuple[int, slice | None]]:
+        """Return (index, rows) for each parameter in a range. rows: None for the whole parameter."""
+        found: list[tuple[int, slice | None]] = []
+        for index, (begin, end) in enumerate(itertools.pairwise(self.starts)):
+            if (start := max(span[0], begin)) < (stop := min(span[1], end)):
+                row = self._row_size(index)
+                rows = slice((start - begin) // row, (stop - begin) // row)
+                found.append((index, None if stop - start == end - begin else rows))
+        return found
+
+    def _part(self, span: Range) -> Layout:
+        """Return the layout of the values in one of the `ranges`."""
+        parts = self.parts(span)
+        shapes = [self.shapes[i] if x is None else (x.stop - x.start, *self.shapes[i][1:]) for i, x in parts]
+        names = [self.names[i] for i, _ in parts]
+        return Layout(names, shapes, self.dtype, untrained=[name for name in self.untrained if name in names])
+
+    def view(self, flat: Tensor, index: int) -> Tensor:
+        """Return one of the `views`."""
+        return flat[self.starts[index] : self.starts[index + 1]].view(self.shapes[index])
 
     def views(self, flat: Tensor) -> list[Tensor]:
         """Split a flat vector of shape (numel,) into one view for each parameter, in the parameter's shape."""
@@ -96,16 +155,23 @@ class Layout:
         wanted = set(self.untrained)
         return [view for name, view in zip(self.names, self.views(flat), strict=True) if name in wanted]
 
-    def gather(self, tensors: Sequence[Tensor], out: Tensor) -> Tensor:
-        """Copy the parameters' tensors into `out`, a flat vector of shape (numel,), and return it."""
+    def gather(self, tensors: Sequence[Tensor], out: Tensor, ranges: Sequence[Range] | None = None) -> Tensor:
+        """Copy the parameters' tensors into `out`, a flat vector of shape (numel,), and return it. `ranges`: only these."""
         with torch.no_grad():
-            torch._foreach_copy_(self.views(out), list(tensors))
+            if views := self._within(self.views(out), ranges):
+                torch._foreach_copy_(views, self._within(tensors, ranges))
         return out
 
-    def scatter(self, flat: Tensor, tensors: Sequence[Tensor]) -> None:
-        """Copy a flat vector of shape (numel,) into the parameters' tensors."""
+    def scatter(self, flat: Tensor, tensors: Sequence[Tensor], ranges: Sequence[Range] | None = None) -> None:
+        """Copy a flat vector of shape (numel,) into the parameters' tensors. `ranges`: only these."""
         with torch.no_grad():
-            torch._foreach_copy_(list(tensors), self.views(flat))
+            if views := self._within(self.views(flat), ranges):
+                torch._foreach_copy_(self._within(tensors, ranges), views)
+
+    def _within(self, tensors: Sequence[Tensor], ranges: Sequence[Range] | None) -> list[Tensor]:
+        if ranges is None:
+            return list(tensors)
+        return [tensors[i] if rows is None else tensors[i][rows] for span in ranges for i, rows in self.parts(span)]
 
     def named(self, flat: Tensor, prefix: str = "param.") -> dict[str, Tensor]:
         """Return the `views` of a flat vector in a dict. Its keys are `prefix` + the parameter's name."""

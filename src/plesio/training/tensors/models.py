@@ -25,12 +25,14 @@ class ModelTensors(NamedTuple):
     `trained`: parameters that learners synchronize. `kept`: buffers and frozen parameters; see tensors/buffers.py.
     `aliases`: further names of the same tensors, such as the names of tied weights, each with the tensor's first name.
     `untrained`: the names in `trained` that belong to a model without an optimizer, such as a target network.
+    `sparse`: the names in `trained` whose gradients are sparse.
     """
 
     trained: dict[str, Tensor]
     kept: dict[str, Tensor]
     aliases: dict[str, str]
     untrained: list[str]
+    sparse: list[str]
 
 
 def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -> ModelTensors:
@@ -38,11 +40,13 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
 
     Frozen parameters of an optimizer count as trained, because the script can unfreeze them later.
     """
-    trained_ids, found = {id(p) for p in optimized}, ModelTensors({}, {}, {}, [])
+    trained_ids, found = {id(p) for p in optimized}, ModelTensors({}, {}, {}, [], [])
     first_names: dict[int, str] = {}
     for number, model in enumerate(models):
         parameters = {id(p) for p in model.parameters()}
         has_optimizer = not parameters.isdisjoint(trained_ids)
+        tables = (x for x in model.modules() if isinstance(x, torch.nn.Embedding | torch.nn.EmbeddingBag))
+        sparse = {id(table.weight) for table in tables if table.sparse}
         for raw, tensor in model.state_dict(keep_vars=True).items():
             name = (f"@{number}:" if number else "") + raw.replace(COMPILED, "")
             if not isinstance(tensor, Tensor):
@@ -58,6 +62,7 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
             elif id(tensor) in parameters and (tensor.requires_grad or id(tensor) in trained_ids):
                 found.trained[name] = tensor
                 found.untrained.extend([] if has_optimizer else [name])
+                found.sparse.extend([name] if id(tensor) in sparse else [])
             else:
                 found.kept[(FROZEN if id(tensor) in parameters else "") + name] = tensor
     return found

@@ -1,12 +1,11 @@
 """The settings and states of optimizers, as learners and the synchronizer exchange them.
 
 With some strategies, each learner takes the optimizer's step on the mean gradient: a `MeanStep` has the settings. With
-others, the synchronizer takes the steps: the learner sends a `Rule`, and the synchronizer keeps the optimizer's state.
+others, the synchronizer takes the steps; see served.py.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
@@ -18,30 +17,9 @@ from torch import Tensor
 from plesio.errors import CannotSend, CodecError, UserError
 from plesio.values import decode, encode
 
-# the optimizers that the synchronizer can run, each with the settings that learners send for every step
-SERVED: dict[str, tuple[type[torch.optim.Optimizer], tuple[str, ...]]] = {
-    "SGD": (torch.optim.SGD, ("lr", "momentum", "dampening", "weight_decay", "nesterov", "maximize")),
-    "Adam": (torch.optim.Adam, ("lr", "betas", "eps", "weight_decay", "amsgrad", "maximize")),
-    "AdamW": (torch.optim.AdamW, ("lr", "betas", "eps", "weight_decay", "amsgrad", "maximize")),
-}
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")  # settings that do not change a step's result
 Setting = bool | int | float | tuple[float, ...]
 NEEDS_STATE = "optim.needs_state"  # names a tensor that marks optimizers which have a state before their first step
-NOT_TRAINED = -1  # index for a parameter that belongs to the optimizer, but not to the trained model
-
-
-class Group(msgspec.Struct, frozen=True, array_like=True):
-    """An optimizer's parameter group. members: for each parameter in the group, its index in the model or NOT_TRAINED."""
-
-    members: tuple[int, ...]
-    options: dict[str, float | bool | tuple[float, float]]
-
-
-class Rule(msgspec.Struct, frozen=True, array_like=True):
-    """An optimizer's settings at one step. name: the optimizer's class, a key of SERVED."""
-
-    name: str
-    groups: tuple[Group, ...]
 
 
 class MeanStep(msgspec.Struct, frozen=True, array_like=True):
@@ -92,97 +70,8 @@ def settings_of(group: dict[str, Any]) -> dict[str, Setting]:
             and all(isinstance(v, (int, float, Tensor)) for v in value)
         )
         if key not in ("params", *IMPLEMENTATION) and (number or pair):
-            found[key] = value if isinstance(value, int) else _plain(value)
+            found[key] = value if isinstance(value, int) else plain_setting(value)
     return found
-
-
-def rule_of(optimizer: torch.optim.Optimizer, parameters: Sequence[Tensor]) -> bytes:
-    """Return the optimizer's settings as an encoded Rule. Raises UserError if the synchronizer cannot run it."""
-    name = type(optimizer).__name__
-    served, options = SERVED.get(name, (None, ()))
-    if type(optimizer) is not served:
-        raise UserError(
-            f"strategy 'async' supports only the optimizers {', '.join(SERVED)} of torch.optim, not this {name}; "
-            "use one of them, or another strategy"
-        )
-    index = {id(p): i for i, p in enumerate(parameters)}
-    groups = tuple(
-        Group(
-            tuple(index.get(id(p), NOT_TRAINED) for p in group["params"]),
-            {key: _plain(group[key]) for key in options},
-        )
-        for group in optimizer.param_groups
-    )
-    return msgspec.msgpack.encode(Rule(name, groups))
-
-
-class ServedOptimizer:
-    """The optimizer that the synchronizer runs, with settings from the learners. It keeps its state between the steps.
-
-    Owned by the synchronizer's tensor thread. Source: Downpour SGD (Dean 2012).
-    """
-
-    def __init__(self, parameters: Sequence[Tensor], state: dict[str, Tensor]) -> None:
-        self.parameters = parameters
-        self._state = state
-        self._optimizer: torch.optim.Optimizer | None = None
-        self._layout: Any = None  # the optimizer's name and parameter groups
-
-    def step(self, data: bytes, gradient: Sequence[Tensor]) -> None:
-        """Take one step with the settings in an encoded Rule. gradient: for each parameter, a tensor of its shape."""
-        rule = read_rule(data, len(self.parameters))
-        layout = (rule.name, [(g.members, bool(g.options.get("amsgrad"))) for g in rule.groups])
-        if self._optimizer is None or layout != self._layout:
-            self._state = self.state()
-            self._optimizer, self._layout = self._make(rule), layout
-        for group, wanted in zip(self._optimizer.param_groups, rule.groups, strict=True):
-            group.update(wanted.options)
-            for parameter, index in zip(group["params"], wanted.members, strict=True):
-                parameter.grad = gradient[index] if index != NOT_TRAINED else None
-        self._optimizer.step()
-        for parameter in self.parameters:
-            parameter.grad = None
-
-    def state(self) -> dict[str, Tensor]:
-        """Return the optimizer's state as named tensors; see `export_state`."""
-        return export_state([self._optimizer], self.parameters) if self._optimizer is not None else self._state
-
-    def _make(self, rule: Rule) -> torch.optim.Optimizer:
-        groups = [
-            {"params": [torch.empty(0) if i == NOT_TRAINED else self.parameters[i] for i in g.members], **g.options}
-            for g in rule.groups
-        ]
-        optimizer: torch.optim.Optimizer = SERVED[rule.name][0](groups, lr=0.0)  # type: ignore[call-arg]
-        load_state(self._state, [optimizer], self.parameters)
-        return optimizer
-
-
-def read_rule(data: bytes, parameters: int) -> Rule:
-    """Decode a learner's Rule. Raises CodecError if it is not valid. parameters: how many tensors the model has."""
-    try:
-        rule = msgspec.msgpack.decode(data, type=Rule)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise CodecError(f"the learner sent invalid optimizer settings: {error}") from error
-    if rule.name not in SERVED:
-        raise CodecError(f"the synchronizer cannot run optimizer {rule.name[:40]!r}, only {', '.join(SERVED)}")
-    members = [i for group in rule.groups for i in group.members if i != NOT_TRAINED]
-    if not rule.groups:
-        raise CodecError("the optimizer's settings contain no parameter group")
-    if len(members) != len(set(members)):
-        raise CodecError("the optimizer's settings name a parameter twice")
-    if not all(0 <= i < parameters for i in members):
-        raise CodecError("the optimizer's settings name a parameter that the model does not have")
-    known = SERVED[rule.name][1]
-    for group in rule.groups:
-        if len(group.members) > 2 * parameters + 64:
-            raise CodecError(f"a parameter group lists {len(group.members)} parameters, more than the model has")
-        if set(group.options) != set(known):
-            raise CodecError(f"each parameter group of {rule.name} must have the settings {', '.join(known)}")
-        for key, value in group.options.items():
-            values, below = (value, 1.0) if isinstance(value, tuple) else ((value,), math.inf)
-            if isinstance(value, tuple) != (key == "betas") or not all(0.0 <= v < below for v in values):
-                raise CodecError(f"{key}={value!r} is not a valid setting for optimizer {rule.name}")
-    return rule
 
 
 def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequence[Tensor]) -> dict[str, Tensor]:
@@ -270,7 +159,7 @@ def _moved(value: Any, device: torch.device) -> Any:
     return type(value)(_moved(part, device) for part in value) if type(value) in (list, tuple) else value
 
 
-def _plain(value: Any) -> Any:
+def plain_setting(value: Any) -> Any:
     """Return an optimizer's setting as plain numbers, because a learning-rate schedule may have made it a tensor."""
     if isinstance(value, (tuple, list)):
         return tuple(float(v) for v in value)
