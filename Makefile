@@ -73,7 +73,7 @@ bench-gpu:
 CHAOS = $(BIN)/python -m chaos
 RESULTS = benchmarks/results
 
-# ten minutes: 20 seeded schedules of faults under a training run
+# twenty minutes: 20 seeded schedules of faults under a training run, with all strategies
 chaos: setup
 	$(CHAOS) runs --seeds $(or $(SEEDS),20) --fresh --out $(RESULTS)/chaos.json
 
@@ -112,9 +112,12 @@ test-network: setup
 test-engines: setup .venv-engines/ready
 	.venv-engines/bin/python -m pytest -m engines -n 2 --dist worksteal --timeout 900 -rf --durations 12
 
-# several hours; the last four need what test-network needs
+# several hours; the last five need what test-network needs
 METHODS = default,ddp:fp16,ddp:powersgd4,script:averaging30,script:diloco30,default@0,ddp@0
 LINKS = $(BIN)/plesio bench training --mbps 100,20,5 --as-parameters 3300000 --strategies $(METHODS) --rounds 3
+STRATEGIES = default,sync,stale,async,localsgd,diloco,streaming,eager,sparseloco,asyncdiloco,hierarchical,elastic
+EVERY_STRATEGY = $(BIN)/plesio bench training --task images --mbps 100,20,5 --as-parameters 3300000 --limit-s 40 \
+  --strategies $(STRATEGIES),ddp:fp16,ddp:powersgd4,script:averaging30,script:diloco30
 bench: setup
 	$(BIN)/pip install -q -c constraints.txt -e ".[bench]"
 	$(BIN)/python benchmarks/bench_overhead.py
@@ -131,6 +134,8 @@ bench: setup
 	$(BIN)/python benchmarks/bench_codec_feedback.py
 	$(BIN)/python benchmarks/bench_stability.py
 	rm -f $(RESULTS)/equal_tokens.json && $(BIN)/python benchmarks/bench_equal_tokens.py
+	$(BIN)/python benchmarks/bench_unequal.py
+	$(BIN)/python benchmarks/bench_large_model.py
 	$(BIN)/python benchmarks/bench_churn.py
 	$(BIN)/python benchmarks/bench_rl.py
 	$(BIN)/python benchmarks/bench_follow.py
@@ -138,6 +143,7 @@ bench: setup
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_tls.py
 	$(LINKS) --out $(RESULTS)/links_text
 	$(LINKS) --task images --out $(RESULTS)/links_images
+	for ms in 0 100; do $(EVERY_STRATEGY) --round-trip-ms $$ms --out $(RESULTS)/strategies_$${ms}ms; done
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_slow_link.py
 
 # 20 minutes: does anything grow with a run's length?

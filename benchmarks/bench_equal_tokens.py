@@ -28,7 +28,7 @@ from plesio.training.strategies.text import parse
 
 TOKENS, BATCH, STEP_S, HELD_OUT_WINDOWS = 1_500_000, 8, 0.27, 512
 LEARNERS, LOOKS = (8, 4, 2), 8
-STRATEGIES = ("sync", "decoupled", "streaming", "async(compensation=500, scaling=sqrt)")
+STRATEGIES = ("sync", "decoupled", "streaming(every=16)", "async(compensation=500, scaling=inverse)")
 
 
 def train(strategy: str, learners: int, seed: int, tokens: int = TOKENS) -> list[tuple[int, float]]:

@@ -53,12 +53,15 @@ class RunUnderTest:
         self.slow_relays: list[Relay] = []  # relays with limited speed; only one learner uses each of them
         self.tokens = training_script.SAMPLES * training_script.SETTINGS[strategy][0]
         self.script = [training_script.__file__, strategy]
-        settings = ["--strategy", strategy, "--codec", "int8", "--every", "10", "--start-rounds", "30"]
+        self.region = ["--region", "home"] if strategy == "hierarchical" else []
+        every = "12" if strategy == "streaming" else "10"  # its four fragments must divide this number
+        settings = ["--strategy", strategy, "--codec", "int8", "--every", every, "--start-rounds", "30"]
         self.main = self._start_main("run", ["--name", "r", "--learners", str(learners), *settings, *self.script])
 
     def _start_main(self, verb: str, words: list[str]) -> Command:
         address = ["--json", "--listen", f"127.0.0.1:{self.port}", "--token-file", str(self.folder / "secret")]
-        return Command(f"{self.mark}-{verb}", [verb, *address, *words], self.folder, self._environment(self.relay))
+        words = [verb, *address, *self.region, *words]
+        return Command(f"{self.mark}-{verb}", words, self.folder, self._environment(self.relay))
 
     def _environment(self, relay: Relay) -> dict[str, str]:
         return {training_script.RELAY: relay.address, training_script.SLOW_FILE: str(self.folder / "slow")}

@@ -86,6 +86,22 @@ class CounterModel:
         return new if state == expected else state
 
 
+class RegisterModel:
+    """A value with a version. 'read' returns (value, version). 'swap' with (version, value) returns whether it wrote."""
+
+    def start(self) -> Hashable:
+        return 0, 0
+
+    def step(self, state: tuple[Any, int], op: Operation) -> Hashable | None:
+        if op.name == "read":
+            return state if op.result in (None, state) else None
+        version, value = op.argument
+        writes = version in (None, state[1])
+        if op.result not in (None, writes):
+            return None
+        return (value, state[1] + 1) if writes else state
+
+
 class EventModel:
     """An event. 'set' and 'clear' return nothing; 'get' and 'wait' return whether it is set.
 

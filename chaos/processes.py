@@ -40,9 +40,10 @@ def cpu_s(pid: int) -> float:
 def children(pid: int) -> list[int]:
     """Return the direct children of a process, oldest first."""
     found: list[int] = []
-    for path in (PROC / str(pid) / "task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            found += [int(word) for word in path.read_text().split()]
+    with contextlib.suppress(OSError):  # the process, or one of its threads, may end at any time
+        for path in (PROC / str(pid) / "task").glob("*/children"):
+            with contextlib.suppress(OSError):
+                found += [int(word) for word in path.read_text().split()]
     return found
 
 

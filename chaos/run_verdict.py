@@ -44,7 +44,8 @@ def ledger_problems(batches: Batches, folded: DurableRun | None = None) -> list[
         for batch in batches:
             reference.committed(batch)
         reference.check_all_counted(declared.dataset)
-        assert not reference.partial, f"units of a single step were applied partly: {sorted(reference.partial)}"
+        whole = all(phase.strategy.fragments == 1 for phase in started.spec.schedule.phases)
+        assert not (whole and reference.partial), f"units of a single step were applied partly: {sorted(reference.partial)}"
         assert reference.finished, "the run did not finish"
         if folded is not None:
             reference.compare(folded)

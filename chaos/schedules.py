@@ -1,7 +1,8 @@
 """Plan the faults of each seed: which faults, at which progress of the run, against which processes.
 
-Four consecutive seeds (0 to 3, 4 to 7, ...) form a block. Together they have every kind of fault once, and all four use the
-same training strategy. Each seed has three faults: one of the four kinds that take long, and two of the other kinds.
+Four consecutive seeds (0 to 3, 4 to 7, ...) form a block. Together they have every kind of fault once. Each seed has three
+faults: one of the four kinds that take long, and two of the other kinds. Seeds 0 to 3 train with the default strategy, and
+the next twelve with one strategy each.
 In addition, the script of one learner hangs for ever near the end of each run.
 """
 
@@ -12,6 +13,7 @@ import random
 import msgspec
 
 from chaos.hanging import HANGS
+from plesio import registry
 
 LEARNERS = 3
 KINDS = (
@@ -30,7 +32,7 @@ KINDS = (
 )
 BLOCK = 4  # how many consecutive seeds together have every kind of fault
 SHORT, LONG = KINDS[:-BLOCK], KINDS[-BLOCK:]
-STRATEGIES = ("decoupled", "decoupled", "sync", "diloco", "localsgd")  # for the first BLOCK seeds, the next BLOCK, ...
+STRATEGIES = (*["decoupled"] * BLOCK, *registry.STRATEGIES)  # of seed 0, 1, ...
 PROGRESS = ((0.02, 0.15), (0.25, 0.4), (0.5, 0.62))  # in which part of the run the first, second and third fault comes
 LATE = 0.93  # share of the run after which a late fault comes: so late that other learners then run out of work
 HANG_AT = 0.85
@@ -75,7 +77,7 @@ def schedule(seed: int) -> FaultSchedule:
     suspended = {name for fault in faults if fault.at == LATE for name in fault.victims}
     victim = rng.choice([name for i in range(LEARNERS) if (name := f"learner-{i}") not in suspended])
     faults.append(PlannedFault("hang", HANG_AT, (victim,), way=HANGS[seed % 2]))
-    strategy = STRATEGIES[block % len(STRATEGIES)]
+    strategy = STRATEGIES[seed % len(STRATEGIES)]
     return FaultSchedule(seed, strategy, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 

@@ -32,6 +32,14 @@ SETTINGS = {
     "decoupled": (12, 4e-5),
     "diloco": (12, 2e-5),
     "localsgd": (12, 1.4e-4),
+    "streaming": (12, 4e-5),
+    "eager": (12, 4e-5),
+    "hierarchical": (12, 4e-5),
+    "asyncdiloco": (12, 8e-5),
+    "sparseloco": (12, 1.4e-4),
+    "elastic": (12, 1.8e-4),
+    "stale": (7, 1e-4),
+    "async": (7, 1e-4),
     "sync": (7, 3e-4),  # few epochs, because every step waits for the other learners
 }
 

@@ -19,13 +19,17 @@ import plesio.batch
 import plesio.data
 import plesio.pool.client
 import plesio.training
+from plesio import strategies
 from plesio.cli.main import app
 from plesio.pool.client import counters, locks, periodic, queues
+from plesio.training.learner import sharing
 
 HERE = Path(__file__).parent
 NOTE = "<!-- Written by generate.py. Change the code, not this page. -->"
 SECTIONS: dict[str, tuple[Any, ...]] = {
     "Training": (plesio.join, plesio.training.Run, plesio.training.Learner, plesio.training.Unit, plesio.training.ddp_hook),
+    "Strategies": (strategies.Strategy, strategies.Outer, strategies.Quorum, strategies.Bounded, strategies.Phase),
+    "Shared tensors": (sharing.StrongTensor, sharing.EventualTensor),
     "Followers": (plesio.follow, plesio.training.Follower),
     "Data": (plesio.data.open_source, plesio.data.batches, plesio.batch.map_records),
     "Tasks": (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 PushId = tuple[str, int, int]  # (contributor, generation, seq)
@@ -66,6 +68,14 @@ class Contribution(msgspec.Struct, frozen=True, array_like=True):
     def base(self) -> Version:
         """The oldest version in `bases`."""
         return min(self.bases)
+
+
+class SharedEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
+    """What one learner has written to a tensor with eventual consistency. A later write has a higher `stamp`."""
+
+    stamp: int
+    writer: Annotated[str, msgspec.Meta(max_length=80)]
+    data: bytes
 
 
 class Dataset(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -35,6 +36,16 @@ def test_an_example_of_tasks_says_what_it_should(name: str, says: str, tmp_path:
         check=False,
     )
     assert ran.returncode == 0 and says in ran.stdout, ran.stdout + ran.stderr
+
+
+@pytest.mark.slow
+def test_a_parameter_server_trains_sparse_tables_with_two_optimizers_through_a_kill(tmp_path: Path) -> None:
+    words = ["run", "--json", "--strategy", "async", "--chaos", "kill synchronizer at 100000 tokens"]
+    command = [sys.executable, "-m", "plesio", *words, str(EXAMPLES / "clicks.py")]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert ran.returncode == 0, ran.stderr
+    summary = json.loads(ran.stdout)
+    assert summary["val_loss"] < 0.6 and summary["faults"] and summary["wire_bytes"]["up"] < 391 * 1.7e6 * 4 / 20
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ class RecordingConnection:
     def send(self, message: Any) -> None:
         self.messages.append(message)
 
-    def push(self, push: m.Push, data: bytes) -> None:
+    def push(self, push: m.Push, data: bytes, fragment: Any) -> None:
         self.sent[(push.contribution.generation, push.contribution.seq)] = data
 
     def acknowledge(self, seqs: list[int]) -> None: ...

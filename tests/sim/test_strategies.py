@@ -11,10 +11,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from plesio.records import Contribution
+from plesio.records import Contribution, Version
 from plesio.sim.training.cluster import Cluster
 from plesio.sim.training.tensors import Script, TensorCluster
 from plesio.training.core import facts as f
+from plesio.training.learner.replica import Replica
+from plesio.training.regions import sums
+from plesio.training.regions.sums import RegionalWork
 from plesio.training.strategies import outer
 from plesio.training.strategies.base import Outer
 from plesio.training.strategies.text import Every, parse
@@ -243,6 +246,53 @@ def test_a_radial_merge_keeps_the_length_that_a_mean_loses(learners: int) -> Non
     assert same(merged[1], deltas[:, 1].mean(0)) and float(merged[1].norm()) == pytest.approx(100 / learners**0.5, rel=0.03)
 
 
+def test_the_learners_of_one_region_are_an_asynchronous_parameter_server_for_deltas() -> None:
+    tape = Tape("sync", (0.1,), 1)
+    learners = [Replica(*tape._make(), None) for _ in range(3)]
+    region, server, pulled = RegionalWork(learners[0].layout), START.clone(), [START] * 3
+    for replica in learners:
+        replica.keep_state()
+        replica.set_kind("local")
+    for turn, number in enumerate([0, 1, 0, 2, 2, 1, 0, 0, 2]):
+        replica, trained = learners[number], alone(number, 3, pulled[number], 3 * turn)
+        replica.layout.scatter(trained, replica.parameters)
+        shift = region.share(number, Version(1, 0), replica.unmerged_work(()), range(3))
+        replica.shift(sums.encode(shift, "none").to_bytes(), ())
+        server = pulled[number] = server - (pulled[number] - trained) / 3
+        assert same(replica.parameters[0].detach().flatten(), server)
+    assert same(START - sum(replica.take_delta().flat for replica in learners) / 3, server), "no work is pushed twice"
+
+
+@pytest.mark.parametrize("strategy", ["sync", "async", "stale(s=0)", "sync until rounds=4; async until rounds=9; sync"])
+@pytest.mark.parametrize("optimizer", [torch.optim.SGD, torch.optim.Adagrad, torch.optim.SparseAdam])
+def test_sparse_gradients_travel_as_rows_and_give_the_result_of_plain_torch(strategy: str, optimizer: Any) -> None:
+    def make() -> tuple[list[nn.Module], list[torch.optim.Optimizer]]:
+        torch.manual_seed(0)
+        model = nn.ModuleList([nn.Linear(4, 4), nn.Embedding(5000, 4, sparse=True), nn.Linear(4, 1)]).double()
+        if optimizer is torch.optim.SparseAdam:
+            return [model.requires_grad_(False)], [optimizer(model[1].requires_grad_().parameters(), lr=LR)]
+        return [model], [optimizer(model.parameters(), lr=LR)]
+
+    def train(models: list[Any], optimizers: list[torch.optim.Optimizer], unit: Any) -> float:
+        optimizers[0].zero_grad()
+        models[0][2](models[0][0](models[0][1](torch.tensor([7, 7, unit[1], 4999 - unit[1]])))).square().mean().backward()
+        optimizers[0].step()
+        return 1.0
+
+    cluster = TensorCluster(Script(make, train, lambda _: 0.0, False), 0, parse(strategy), (0.1,), 20, "none")
+    sizes: list[int] = []
+    cluster.world.before_event = lambda: sizes.extend(
+        len(data.data) for learner in cluster.learners.values() for _, data in learner.pushes.values()  # type: ignore[attr-defined]
+    )
+    cluster.run()
+    models, optimizers = make()
+    for index in range(20):
+        train(models, optimizers, (0, index))
+    found = unpack_state(cluster.disk[cluster.reference.snapshot][1].data)[2]
+    assert all(same(found[f"param.{name}"], x.detach()) for name, x in models[0].named_parameters() if x.requires_grad)
+    assert 0 < max(sizes) < 1000
+
+
 def test_every_auto_follows_a_link_that_becomes_slow_and_recovers() -> None:
     def vary_link(cluster: TensorCluster) -> None:
         cluster.spec = msgspec.structs.replace(cluster.spec, moves_codec=True)
@@ -250,7 +300,7 @@ def test_every_auto_follows_a_link_that_becomes_slow_and_recovers() -> None:
             cluster.world.at(at_s, cluster.network.delays_s.update, {"bulk": delay_s})
 
     tape = Tape("eager", (0.1, 0.1), 1300, "int8", every="auto", prepare=vary_link)
-    found = [(pushes[0].codec, closed.codec, pushes[0].steps) for pushes, closed in zip(tape.rounds, tape.closed, strict=True)]
+    found = [(pushes[0].codec, fact.codec, pushes[0].steps) for pushes, fact in zip(tape.rounds, tape.closed, strict=True)]
     phases = [(codecs, [x[2] for x in own]) for codecs, own in itertools.groupby(found[:-2], lambda x: x[0])]
     assert [codec for codec, _ in phases] == ["int8", "int4", "int8"] and {x[1] for x in found} == {"int8", "int4"}
     assert phases[0][1][3] < 12 < 24 < max(phases[1][1]) and phases[2][1][-1] < 12

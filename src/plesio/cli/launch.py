@@ -32,7 +32,7 @@ from plesio.training.failover.leader import LeaderNote
 from plesio.training.launch import faults, run_lock
 from plesio.training.launch.joiner import LOST_S, Joiner, Joining
 from plesio.training.launch.standby import FailoverSupervisor
-from plesio.training.launch.supervisor import Plan, Supervisor
+from plesio.training.launch.supervisor import Plan, Supervisor, bind
 from plesio.training.remote import commands as remote
 from plesio.training.remote import uploads
 from plesio.training.remote.files import RemoteFiles
@@ -138,6 +138,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     url: str = ""  # where the run's folder lies, if the local folder is only its working copy
     store: str = ""  # the URL of the database that keeps the journal
     standby: bool = False
+    region: str = ""
 
 
 def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) -> None:
@@ -197,6 +198,9 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     table = LiveTable(title, output=ScriptOutput(logs / f"{first}.log"))
     show = table.show
     supervisor = FailoverSupervisor(plan, show, table.say, leader) if store else Supervisor(plan, show, table.say)
+    if options.region:
+        supervisor.region = options.region
+        supervisor.add_regional(bind(address[0], 0))
     if address[1] and leader is None:
         encrypted = " --tls NODE.pem,NODE-key.pem,ca.pem" if options.tls else ""
         command = f"plesio join HOST:{address[1]} --token-file {token_file}{encrypted} {script}"
@@ -254,8 +258,13 @@ def join_run(
     name: str | None,
     runs: Path,
     tls: str | None = None,
+    region: str = "",
+    listen: str = "",
 ) -> None:
-    """Add learners on this machine to a run. Return when their scripts have ended, or after Ctrl-C when they have left."""
+    """Add learners on this machine to a run. Return when their scripts have ended, or after Ctrl-C when they have left.
+
+    `listen`: if it is given, also start a synchronizer for `region` at this address.
+    """
     coordinator = read_address(address, "the address")
     name = name or re.sub(r"[^A-Za-z0-9-]", "-", socket.gethostname()) + "-" + secrets.token_hex(2)
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9-]{0,60}", name) or name.startswith("learner"):
@@ -266,14 +275,18 @@ def join_run(
         coordinator=coordinator,
         token=tokens.read(token_file),
         folder=runs / f"joined-{name}",
-        names=tuple(f"{name}-{i}" for i in range(learners)) if learners > 1 else (name,),
+        names=tuple(f"{name}-{i}" for i in range(learners)) if learners != 1 else (name,),
         script=script,
         argv=argv,
-        tls=load_tls(tls) if tls else None,
+        tls=load_tls(tls, serves=bool(listen)) if tls else None,
         lost_s=LOST_S if pool() is None else math.inf,  # a pool decides itself when its learners end
     )
     with LiveTable(f"{name} joins {address}; logs in {joining.folder / 'logs'}") as table:
-        asyncio.run(Joiner(joining, table.show, table.say).run())
+        joiner = Joiner(joining, table.show, table.say)
+        joiner.region = region
+        if listen:
+            joiner.add_regional(bind(*read_address(listen, "--listen")))
+        asyncio.run(joiner.run())
 
 
 def read_slowdowns(text: str, learners: int) -> dict[str, float]:

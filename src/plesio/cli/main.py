@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import Annotated, Optional
+from typing import Annotated, Literal, Optional
 
 import msgspec
 import typer
@@ -20,6 +20,7 @@ from plesio.cli.options import (
     StoreUrl,
     check_folder,
     check_local,
+    check_region,
     is_loopback,
     read_address,
     read_every,
@@ -62,6 +63,9 @@ HOST_HELP = "Name or address of a machine that starts runs. Repeat for more. Def
 NODE_HELP = "Any name for a machine that joins runs. Repeat for more. Default: one certificate for all of them."
 DIR_HELP = "Keep the run in this shared folder, or at a URL such as s3://bucket/run. Any machine can resume from it."
 STANDBY_HELP = "Train for the run in --dir, and take it over if its machine fails. Needs --store and --token-file."
+REGION_HELP = "Start a synchronizer for this region. It adds up its learners' pushes, so they cross the slow link once."
+PARENT_HELP = "HOST:PORT of a run: join it as --region, instead of starting a new run. Needs its --token-file."
+TOPOLOGY_HELP = "How regional synchronizers are connected. With auto, the measured links decide."
 MODULE_HELP = "SCRIPT is a module, as for `python -m`."
 ScriptArgs = {"allow_extra_args": True, "allow_interspersed_args": False}
 Script = Annotated[
@@ -94,7 +98,7 @@ def run(
     context: typer.Context,
     script: Script,
     module: Module = False,
-    learners: Annotated[int, typer.Option(help="How many processes train.", min=1)] = 2,
+    learners: Annotated[int, typer.Option(help="How many processes train.", min=0)] = 2,
     strategy: Annotated[str, typer.Option(help=STRATEGY_HELP)] = "decoupled",
     codec: Annotated[Optional[str], typer.Option(help=CODEC_HELP)] = None,
     every: Annotated[Optional[str], typer.Option(help=EVERY_HELP, metavar="N|auto")] = None,
@@ -109,6 +113,9 @@ def run(
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    region: Annotated[str, typer.Option(help=REGION_HELP)] = "",
+    parent: Annotated[Optional[str], typer.Option(help=PARENT_HELP)] = None,
+    topology: Annotated[Literal["auto", "star", "tree", "ring"], typer.Option(help=TOPOLOGY_HELP)] = "auto",
     slow: Annotated[str, typer.Option(help=SLOW_HELP)] = "",
     chaos: Annotated[str, typer.Option(help=CHAOS_HELP)] = "",
     tensorboard: Annotated[bool, typer.Option("--tensorboard", help=TENSORBOARD_HELP)] = False,
@@ -129,6 +136,15 @@ def run(
     from plesio.training.remote.commands import locate
 
     check_local(runs)
+    check_region(region)
+    if parent is not None:
+        _check_parent(context)
+        assert token_file is not None
+        found = scripts.find(script, module)
+        launch.join_run(parent, token_file, found, tuple(context.args), learners, name, runs, tls, region, listen)
+        return
+    if not learners:
+        raise UserError("--learners must be at least 1; only a region, with --parent, can do without learners")
     run_dir, url = runs / (name or time.strftime("%Y%m%d-%H%M%S")), ""
     if folder:
         local = f"{name or Path(folder).name}-standby" if standby else name
@@ -145,19 +161,31 @@ def run(
         epochs=epochs,
         name=name or run_dir.name,
         over_network=not is_loopback(read_address(listen, "--listen")[0]) if on is None else not Path(on).is_dir(),
+        topology=topology,
     )
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}
         unused |= {"--store": bool(store) and store != os.environ.get("PLESIO_STORE"), "--standby": standby}
-        if wrong := [option for option, given in (unused | {"--dir": folder}).items() if given]:
+        if wrong := [option for option, given in (unused | {"--dir": folder, "--region": region}).items() if given]:
             raise UserError(f"{', '.join(wrong)} cannot be combined with --on; remove one of them")
         pool_runs.start(spec, on, token_file, tls, priority, require, detach, as_json)
         return
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, slow=slow, chaos=chaos, tensorboard=tensorboard,
-        keep_snapshots=keep_snapshots, as_json=as_json, url=url, store=store or "", standby=standby,
+        keep_snapshots=keep_snapshots, as_json=as_json, url=url, store=store or "", standby=standby, region=region,
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=False)
+
+
+def _check_parent(context: typer.Context) -> None:
+    """Raise UserError unless the options of `plesio run` fit --parent."""
+    own = {"script", "module", "learners", "runs", "name", "listen", "token_file", "tls", "region", "parent"}
+    for option in context.command.params:
+        source = context.get_parameter_source(option.name or "")
+        if option.name not in own and source is not None and source.name == "COMMANDLINE":
+            raise UserError(f"{option.opts[0]} cannot be combined with --parent; give it to the command that starts the run")
+    if not context.params["region"] or not context.params["token_file"]:
+        raise UserError("--parent needs a --region, such as eu, and a copy of the run's token in --token-file")
 
 
 @app.command(context_settings=ScriptArgs, cls=ScriptCommand)
@@ -173,6 +201,7 @@ def join(
     learners: Annotated[int, typer.Option(help="How many processes train on this machine.", min=1)] = 1,
     name: Annotated[Optional[str], typer.Option(help="Name of these learners. Default: the host's name.")] = None,
     runs: Annotated[Path, typer.Option(help="Folder for the logs.")] = Path("runs"),
+    region: Annotated[str, typer.Option(help="Use the synchronizers of this region; see `plesio run --region`.")] = "",
 ) -> None:
     """Add learners on this machine to a run that another machine started.
 
@@ -182,7 +211,8 @@ def join(
     """
     from plesio.cli import launch
 
-    launch.join_run(address, token_file, scripts.find(script, module), tuple(context.args), learners, name, runs, tls)
+    found, argv = scripts.find(script, module), tuple(context.args)
+    launch.join_run(address, token_file, found, argv, learners, name, runs, tls, check_region(region))
 
 
 @app.command()
@@ -212,6 +242,7 @@ def resume(
     keep_snapshots: Annotated[int, typer.Option(help=KEEP_HELP, min=1)] = 3,
     as_json: Annotated[bool, typer.Option("--json", help=SUMMARY_HELP)] = False,
     take_over: Annotated[bool, typer.Option("--take-over", help="If the run is still running, stop it first.")] = False,
+    region: Annotated[str, typer.Option(help=REGION_HELP)] = "",
 ) -> None:
     """Continue a run that was stopped or killed."""
     from plesio.cli import launch
@@ -223,7 +254,7 @@ def resume(
         spec = msgspec.structs.replace(spec, script=scripts.find(script, False))
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard, keep_snapshots=keep_snapshots,
-        as_json=as_json, take_over=take_over, url=url, store=store or "",
+        as_json=as_json, take_over=take_over, url=url, store=store or "", region=check_region(region),
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=True)
 

@@ -148,6 +148,13 @@ def read_every(text: str | None) -> int | Literal["auto"] | None:
     return int(text)
 
 
+def check_region(name: str) -> str:
+    """Return the value of --region. Raises UserError if it is no valid name."""
+    if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,59}", name):
+        raise UserError(f"--region {name!r} is not valid; choose up to 60 letters, digits, '.', '_' or '-', e.g. eu")
+    return name
+
+
 def is_loopback(host: str) -> bool:
     """Whether only programs on the same machine can reach this host, as with 127.0.0.1."""
     try:

@@ -15,6 +15,7 @@ from plesio.records import Contribution, Version
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import VersionMade as VersionMade
+from plesio.training.regions.messages import Site, StoredPush, StoredVersion
 from plesio.training.tracing import NOTHING, Timings
 from plesio.wire.resumable import MessagePart, PartialMessage
 from plesio.wire.typed import MessageTables, WireMessage
@@ -172,6 +173,26 @@ class SubscribeVersions(WireMessage, frozen=True):
     incarnation: str = ""  # the secret that proves the learner's identity
     have: PartialMessage = PartialMessage()  # how much the learner has of an unfinished message
     created: str = ""
+    region: str = ""
+
+
+class RegionSites(WireMessage, frozen=True):
+    """Synchronizer to learner: these are the regional synchronizers of your region now."""
+
+    sites: tuple[Site, ...]
+
+
+class SitesReached(WireMessage, frozen=True):
+    """Learner to synchronizer: I am connected to these regional synchronizers, so send me versions through them."""
+
+    names: Annotated[tuple[str, ...], msgspec.Meta(max_length=256)]
+
+
+class VersionInRegion(WireMessage, frozen=True):
+    """Synchronizer to learner: fetch the payload of this version from a regional synchronizer."""
+
+    made: VersionMade
+    stored: StoredVersion
 
 
 class Subscribed(WireMessage, frozen=True):
@@ -195,6 +216,7 @@ class Push(WireMessage, frozen=True):
     contribution: Contribution
     buffers: bytes = b""
     rule: bytes = b""
+    stored: StoredPush | None = None  # if a regional synchronizer has the payload
 
 
 class StateUpload(WireMessage, frozen=True):
@@ -227,10 +249,13 @@ TRUSTED_ROLES, SECRET_VARIABLE = ("synchronizer", "launcher"), "PLESIO_RUN_SECRE
 # A learner's warning begins with these words if its script has ended before it reached the run's current epoch.
 ENDED_IN_REPLAY = "the script ended while it replayed epochs that the run had finished"
 MAY_SEND: dict[str, tuple[type, ...]] = {
-    "learner": (s.Join, s.ReportBase, s.Beat, s.AskUnits, s.Leave, s.LossMeasured, s.AskPart, Metrics),
+    "learner": (
+        s.Join, s.ReportBase, s.Beat, s.AskUnits, s.Leave, s.LossMeasured, s.AskPart, s.AccessShared, s.GossipShared,
+        Metrics,
+    ),
     "synchronizer": (
         s.SynchronizerUp, s.PushArrived, s.Merged, s.SnapshotWritten, s.Refused, s.PushTooLarge, s.SnapshotUnusable,
-        s.ModelWritten, SynchronizerListening, Metrics,
+        s.ModelWritten, s.RegionsSeen, SynchronizerListening, Metrics,
     ),
     "launcher": (s.ProcessEnded, s.Drain, s.AllEnded, WatchStatus, Stopping),
     "joiner": (s.ProcessEnded, WatchStatus),
@@ -240,7 +265,10 @@ MAY_SEND: dict[str, tuple[type, ...]] = {
 
 ToCoordinator = s.AnyStimulus | Metrics | SynchronizerListening | WatchStatus | Stopping | Probe | StandbyListening
 FromCoordinator = e.AnyEffect | SynchronizerAt | Committed | Status | Probed | Standbys
-Bulk = SubscribeVersions | Subscribed | MessagePart | Push | StateUpload | VersionMade
+Bulk = (
+    SubscribeVersions | Subscribed | MessagePart | Push | StateUpload | VersionMade | RegionSites | SitesReached
+    | VersionInRegion
+)  # fmt: skip
 
 # the directions of messages: "to" the coordinator, "from" the coordinator, and "bulk" between learner and synchronizer
 _tables = MessageTables({"to": ToCoordinator, "from": FromCoordinator, "bulk": Bulk}, MAY_SEND)

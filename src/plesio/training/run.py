@@ -83,6 +83,7 @@ class Run:
         self._prepared = False
         self._evaluations = 0  # how often the script has called `evaluate_on`
         self._steps_alone = 0  # number of optimizer steps of a prepared script that plesio did not start
+        self._shared: Any = None  # the SharedClient of a script that plesio did not start
         self._first = first
 
     @property
@@ -189,6 +190,19 @@ class Run:
             advice = "start the script with `plesio run`" if self.alone else "call run.prepare(...) first"
             raise UserError(f"run.{name} is only known in a learner of a run; {advice}")
         return self._engine
+
+    def shared(self, name: str, initial: Any = None, *, consistency: str = "strong", merge: str | None = None) -> Any:
+        """Return a small tensor that all learners share under this name. `initial`: its value until the first write.
+
+        'strong' gives a StrongTensor: every read sees the newest write, and compare-and-set works. 'eventual' gives an
+        EventualTensor, which never waits. Its value is the 'mean', the 'max' or the 'last' of the learners' values.
+        """
+        from plesio.training.learner.sharing import SharedClient
+
+        if self.alone and self._shared is None:
+            self._shared = SharedClient.alone()
+        client = self._shared or self._joined("shared").participant.connection.shared
+        return client.open(name, initial, consistency, merge)
 
     def log(self, **values: Any) -> None:
         """Show these numbers in the run's table, report and TensorBoard files. `loss` is the training loss."""
@@ -367,7 +381,7 @@ def join() -> Run:
     name = os.environ["PLESIO_NAME"]
     settings = Settings(
         (host, int(port)), token, name, os.environ["PLESIO_INCARNATION"], float(os.environ.get("PLESIO_SLOWDOWN", "1")),
-        from_environment(),
+        from_environment(), os.environ.get("PLESIO_REGION", ""),
     )  # fmt: skip
     run = Run(settings, first=name in ("learner-0", "pool-0"))
     signal.signal(signal.SIGTERM, lambda signum, frame: run._on_sigterm())

@@ -99,7 +99,7 @@ class SlowLink:
     def bytes_per_s(self) -> float:
         return 1.0
 
-    def push(self, message: Any, data: bytes) -> None:
+    def push(self, message: Any, data: bytes, fragment: Any) -> None:
         self.sizes.append(message.contribution.size_bytes)
 
 

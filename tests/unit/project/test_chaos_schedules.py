@@ -9,11 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from chaos import run_verdict, runs
+from chaos import run_verdict, runs, training_script
 from chaos.injector import InjectionRecord
-from chaos.schedules import BLOCK, HANGS, KINDS, STRATEGIES, schedule
+from chaos.schedules import BLOCK, HANGS, KINDS, schedule
 from chaos.tcp_relay import Cut, Relay
 from chaos.waiting import wait_for
+from plesio import registry
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.records import Contribution, Dataset, Span, Version
 from plesio.training.core import facts as f
@@ -38,7 +39,7 @@ def test_four_seeds_hold_every_kind_of_fault(block: int) -> None:
 
 def test_twenty_seeds_hold_every_strategy_and_every_variant() -> None:
     plans = [schedule(seed) for seed in range(20)]
-    assert {plan.strategy for plan in plans} == set(STRATEGIES)
+    assert {plan.strategy for plan in plans} == set(registry.STRATEGIES) == set(training_script.SETTINGS)
     ways = {(fault.kind, fault.way) for plan in plans for fault in plan.faults if fault.way}
     assert {way for _, way in ways} == {"up", "down", "process", "machine", "replaced", "silent", *HANGS}
 

@@ -61,6 +61,10 @@ class Learner:
             optimizer.step()
 
 
+def files_of(outer: OuterState) -> dict[str, bytes]:
+    return {name: b"".join(parts) for name, parts in outer.model_files().items()}
+
+
 def train(learners: list[Learner], strategy: Any, rounds: int = 2) -> OuterState:
     """Train from the first learner's state. Returns the synchronizer's state at the end."""
     outer = OuterState("none")
@@ -99,7 +103,7 @@ def test_a_model_with_everything_loads_its_file_strictly(strategy: Any) -> None:
     torch.manual_seed(0)
     learners = [Learner(seed, Everything()) for seed in range(2)]  # their frozen parts differ at first
     outer = train(learners, strategy)
-    (name, data), *_ = outer.model_files().items()
+    (name, data), *_ = files_of(outer).items()
     fresh = Everything()
     fresh.load_state_dict(load(data), strict=True)
     assert name == "model.safetensors" and fresh.head.weight is fresh.embedding.weight
@@ -116,7 +120,7 @@ def test_each_model_gets_a_file_of_its_own_also_if_they_share_a_part() -> None:
         return [nn.Sequential(shared, nn.Linear(4, 6)), nn.Sequential(shared, nn.BatchNorm1d(4), nn.Linear(4, 6))]
 
     learners = [Learner(seed, *build()) for seed in range(2)]
-    files = train(learners, Sync()).model_files()
+    files = files_of(train(learners, Sync()))
     assert sorted(files) == ["model-1.safetensors", "model.safetensors"]
     for fresh, name in zip(build(), sorted(files, reverse=True), strict=True):
         fresh.load_state_dict(load(files[name]), strict=True)
@@ -134,7 +138,7 @@ def test_the_file_of_a_compiled_model_fits_the_model_itself(part: bool) -> None:
     learner = Learner(0, compiled(Everything()))
     outer = OuterState("none")
     outer.load(learner.replica.copy_state()())
-    Everything().load_state_dict(load(outer.model_files()["model.safetensors"]), strict=True)
+    Everything().load_state_dict(load(files_of(outer)["model.safetensors"]), strict=True)
 
 
 def test_batch_statistics_of_a_float64_model_are_sent_in_full() -> None:
@@ -187,7 +191,7 @@ def test_frozen_parameters_are_sent_and_written_once() -> None:
         restarted = OuterState("none", outer.frozen_file())
         restarted.check_state(learner.replica.copy_state()())
         restarted.load(state)
-        assert restarted.model_files() == outer.model_files()
+        assert files_of(restarted) == files_of(outer)
         assert "buffer.=backbone.weight" in unpack_state(restarted.dense())[2]
     learner.models[0].backbone.weight.data.zero_()  # type: ignore[union-attr, operator]
     assert "buffer.=backbone.weight" in unpack_state(learner.replica.copy_state()())[2]

@@ -38,7 +38,7 @@ from plesio.training.reports.status import StatusBoard
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.presets import LocalSGD
 from plesio.training.strategies.schedule import Schedule
-from plesio.training.synchronizer.outer_state import OuterState
+from plesio.training.synchronizer.outer_state import OuterState, largest_in
 from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors import buffers
@@ -317,11 +317,11 @@ def packet_of(value: float, codec: str = "none") -> Update:
 def test_a_finite_push_that_would_destroy_the_model_is_too_large(codec: str) -> None:
     outer, state = model_of(torch.nn.Linear(2, 1))
     outer.load(state)
-    assert all(outer.excess(packet_of(-3e38, codec), kind) for kind in ("local", "served", "replicated"))
-    assert not outer.excess(packet_of(1e5, codec), "local"), "a regression on large numbers begins like this"
-    assert not outer.excess(packet_of(1e6, codec), "local")
-    assert outer.excess(packet_of(1e10, codec), "local")
-    assert not outer.excess(packet_of(1e10, codec), "replicated"), "optimizers such as Adam normalize gradients"
+    assert all(outer.excess(largest_in(packet_of(-3e38, codec)), kind) for kind in ("local", "served", "replicated"))
+    assert not outer.excess(largest_in(packet_of(1e5, codec)), "local"), "a regression on large numbers begins like this"
+    assert not outer.excess(largest_in(packet_of(1e6, codec)), "local")
+    assert outer.excess(largest_in(packet_of(1e10, codec)), "local")
+    assert not outer.excess(largest_in(packet_of(1e10, codec)), "replicated"), "optimizers such as Adam normalize gradients"
 
 
 def test_a_merge_that_overflows_does_not_become_a_version() -> None:

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
+from plesio import strategies
 from plesio.errors import UserError
+from plesio.registry import STRATEGIES
 from plesio.training.strategies.schedule import Timeline
 from plesio.training.strategies.text import parse
 
@@ -30,6 +37,40 @@ def test_a_single_strategy_starts_with_its_own_number_of_synchronous_rounds_by_d
     assert names("async") == [("async", 1, None, None)]
 
 
+def test_a_composed_strategy_is_the_same_in_code_in_toml_and_as_text(tmp_path: Path) -> None:
+    (tmp_path / "plan.py").write_text(
+        "from plesio.strategies import *\n"
+        "own = Strategy(every=16, fragments=2, barrier=Quorum(k=2), merge='radial',"
+        "outer=Outer(.7, .5, True), overlap=None)\n"
+        "plan = Schedule((Phase(Stale(3), until_tokens=10**6), Phase(own)))\nwrong = Strategy(every=2.0)"
+    )
+    (tmp_path / "plan.toml").write_text(
+        "[[phase]]\nstrategy = 'stale'\ns = 3\nuntil_tokens = 1e6\n"
+        "[[phase]]\nevery = 16\nfragments = 2\n"
+        "merge = 'radial'\nbarrier = 'quorum(k=2)'\nouter = {lr = 0.7, momentum = 0.5, adaptive = true}\noverlap = 'none'"
+    )
+    own = "every=16, fragments=2, barrier=Quorum(2), merge=radial, outer=outer(0.7, 0.5, adaptive=true), overlap=none"
+    expected = parse(f"Stale(3) until tokens=1e6; Strategy({own})")
+    assert parse(f"{tmp_path}/plan.py:plan") == parse(f"{tmp_path}/plan.toml") == expected
+    assert parse(f"{tmp_path}/plan.py:own").phases == expected.phases[1:]
+    with pytest.raises(UserError, match="Expected `int`"):
+        parse(f"{tmp_path}/plan.py:wrong")
+
+
+def test_each_preset_has_its_name_of_the_papers_too_and_is_explained() -> None:
+    done = subprocess.run([sys.executable, "-m", "plesio", "strategies", "--json"], capture_output=True, timeout=100)
+    assert [row["name"] for row in json.loads(done.stdout)["strategies"] if row["source"]] == list(STRATEGIES)
+    for name, place in STRATEGIES.items():
+        make = getattr(strategies, place.partition(":")[2])
+        assert parse(make.__name__, None, 0).phases[0].strategy == make() and make().name == name
+
+
+def test_every_auto_is_refused_if_learners_wait_for_each_merge() -> None:
+    assert parse("streaming(fragments=16)", "auto").phases[-1].strategy.self_paced
+    with pytest.raises(UserError, match="learners of diloco wait for each merge"):
+        parse("diloco", "auto")
+
+
 @pytest.mark.parametrize(
     ("text", "says"),
     [
@@ -46,7 +87,19 @@ def test_a_single_strategy_starts_with_its_own_number_of_synchronous_rounds_by_d
         ("diloco(momentum=1)", "momentum < 1"),
         ("diloco(lr=-1)", "lr >= 0"),
         ("async(overlap=2)", "at least 0 and at most 1"),
-        ("async(overlap=2)", "at least 0 and at most 1"),
+        ("async(overlap=-1)", "at least 0"),
+        ("async(scaling=half)", "choose one of none, inverse, sqrt"),
+        ("streaming(every=30)", "must divide every=30"),
+        ("stale(-1)", "a learner may be ahead"),
+        ("strategy(sends=gradient, every=4)", "every=4 needs sends=delta"),
+        ("strategy(sends=gradient, barrier=free)", "set merge=each"),
+        ("strategy(merge=each)", "does not fit sends=delta"),
+        ("strategy(barrier=bounded(1), overlap=3)", "needs overlap=0"),
+        ("strategy(barrier=most)", "must be all"),
+        ("strategy(outer=outer(adaptive=true, delayed=true))", "cannot be delayed"),
+        ("localsgd until rounds=3; elastic", "cannot come after localsgd"),
+        ("missing.toml", "cannot be read"),
+        ("missing.py:mine", "must name a file and a variable"),
         ("sync until tokens=1.5; async", "must be a whole number"),
         ("decoupled(every=nan)", "must be a number"),
         ("sync until rounds=0; async", "at least 1"),

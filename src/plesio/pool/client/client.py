@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from plesio.errors import CannotSend, PlesioError, UserError, WireError
 from plesio.pool import traces
 from plesio.pool.client.arguments import RECIPE_OPTIONS, check_keywords, with_references
+from plesio.pool.client.averaging import average
 from plesio.pool.client.connection import CLOSED, PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
 from plesio.pool.client.dial import Address
@@ -299,6 +300,17 @@ class Client(concurrent.futures.Executor):
             pairs = [level[i : i + 2] for i in range(0, len(level), 2)]
             level = [self.submit(combine, *pair, **options) if len(pair) == 2 else pair[0] for pair in pairs]
         return level[0].result()
+
+    def average(
+        self, name: str, value: Any, *, rank: int, parties: int, step: int = 0, weight: float = 1.0,
+        timeout: float | None = None,
+    ) -> Any:  # fmt: skip
+        """Return the weighted mean of the values that `parties` programs or tasks give, each with its own `rank`.
+
+        `value`: a number, an array, a tensor, or a dict or list of them. `step`: counts the averages of one name in a loop.
+        A task that is run again after a crash gets the same mean. Raises TimeoutError after `timeout` seconds.
+        """
+        return average(self, name, value, rank, parties, step, weight, timeout)
 
     def follow(self, names: Sequence[str]) -> list[Future]:
         """Return the futures of the tasks with these names ('3-17'). The pool must have stored the tasks; see `flush`."""

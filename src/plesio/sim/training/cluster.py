@@ -111,6 +111,7 @@ class Cluster:
     def _start_synchronizer(self) -> None:
         self.restarts += 1
         self.synchronizer = self._make_synchronizer(f"s{self.restarts}")
+        self.synchronizer.loses_payload = self.faults.loses_payload
         self.synchronizer.start()
 
     def _start_learner(self, name: str, step_s: float) -> None:
@@ -170,6 +171,12 @@ class Faults:
             self._take(f"crash {where}")
             self.cluster.kill(process)
             raise Killed
+
+    def loses_payload(self) -> bool:
+        """Return true with probability `rate`."""
+        if lost := self.budget > 0 and self.rng.random() < self.rate:
+            self._take("lost payload")
+        return lost
 
     def draw_delivery(self) -> tuple[float, int]:
         """Return how many seconds the next message takes, and how many copies of it arrive."""

@@ -26,9 +26,9 @@ class Content:
 
     def __init__(self, parent: Content | None, steps: tuple[Step, ...], data: bytes = b"", seed: int = 0) -> None:
         """`seed`: distinguishes models that have no parent. Models with different seeds have different digests."""
-        self.parent = parent
+        self.parent: Content | None = parent.with_data(b"") if parent is not None and parent.data else parent
         self.steps = tuple(steps)  # without the bytes of `Packed`, which would stay in memory for the whole run
-        self.data = data
+        self.data: bytes = data
         self.seed = seed
         self.digest: int = hash((parent.digest if parent else seed, tuple(sorted(steps))))
 

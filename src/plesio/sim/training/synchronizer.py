@@ -44,6 +44,7 @@ class SimSynchronizer(Process):
         self.content: Content | None = None
         self.subscribers: dict[str, SimConnection] = {}
         self.control: SimConnection | None = None
+        self.loses_payload: Callable[[], bool] = lambda: False  # as if a regional synchronizer died with a round's push
 
     def start(self) -> None:
         """Accept connections from learners, and connect to the coordinator."""
@@ -149,6 +150,10 @@ class SimSynchronizer(Process):
             self._tell(held)
         if not isinstance(held, list):
             return
+        if self.loses_payload():
+            self._take_snapshot()
+            self._tell(self.versions.give_up())
+            return
         kind, payload, buffers, step = self._merge_data(order, [push.data for push in held])
         made, merged = self.versions.finish_round(order, kind, payload, buffers, MERGE_S, step)
         for name, connection in self.subscribers.items():
@@ -178,7 +183,7 @@ class SimSynchronizer(Process):
         assert self.content is not None
         return self.content
 
-    def _take_snapshot(self, connection: SimConnection, order: e.TakeSnapshot, _: Any) -> None:
+    def _take_snapshot(self, *_: Any) -> None:
         due = self.versions.snapshot_due()
         if isinstance(due, Version):
             self._write(due, self._snapshot())

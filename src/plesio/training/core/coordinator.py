@@ -15,7 +15,7 @@ import msgspec
 from plesio.core.failure_detector import SILENCE_FACTOR, Heartbeats, process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.records import Version
-from plesio.training.core import commits, evaluations, guard, hangs, ledger, plausibility, recovery, rounds
+from plesio.training.core import commits, evaluations, guard, hangs, ledger, plausibility, recovery, rounds, shared
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
@@ -378,11 +378,14 @@ _HANDLERS: dict[type, Callable[[RunTransaction, Any], object]] = {
     s.SnapshotWritten: _snapshot_written,
     s.LossMeasured: _loss_measured,
     s.AskPart: _ask_part,
+    s.AccessShared: shared.on_access,
+    s.GossipShared: shared.on_gossip,
     s.Refused: lambda tx, stimulus: tx.refuse(stimulus.who, stimulus.reason),
     s.Drain: lambda tx, _: commits.commit_now(tx),
     s.AllEnded: hangs.on_all_ended,
     s.PushTooLarge: plausibility.on_huge_push,
     s.SnapshotUnusable: recovery.on_unusable_snapshot,
+    s.RegionsSeen: recovery.on_regions,
     s.ModelWritten: commits.on_model_written,
     s.ClockSet: lambda tx, stimulus: tx.emit(f.ClockJumped(stimulus.by_s)),
     s.Tick: lambda tx, _: None,

@@ -6,7 +6,7 @@ The driver may carry out an effect more than once without harm. "You" in a docst
 from __future__ import annotations
 
 from plesio.core.shared_messages import Effect as Effect
-from plesio.records import Span, Version
+from plesio.records import SharedEntry, Span, Version
 from plesio.training.core.spec import RunSpec
 
 
@@ -70,6 +70,26 @@ class EvaluatePart(ToLearner, frozen=True):
     part: int | None
     weight: float = 0.0
     sums: tuple[float, ...] = ()
+
+
+class AnswerShared(ToLearner, frozen=True):
+    """To a learner: the answer to AccessShared. `data`: the value, for a read. `error`: a message for the user, or ''."""
+
+    request: int
+    written: bool
+    version: int
+    data: bytes
+    error: str
+
+
+class PassOnShared(ToLearner, frozen=True):
+    """To a learner: the answer to GossipShared, with the coordinator's stamps, and an entry that you lack."""
+
+    key: str
+    request: int
+    known: dict[str, int]
+    entry: SharedEntry | None
+    error: str
 
 
 class DonateState(ToLearner, frozen=True):
@@ -175,6 +195,6 @@ class TakeSnapshot(Effect, frozen=True):
 
 AnyEffect = (
     WelcomeLearner | SetFirst | RefuseJoin | GrantUnits | EvaluatePart | DonateState | AnswerPush | RollBack | Rejoin
-    | Goodbye | EndRun | LoadState | Admit | Forget | CloseRound | TakeSnapshot | WriteModel
+    | Goodbye | EndRun | LoadState | Admit | Forget | CloseRound | TakeSnapshot | WriteModel | AnswerShared | PassOnShared
 )  # fmt: skip
 TO_SYNCHRONIZER = (LoadState, Admit, Forget, CloseRound, TakeSnapshot, WriteModel)

@@ -134,6 +134,24 @@ class SynchronizerSeen(Fact, frozen=True):
     incarnation: str
 
 
+class RegionsChanged(Fact, frozen=True):
+    """The run has one regional synchronizer for each entry of `regions`. `topology`: 'star', 'tree' or 'ring'."""
+
+    regions: tuple[str, ...]
+    topology: str
+
+
+class SharedWritten(Fact, frozen=True):
+    """The learner `name` wrote a strong tensor. `process` and `request` identify the write; see AccessShared."""
+
+    key: str
+    version: int
+    data: bytes
+    name: str
+    process: str
+    request: int
+
+
 class Evaluated(Fact, frozen=True):
     """The learner `by` measured the held-out loss of a version. `loss`: the value that the user's function returned."""
 
@@ -225,5 +243,5 @@ AnyFact = (
     RunStarted | LeaderElected | MemberJoined | MemberEnded | ModelDeclared | DatasetDeclared | UnitsLeased
     | ContributionAccepted | ContributionVoided | RoundClosed | VersionMerged | VersionCommitted | RolledBack
     | SynchronizerSeen | Evaluated | IdenticalUpdates | OtherSamples | PeerRefused | RunFinished
-    | MomentumRemoved | WentBack | BestChosen | Incident | ClockJumped
+    | MomentumRemoved | WentBack | BestChosen | Incident | ClockJumped | RegionsChanged | SharedWritten
 )  # fmt: skip

@@ -110,6 +110,12 @@ def on_unusable_snapshot(tx: RunTransaction, stimulus: s.SnapshotUnusable) -> No
         tx.emit(f.SnapshotLost(stimulus.snapshot, stimulus.used))
 
 
+def on_regions(tx: RunTransaction, stimulus: s.RegionsSeen) -> None:
+    fact = f.RegionsChanged(stimulus.regions, stimulus.topology if stimulus.regions else "star")
+    if fact != tx.durable.regions and not tx.durable.finished:
+        tx.emit(fact)
+
+
 def end_effect(durable: DurableRun) -> e.EndRun:
     """Return the message that tells all processes that the run is finished."""
     assert durable.committed is not None

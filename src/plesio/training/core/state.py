@@ -72,6 +72,9 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     tokens: int = 0  # number of tokens in committed versions
     steps: int = 0  # number of optimizer steps of all learners in committed versions
     synchronizer: str = ""  # incarnation of the newest synchronizer process
+    regions: f.RegionsChanged = f.RegionsChanged((), "star")
+    shared: dict[str, f.SharedWritten] = {}  # the newest write of each strong tensor
+    shared_writes: dict[str, tuple[str, int]] = {}  # learner -> (process, request) of its newest write
     finished: str = ""  # why the run is finished; '' while it goes on
     forgotten_generation: int = 0  # highest generation of all deleted members; new learners start above it
     fact_count: int = 0  # number of facts applied so far
@@ -162,6 +165,7 @@ def _forget_ended_members(state: DurableRun) -> None:
         if member.name not in busy:
             state.forgotten_generation = max(state.forgotten_generation, member.generation)
             del state.members[member.name]
+            state.shared_writes.pop(member.name, None)
 
 
 def _member_ended(state: DurableRun, fact: f.MemberEnded) -> None:
@@ -315,6 +319,10 @@ def _incident(state: DurableRun, fact: f.Incident) -> None:
             state.losses.best = None
 
 
+def _shared_written(state: DurableRun, fact: f.SharedWritten) -> None:
+    state.shared[fact.key], state.shared_writes[fact.name] = fact, (fact.process, fact.request)
+
+
 def uncommitted_pushes(state: DurableRun) -> set[PushId]:
     """Return the pushes that a roll-back removes: those that wait for a round, and those in provisional versions."""
     return {push.id for push in state.held} | {push for closed in state.provisional for push in closed.pushes}
@@ -342,6 +350,8 @@ _APPLY: dict[type, Callable[[DurableRun, Any], None]] = {
     f.ClaimReduced: _incident,
     f.SnapshotLost: _incident,
     f.SynchronizerSeen: _copy("incarnation", to="synchronizer"),
+    f.RegionsChanged: lambda state, fact: setattr(state, "regions", fact),
+    f.SharedWritten: _shared_written,
     f.IdenticalUpdates: _copy("learners", to="identical"),
     f.OtherSamples: _copy("learners", to="other_samples"),
     f.RunFinished: _copy("reason", to="finished"),

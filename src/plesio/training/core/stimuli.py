@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+import msgspec
+
 from plesio.core.shared_messages import Refused as Refused
 from plesio.core.shared_messages import Stimulus as Stimulus
 from plesio.core.shared_messages import TakeLead as TakeLead
 from plesio.core.shared_messages import Tick as Tick
 from plesio.core.shared_messages import refused as refused
-from plesio.records import Contribution, Dataset, Version
+from plesio.records import Contribution, Dataset, SharedEntry, Version
 from plesio.training.core.spec import RunSpec
+
+SharedKey = Annotated[str, msgspec.Meta(max_length=200)]
 
 
 class StartRun(Stimulus, frozen=True):
@@ -142,6 +148,13 @@ class ModelWritten(Stimulus, frozen=True):
     best: str
 
 
+class RegionsSeen(Stimulus, frozen=True):
+    """The synchronizer reports its regional synchronizers; see the fact RegionsChanged."""
+
+    regions: tuple[str, ...]
+    topology: str
+
+
 class ClockSet(Stimulus, frozen=True):
     """The date and time of the coordinator's machine were changed by this many seconds."""
 
@@ -170,6 +183,27 @@ class AskPart(FromLearner, frozen=True):
     sums: tuple[float, ...] = ()
 
 
+class AccessShared(FromLearner, frozen=True):
+    """A learner reads a strong tensor, or writes `data` to it. `expected`: write only if the tensor has this version.
+
+    `request`: counts the requests of the learner's process.
+    """
+
+    key: SharedKey
+    request: int
+    data: bytes | None = None
+    expected: int | None = None
+
+
+class GossipShared(FromLearner, frozen=True):
+    """A learner's newest stamp of each writer of an eventual tensor, and an entry that the coordinator may lack."""
+
+    key: SharedKey
+    request: int
+    known: dict[str, int]
+    entry: SharedEntry | None = None
+
+
 class Drain(Stimulus, frozen=True):
     """The user stops the run and may resume it later: commit the newest version as soon as possible."""
 
@@ -181,5 +215,6 @@ class AllEnded(Stimulus, frozen=True):
 AnyStimulus = (
     StartRun | TakeLead | Join | ReportBase | Beat | AskUnits | Leave | ConnectionClosed | ProcessEnded
     | SynchronizerUp | PushArrived | Merged | SnapshotWritten | LossMeasured | AskPart | Refused | Drain | AllEnded
-    | PushTooLarge | SnapshotUnusable | ModelWritten | ClockSet | AllowStandbys | Tick
+    | PushTooLarge | SnapshotUnusable | ModelWritten | ClockSet | AllowStandbys | RegionsSeen | AccessShared
+    | GossipShared | Tick
 )  # fmt: skip

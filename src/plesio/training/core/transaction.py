@@ -9,6 +9,7 @@ import msgspec
 from plesio.core.failure_detector import Heartbeats
 from plesio.core.refusals import Refusals
 from plesio.core.shared_facts import Fact
+from plesio.records import SharedEntry
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.evaluations import Evaluation
@@ -44,6 +45,7 @@ class VolatileRun(msgspec.Struct):
     standbys: bool = False  # see AllowStandbys
     recheck_s: float | None = None  # when to check the round and the snapshots again, even if no message arrives
     evaluations: dict[str, Evaluation] = {}  # name of a call of `Run.evaluate_on` -> its parts and results
+    eventual: dict[str, dict[str, SharedEntry]] = {}  # name of a shared tensor -> its entries; see core/shared.py
     first_pushes: dict[str, FirstPushes] = {}  # learner -> its first pushes, for `same_data.find`
     pauses: dict[str, s.Beat] = {}  # live learner -> its newest heartbeat, which describes the pauses of its script
     hung: dict[str, str] = {}  # learner -> its state, if the run does not wait for it; see core/hangs.py

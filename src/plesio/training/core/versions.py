@@ -123,6 +123,17 @@ class Versions:
         self.waiting = set(subscribers)
         return True
 
+    def give_up(self) -> s.SynchronizerUp:
+        """Forget all versions and pushes, as a restart would. The returned message makes the coordinator roll the run back.
+
+        Call it if the payload of a push is lost after its round has closed.
+        """
+        self.incarnation = f"{self.incarnation.partition('+')[0]}+{self.lineage}"
+        self.newest = self.state_of = self.snapshot = None
+        for table in (self.held, self.merged, self.history, self.donors):
+            table.clear()
+        return s.SynchronizerUp(self.incarnation, None)
+
     def loaded(self, version: Version, digest: str = "") -> set[str]:
         """Make this version the newest. Call it after its parameters are loaded.
 

@@ -139,7 +139,7 @@ class Follower:
         """Return the current version as model.safetensors, config.json and so on. Only for a follower without models."""
         if self._models:
             raise UserError("files() needs a follower without a model; call plesio.follow(run), or save your model")
-        return model_files(self._tensors)
+        return {name: b"".join(parts) for name, parts in model_files(self._tensors).items()}
 
     def close(self) -> None:
         """Stop following. The models keep their weights. The end of a `with` block or of the program does this, too."""

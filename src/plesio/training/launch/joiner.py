@@ -13,7 +13,7 @@ import msgspec
 from plesio.errors import PlesioError, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
-from plesio.training.launch.process_group import ManagedProcess, ProcessGroup
+from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.wire.tls import Tls
 
 END_S = 5.0  # seconds to wait for the end of the run after the scripts on this machine have ended
@@ -133,6 +133,8 @@ class Joiner(ProcessGroup):
 
     def process(self, child: ManagedProcess) -> ProcessSpec:
         env = self.environment(child, self.coordinators.address() if self.coordinators else self.joining.coordinator)
+        if child.name == REGIONAL:
+            return self.regional_process(env)
         return self.learner_process(child, self.joining.script, self.joining.argv, env)
 
     def on_all_done(self) -> None:

@@ -12,6 +12,7 @@ import json
 import math
 import secrets
 import shutil
+import socket
 import time
 from collections.abc import Callable, Iterable
 from hashlib import sha256
@@ -47,6 +48,7 @@ WAITS_S = 1.0  # seconds between two checks for learners that keep the run waiti
 AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for the end of the scripts
 # state of a hung script -> how many seconds to wait for the script's end after the run is finished
 HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}
+REGIONAL = "regional-synchronizer"  # the name of its process
 FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
 
 
@@ -64,7 +66,7 @@ class ManagedProcess(msgspec.Struct):
     @property
     def learner(self) -> bool:
         """Whether this process runs the user's script."""
-        return self.name not in ("coordinator", "synchronizer")
+        return self.name not in ("coordinator", "synchronizer", REGIONAL)
 
 
 class ProcessGroup:
@@ -92,6 +94,19 @@ class ProcessGroup:
         self.error: PlesioError | None = None
         self.ending = False  # true once this group stops its processes: then it restarts none
         self.tasks: set[asyncio.Task[None]] = set()
+        self.region = ""  # the region of this group's learners
+        self._regional: socket.socket | None = None
+
+    def add_regional(self, listener: socket.socket) -> None:
+        """Also run a synchronizer for `region`, which listens on this socket."""
+        self._regional, self.children = listener, {REGIONAL: ManagedProcess(REGIONAL), **self.children}
+
+    def regional_process(self, env: dict[str, str]) -> ProcessSpec:
+        assert self._regional is not None
+        return ProcessSpec(
+            name=REGIONAL, target="plesio.training.regions.process:main", env=env | {"OMP_NUM_THREADS": "1"},
+            secrets=self.secrets, sockets={"listener": self._regional.fileno()},
+        )  # fmt: skip
 
     # -- for subclasses
 
@@ -167,6 +182,7 @@ class ProcessGroup:
             "PLESIO_NAME": child.name,
             "PLESIO_INCARNATION": child.incarnation,
             "PLESIO_COORDINATOR": "{}:{}".format(*coordinator),
+            "PLESIO_REGION": self.region,
             TLS_VARIABLE: self.tls.text if self.tls is not None else "",
         }
 
@@ -190,6 +206,8 @@ class ProcessGroup:
         for task in self.tasks:
             task.cancel()
         await self.launcher.close()
+        if self._regional is not None:
+            self._regional.close()
 
     def spawn(self, work: Any) -> asyncio.Task[None]:
         """Run a coroutine as a task. If the coroutine fails, the command ends with its error."""

@@ -23,7 +23,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
-from plesio.training.launch.process_group import ManagedProcess, ProcessGroup
+from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.training.synchronizer import snapshots
 from plesio.wire.tls import Tls
 
@@ -128,6 +128,8 @@ class Supervisor(ProcessGroup):
                 name=child.name, target="plesio.training.synchronizer.process:main", env=env, secrets=trusted,
                 sockets=sockets,
             )  # fmt: skip
+        if child.name == REGIONAL:
+            return self.regional_process(env)
         return self.learner_process(child, spec.script, spec.argv, env, self.plan.slowdowns.get(child.name, 1.0))
 
     def on_all_done(self) -> None:

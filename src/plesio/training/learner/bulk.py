@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
@@ -21,6 +21,8 @@ from plesio.wire.resumable import Assembler, MessagePart, OutgoingMessage, Parti
 
 POLL_S = 0.005  # seconds between two checks whether the synchronizer's machine has received a message
 STATE_BYTES = 64 << 30  # the largest state file that a learner accepts
+# Tries to deliver a payload in another way. Returns the message to send instead, without a payload; None if it has failed.
+Detour = Callable[[], Awaitable[msgspec.Struct | None]]
 
 
 class BulkTransfer:
@@ -44,6 +46,7 @@ class BulkTransfer:
         self.have: PartialMessage | None = None  # how much of an unfinished message the synchronizer has; None: unknown
         self.incoming = Assembler(STATE_BYTES)
         self.wake = asyncio.Event()
+        self._detours: dict[str, Detour] = {}
         self.bytes_per_s = 0.0  # smoothed speed of the link; 0: not measured yet
         self._measuring: asyncio.Task[None] | None = None
 
@@ -56,8 +59,12 @@ class BulkTransfer:
     def on_lost(self) -> None:
         self.channel = None
 
-    def send(self, id: str, message: msgspec.Struct, payload: bytes) -> None:
-        """Send a message, and resend it on each new connection until it is acknowledged. id: different for each message."""
+    def send(self, id: str, message: msgspec.Struct, payload: bytes, detour: Detour | None = None) -> None:
+        """Send a message, and resend it on each new connection until it is acknowledged. id: different for each message.
+
+        `detour`: is used for the first attempt only.
+        """
+        self._detours |= {} if detour is None else {id: detour}
         self.unacknowledged[id] = OutgoingMessage(id, m.encode(message), payload)
         self.queue.append(id)
         self.wake.set()
@@ -66,13 +73,24 @@ class BulkTransfer:
         """Do not send these messages again."""
         for id in ids:
             self.unacknowledged.pop(id, None)
+            self._detours.pop(id, None)
 
     def reset(self) -> None:
         """Drop all outgoing messages, and connect again."""
         self.unacknowledged.clear()
+        self._detours.clear()
         self.queue.clear()
+        self.reconnect()
+
+    def reconnect(self) -> None:
         if self.channel is not None:
             self.channel.abort()
+
+    def tell(self, message: msgspec.Struct) -> None:
+        """Send a small message. It is lost if there is no connection."""
+        if self.channel is not None:
+            with contextlib.suppress(WireError):
+                self.channel.send(m.encode(message))
 
     def on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
         if channel is not self.channel:
@@ -103,9 +121,11 @@ class BulkTransfer:
 
     async def _send(self, channel: wire.Channel, outgoing: OutgoingMessage, have: PartialMessage) -> None:
         began_s, before_bytes = time.monotonic(), channel.bytes_sent
+        if outgoing.id in self._detours and (short := await self._detours.pop(outgoing.id)()) is not None:
+            outgoing = OutgoingMessage(outgoing.id, m.encode(short), b"")
         for part, piece in outgoing.parts(have):
             await channel.send_bulk(m.encode(part), piece)
-        if self._measuring is None or self._measuring.done():
+        if outgoing.payload and (self._measuring is None or self._measuring.done()):
             self._measuring = asyncio.create_task(self._measure(channel, began_s, before_bytes))
         seq = 0 if m.is_upload(outgoing.id) else int(outgoing.id.rpartition(".")[2])
         self.spans.add(Kind.SEND, began_s, time.monotonic() - began_s, seq)

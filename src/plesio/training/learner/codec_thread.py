@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
+from torch import Tensor
 
 from plesio import codecs
 from plesio.errors import CodecError
@@ -17,6 +18,8 @@ from plesio.training import protocol as m
 from plesio.training.learner.background import EventLoopThread
 from plesio.training.learner.connection import LearnerConnection
 from plesio.training.learner.feedback import UpdateEncoder
+from plesio.training.regions import sums
+from plesio.training.regions.messages import ShareWork
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.compression import compress, decompress
 from plesio.training.tensors.flat import Layout, unpack_state
@@ -67,9 +70,13 @@ class CodecThread:
             self._codec = text, deltas
             self._thread.call(setattr, self, "encoder", UpdateEncoder(text, deltas, self.layout))
 
-    def push(self, push: Contribution, value: Values, own_buffers: bytes, rule: bytes) -> None:
-        """Encode a gradient or delta with `push.codec`, and send it. `value` is overwritten. See protocol.Push."""
-        self._submit(self._push, push, value, own_buffers, rule)
+    def push(self, push: Contribution, value: Values, own_buffers: bytes, rule: bytes, fragment: int | None = None) -> None:
+        """Encode a gradient or delta with `push.codec`, and send it; see `LearnerConnection.push`. Overwrites `value`."""
+        self._submit(self._push, push, value, own_buffers, rule, fragment)
+
+    def share(self, request: ShareWork, work: Tensor) -> None:
+        """Encode the learner's unmerged work, (n,), and send it to the regional synchronizer."""
+        self._submit(lambda: self.connection.share(request, sums.encode(work, request.codec).to_bytes()))
 
     def upload(self, version: Version, pack: Callable[[], bytes], width: int) -> None:
         """Send a state file of `version` to the synchronizer. `pack`: returns its bytes; runs on the codec thread.
@@ -130,7 +137,7 @@ class CodecThread:
         """Let the thread do all work that it was given, and then end it. Returns when it has ended."""
         self._thread.stop(timeout_s=None)
 
-    def _push(self, push: Contribution, value: Values, own_buffers: bytes, rule: bytes) -> None:
+    def _push(self, push: Contribution, value: Values, own_buffers: bytes, rule: bytes, fragment: int | None) -> None:
         assert self.encoder is not None
         began_s = time.monotonic()
         link = None
@@ -153,7 +160,7 @@ class CodecThread:
         self.packets[push.seq] = data
         self.spans.add(Kind.ENCODE, began_s, time.monotonic() - began_s, push.seq)
         push = msgspec.structs.replace(push, digest=digest(data), size_bytes=len(data))
-        self.connection.push(m.Push(push, own_buffers, rule), data)
+        self.connection.push(m.Push(push, own_buffers, rule), data, fragment)
 
     def _decode(self, made: m.VersionMade, payload: memoryview | None) -> None:
         began_s = time.monotonic()

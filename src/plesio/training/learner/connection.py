@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -16,12 +17,16 @@ import msgspec
 from plesio.errors import PlesioError, WireError
 from plesio.records import Version
 from plesio.training import protocol as m
+from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.learner.background import EventLoopThread
 from plesio.training.learner.bulk import BulkTransfer
 from plesio.training.learner.heartbeat import HeartbeatThread
 from plesio.training.learner.meter import Meter
+from plesio.training.learner.sharing import SharedClient
+from plesio.training.regions.client import RegionClient
+from plesio.training.regions.messages import ShareWork
 from plesio.training.tracing import SpanRecorder
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
@@ -29,6 +34,18 @@ from plesio.wire.resumable import PartialMessage
 from plesio.wire.tls import Tls
 
 METRICS_S = 1.0  # seconds between two Metrics messages
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """The run's address, and the identity of this learner."""
+
+    coordinator: tuple[str, int]
+    token: str
+    name: str
+    incarnation: str
+    slowdown: float = 1.0  # how many times longer each step takes, for experiments
+    tls: Tls | None = None
+    region: str = ""
 
 
 class LearnerIdentity(msgspec.Struct):
@@ -41,6 +58,7 @@ class LearnerIdentity(msgspec.Struct):
     generation: int = 0  # 0: the coordinator has not admitted the learner yet
     base: Version | None = None  # the newest version that the learner has
     created: str = ""  # before the first version: the digest of the state that the script has created
+    region: str = ""
 
 
 class LearnerConnection:
@@ -69,8 +87,10 @@ class LearnerConnection:
         self.metrics = metrics
         self.open_request: s.AskUnits | None = None  # repeated after each reconnection until it is None
         self.spans = SpanRecorder()  # timed spans of sending bulk messages
+        self.shared = SharedClient(self.send, lambda: (self.identity.name, self.identity.generation))
         self._heartbeats = HeartbeatThread(coordinator, token, self._heartbeat, tls)
-        self._bulk = BulkTransfer(self._on_version, self._subscription, self.spans)
+        self._bulk = BulkTransfer(lambda *message: self.region.on_message(*message), self._subscription, self.spans)
+        self.region: RegionClient = RegionClient(token, tls, self._on_version, self._bulk.tell, self._bulk.reconnect)
         self._thread = EventLoopThread(
             "plesio-connection", self._on_error, self._connect_control, self._report_metrics, self._bulk.send_queued
         )
@@ -125,10 +145,18 @@ class LearnerConnection:
         """Connect to the synchronizer. Called when the learner has got its generation."""
         self._thread.call(self._connect_bulk)
 
-    def push(self, push: m.Push, data: bytes) -> None:
-        """Send a push. Send it again on every new bulk connection until it is acknowledged."""
+    def push(self, push: m.Push, data: bytes, fragment: int | None = None) -> None:
+        """Send a push. Send it again on every new bulk connection until it is acknowledged.
+
+        `fragment`: the push may go to the regional synchronizer that owns this fragment; None: it may not.
+        """
         id = m.push_id(push.contribution.generation, push.contribution.seq)
-        self._thread.call(self._bulk.send, id, push, data)
+        detour = None if fragment is None else functools.partial(self.region.store, push, data, fragment)
+        self._thread.call(self._bulk.send, id, push, data, detour)
+
+    def share(self, request: ShareWork, data: bytes) -> None:
+        """Send work to the regional synchronizer. Its answer, if there is one, becomes the event RegionalShift."""
+        self._thread.call(self.region.share, request, data)
 
     def acknowledge(self, seqs: list[int]) -> None:
         """Do not send these pushes again: they were merged, refused or rolled back."""
@@ -146,9 +174,9 @@ class LearnerConnection:
         self._thread.call(upload)
 
     def bytes_moved(self) -> tuple[int, int]:
-        """Return the bytes (sent, received) on the present bulk connection."""
-        bulk = self._bulk.channel
-        return (bulk.bytes_sent, bulk.bytes_received) if bulk is not None else (0, 0)
+        """Return the bytes (sent, received) on the present connections to synchronizers."""
+        channels = list(filter(None, [self._bulk.channel, *(link.channel for link in list(self.region.links.values()))]))
+        return sum(x.bytes_sent for x in channels), sum(x.bytes_received for x in channels)
 
     def bytes_per_s(self) -> float:
         """Return the measured speed of the link to the synchronizer; 0 if it is unknown."""
@@ -203,7 +231,10 @@ class LearnerConnection:
             self._connect_bulk()
         elif isinstance(message, m.Standbys):
             self.coordinators.learn(channel, message)
+        elif isinstance(message, e.AnswerShared | e.PassOnShared):
+            self.shared.on_answer(message)
         else:
+            self.shared.run_over |= isinstance(message, e.EndRun)
             self.on_event(message, None)
 
     def _connect_bulk(self) -> None:
@@ -239,13 +270,14 @@ class LearnerConnection:
     def _subscription(self, have: PartialMessage) -> m.SubscribeVersions:
         me = self.identity
         return m.SubscribeVersions(
-            me.name, me.generation, me.base, me.incarnation, have, me.created if me.base is None else ""
+            me.name, me.generation, me.base, me.incarnation, have, me.created if me.base is None else "", me.region
         )
 
     async def _report_metrics(self) -> None:
         while True:
             await asyncio.sleep(METRICS_S)
             self._send_metrics()
+            self.shared.gossip()
             if self._hung and not self.meter.pauses.is_overdue():
                 self._hung = False
                 self._connect_bulk()

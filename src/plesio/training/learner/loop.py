@@ -20,6 +20,7 @@ from plesio.training.core.push_log import PATIENCE
 from plesio.training.core.units import UnitId
 from plesio.training.learner.meter import to_number
 from plesio.training.learner.participant import Participant, Settings
+from plesio.training.regions.messages import ShareWork
 from plesio.training.strategies.base import Strategy
 from plesio.training.tracing import Kind
 
@@ -245,6 +246,7 @@ class LearnerEngine:
                 raise leaving
             if self.replica.kind == "local":
                 self._push_delta_when_due()
+                self._share_when_due()
             else:
                 self._push_gradient(weight)
         if self.arrivals.holds_final:
@@ -283,6 +285,16 @@ class LearnerEngine:
         if not self.arrivals.run_over and self.push_log.unsent.steps:
             self.participant.push_delta(last=False, ending=self._is_ending())
         self._wait(lambda: self.push_log.must_wait(strategy))
+
+    def _share_when_due(self) -> None:
+        """Exchange unmerged work with the learners of the same region, without a wait; see Strategy.regional_every."""
+        participant, spec, base = self.participant, self.arrivals.spec, self.push_log.base
+        every = self.arrivals.strategy().regional_every if base is not None else 0
+        if not every or self.meter.steps % every or not (region := participant.connection.region).links or region.shares:
+            return
+        assert spec is not None and base is not None
+        region.shares, work = True, self.replica.unmerged_work(participant.packets_in_flight())
+        participant.codec_thread.share(ShareWork(base, "none" if spec.downlink == "none" else "int8"), work)
 
     def _wait(self, must_wait: Callable[[], bool]) -> None:
         if must_wait():

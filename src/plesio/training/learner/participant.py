@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
 import torch
 
 from plesio.errors import InternalError, ModelMismatch, UserError
@@ -26,27 +25,17 @@ from plesio.training.core.push_log import PushLog
 from plesio.training.core.versions import Offer
 from plesio.training.learner.codec_thread import CodecThread, NewestParameters
 from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
+from plesio.training.learner.connection import Settings as Settings
 from plesio.training.learner.meter import Meter
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.units import LeasedUnits
+from plesio.training.regions.client import RegionalShift
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.updates import Values
 from plesio.training.tracing import Kind, SpanRecorder, report
-from plesio.wire.tls import Tls
 
 FIRST_PUSHES = 4  # a learner checks its frozen parameters before each push, until it has sent this many pushes
 RESIDUAL = "the encoding error of earlier pushes"
-
-
-class Settings(msgspec.Struct, frozen=True):
-    """The run's address, and the identity of this learner."""
-
-    coordinator: tuple[str, int]
-    token: str
-    name: str
-    incarnation: str
-    slowdown: float = 1.0  # how many times longer each step takes, for experiments
-    tls: Tls | None = None
 
 
 class Participant:
@@ -82,8 +71,8 @@ class Participant:
 
     def _identity(self) -> LearnerIdentity:
         """Return the identity with which the learner joins. It gets a new incarnation each time it joins again."""
-        incarnation = self.settings.incarnation + (f".{self.rejoins}" if self.rejoins else "")
-        return LearnerIdentity(self.settings.name, incarnation, self.layout.signature(), self.layout.numel)
+        incarnation, region = self.settings.incarnation + (f".{self.rejoins}" if self.rejoins else ""), self.settings.region
+        return LearnerIdentity(self.settings.name, incarnation, self.layout.signature(), self.layout.numel, region=region)
 
     def join(self) -> None:
         """Join the run, and wait for a version. The learner downloads it only if its own state differs."""
@@ -142,7 +131,8 @@ class Participant:
         `step`: with a gradient, the settings of the optimizer's step; see protocol.Push. `codec`: replaces the usual one.
         """
         push = self.push_log.make_push(codec or self.arrivals.codec(), self.meter.step_s, last, weight, fragment)
-        self.codec_thread.push(push, value, self.replica.changed_buffers(), step)
+        owner = (fragment.index or 0) if self.arrivals.strategy().adds_pushes and not value.rows else None
+        self.codec_thread.push(push, value, self.replica.changed_buffers(), step, owner)
 
     def _upload(self, version: Version) -> None:
         """Send a state file of the base, which is `version`, to the synchronizer."""
@@ -280,7 +270,7 @@ class Participant:
     def _advance(self, made: m.VersionMade, value: Values, action: Advance) -> None:
         self._drop_pushes(action.acked)
         self.replica.add_residuals(self.codec_thread.take_residuals())
-        self.replica.advance(made.kind, value, made.buffers, made.step, self._packets_in_flight())
+        self.replica.advance(made.kind, value, made.buffers, made.step, self.packets_in_flight())
         if made.evaluator == self.settings.name:
             self._evaluate(made.version)
         if action.rejoin:
@@ -303,7 +293,7 @@ class Participant:
             self.replica.keep_state()
         else:
             _, flat, tensors = value
-            self.replica.load(flat, tensors, action.keep_work, self._packets_in_flight())
+            self.replica.load(flat, tensors, action.keep_work, self.packets_in_flight())
         if not action.keep_work:
             self.replica.kind = None
         self._set_base(version)
@@ -312,7 +302,11 @@ class Participant:
         if action.first and version.number == 0 and self.settings.name == "learner-0":
             self._evaluate(version)
 
-    def _packets_in_flight(self) -> list[bytes]:
+    def _shifted(self, message: RegionalShift, _: Any) -> None:
+        if message.base == self.push_log.base:
+            self.replica.shift(message.packet, self.packets_in_flight())
+
+    def packets_in_flight(self) -> list[bytes]:
         """Return the packets of the learner's deltas that are sent, but not merged yet."""
         if self.replica.kind != "local" or not self.push_log.in_flight:
             return []
@@ -394,4 +388,5 @@ class Participant:
         e.Goodbye: _may_leave,
         e.EndRun: _run_ended,
         m.VersionMade: _version_arrived,
+        RegionalShift: _shifted,
     }

@@ -19,7 +19,7 @@ from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout, Range, pack_state
 from plesio.training.tensors.models import config_files, tensors_of
-from plesio.training.tensors.updates import Update, Values, write_rows
+from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
 
 class Replica:
@@ -209,6 +209,18 @@ class Replica:
         for index, (indices, rows) in value.rows.items():
             self.parameters[index].detach()[indices] = rows.to(self.parameters[index].device)
 
+    def unmerged_work(self, in_flight: Iterable[bytes]) -> Tensor:
+        """Return the learner's own changes that the base lacks, as a delta, (n,)."""
+        work = self.anchor - self.layout.gather(self.parameters, self._scratch)
+        for data in in_flight:
+            Update.from_bytes(data).add_to(work, 1.0)
+        return work
+
+    def shift(self, packet: bytes | memoryview, in_flight: Iterable[bytes]) -> None:
+        """Move the model by an encoded vector, until the next version or shift. This is never pushed; see RegionalWork."""
+        if self.kind == "local" and self._unsent is None:
+            self._rebase(in_flight, self.layout.ranges(), shift=Update.from_bytes(packet))
+
     def discard_steps(self) -> None:
         """Undo the steps since the last push, but keep the encoding errors of earlier pushes."""
         if self.kind == "local":
@@ -268,7 +280,9 @@ class Replica:
             self.layout.scatter(local, self.parameters)
         return loss
 
-    def _rebase(self, in_flight: Iterable[bytes], ranges: tuple[Range, ...], mix: float = 0.0) -> None:
+    def _rebase(
+        self, in_flight: Iterable[bytes], ranges: tuple[Range, ...], mix: float = 0.0, shift: Update = NO_UPDATE
+    ) -> None:
         """Apply the unsent changes and the deltas in flight to these ranges of the new base.
 
         A delta is old minus new parameters. So anchor = base - deltas in flight; parameters += anchor - old anchor.
@@ -282,6 +296,7 @@ class Replica:
             anchor.copy_(self.base[start:stop])
             for update in updates:
                 update.add_to(self.anchor, -1.0, (start, stop))
+            shift.add_to(self.anchor, 1.0, (start, stop))
             local.add_(anchor if old is None else anchor.lerp_(old, mix))
         if not (self.pull and trains):
             self.layout.scatter(self._scratch, self.parameters, ranges)

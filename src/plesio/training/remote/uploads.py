@@ -35,7 +35,7 @@ def folder_at(run_dir: Path, keep: snapshots.Keep) -> snapshots.SnapshotFolder:
 
 
 class RemoteSnapshots(snapshots.SnapshotFolder):
-    """Keeps snapshots and the model in the working copy and at the URL. Owned by the synchronizer's worker thread."""
+    """Keeps snapshots and the model in the working copy and at the URL. Owned by the synchronizer's disk thread."""
 
     def __init__(self, path: Path, keep: snapshots.Keep, origin: Origin) -> None:
         super().__init__(path, keep)
@@ -63,14 +63,14 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
         self._fetch(name, code)
         return super().read(name, code)
 
-    def save(self, report: s.SnapshotWritten, data: bytes) -> float:
+    def save(self, report: s.SnapshotWritten, data: bytes | memoryview) -> float:
         began_s = time.monotonic()
         super().save(report, data)
         there, frozen = self.files.sizes(FOLDER), self._frozen_digest()
         if frozen and _frozen_name(frozen) not in there:
             self.files.write(f"{FOLDER}/{_frozen_name(frozen)}", snapshots.read_frozen(self.path))
         digests = f"{report.digest}-{frozen}" if frozen else report.digest
-        self.files.write(f"{FOLDER}/{Path(report.snapshot).stem}.{digests}.safetensors", data)
+        self.files.write(f"{FOLDER}/{Path(report.snapshot).stem}.{digests}.safetensors", bytes(data))
         self._upload_journal(report)
         # Only now does the journal at the URL surely know that these snapshots are not needed.
         names = {x.string: f"{x['stem']}.safetensors" for x in map(_NAME.match, there) if x}  # also half-written files
@@ -82,14 +82,18 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
         before_s, self._last_s = self._last_s, time.monotonic() - began_s
         return min(before_s, self._last_s)
 
+    def save_staged(self, report: s.SnapshotWritten) -> tuple[str, float]:
+        code = snapshots.digest(data := snapshots.staged(self.path, report.snapshot).read_bytes())
+        return code, self.save(msgspec.structs.replace(report, digest=code), data)
+
     def prune(self, committed: str, needed: tuple[str, ...]) -> None:
         super().prune(committed, needed)
         self._committed = m.Committed(committed, needed)
 
-    def write_result(self, name: str, data: bytes) -> None:
-        super().write_result(name, data)
+    def write_result(self, name: str, *parts: bytes | memoryview) -> None:
+        super().write_result(name, *parts)
         self.files.before_change = self._check_leads  # a result's name has no digest, so a retry could replace a newer one
-        self.files.write(name, data)
+        self.files.write(name, b"".join(parts))
 
     def _check_leads(self) -> None:
         LeaseFile(self.path).wait()

@@ -153,6 +153,8 @@ _DESCRIPTIONS: dict[str, Callable[[Event], str]] = {
     "VersionCommitted": lambda e: f"{_version(e['version'])} was committed ({e['snapshot']})",
     "RolledBack": _rolled_back,
     "SynchronizerSeen": lambda e: "the synchronizer started",
+    "RegionsChanged": lambda e: f"regional synchronizers: {', '.join(e['regions']) or 'none'}; they form a {e['topology']}",
+    "SharedWritten": lambda e: f"{e['name']} wrote version {e['version']} of the shared tensor {e['key']!r}",
     "Evaluated": _evaluated,
     "PeerRefused": lambda e: (
         f"{e['who']} was refused: {e['reason']}" + (f" ({e['count']} more times)" if e.get("count", 1) > 1 else "")

@@ -40,7 +40,7 @@ LIMIT_US = 10**16  # A time of more microseconds than this must be wrong. The su
 LANES = 64  # the most rows in which the viewer can draw overlapping spans; each row has its own artificial thread id
 _DETAIL = {"encode": "push", "send": "push"}  # In these spans, `detail` is a push's number; in others, a version's.
 # The trace does not show facts of these types, because there are too many of them, or because spans already show them.
-_HIDDEN = {"UnitsLeased", "ContributionAccepted", "VersionMerged"}
+_HIDDEN = {"UnitsLeased", "ContributionAccepted", "VersionMerged", "SharedWritten"}
 COORDINATOR, SYNCHRONIZER = "coordinator", "synchronizer"
 
 TraceEvent = dict[str, Any]

@@ -144,6 +144,11 @@ class Strategy(msgspec.Struct, frozen=True, kw_only=True):
             return "local"
         return "served" if self.merge == "each" else "replicated"
 
+    @property
+    def adds_pushes(self) -> bool:
+        """Whether a round needs only the weighted sum of its pushes, so that regional synchronizers can compute it."""
+        return self.kind != "served" and self.merge != "radial"
+
     def pull(self, learners: int) -> float:
         """With 'params', return the share of its distance that a learner pushes, among this many learners; otherwise 0.
 

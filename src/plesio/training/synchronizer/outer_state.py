@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -22,10 +23,11 @@ from plesio.training.strategies.base import Kind, Strategy
 from plesio.training.synchronizer.outer_step import PREFIX, OuterOptimizer, Terms, by_range
 from plesio.training.synchronizer.parameter_server import ParameterServer
 from plesio.training.tensors import buffers
-from plesio.training.tensors.flat import Layout, Range, pack_state, unpack_state
+from plesio.training.tensors.flat import Layout, Range, pack_state, state_parts, unpack_state
 from plesio.training.tensors.models import FILE, model_files
 from plesio.training.tensors.optimizers import read_step, without_state
 from plesio.training.tensors.served import read_rule
+from plesio.training.tensors.tensor_files import Parts
 from plesio.training.tensors.updates import Rows, Update, write_rows
 
 LARGEST = 1e15  # the largest magnitude allowed in a push; sums of squares of larger values overflow in float32
@@ -67,9 +69,11 @@ class OuterState:
 
         A learner's upload must have passed `check_state`.
         """
+        self.theta = self.shadow = torch.empty(0)  # frees memory for the new state
+        self.outer_optimizer, self.served, self.optimizer, self._encoders = None, None, {}, {}
         self.layout, self.theta, tensors = unpack_state(data)
         self.shadow = tensors.get("shadow", self.theta)
-        if self._changes.needs_feedback:
+        if self._changes.needs_feedback and self.shadow is self.theta:
             self.shadow = self.shadow.clone()
         self.outer_optimizer = OuterOptimizer(self.layout, self.theta, tensors)
         self.optimizer = {k: v for k, v in tensors.items() if k.startswith("optim.")}
@@ -77,20 +81,22 @@ class OuterState:
         self.files = {k: v for k, v in tensors.items() if k.startswith(FILE)}
         self._largest_parameter = _largest(self.theta)
         self._largest_delta = float(tensors.get("largest_delta", 0.0))
-        self.served, self._encoders = None, {}
 
     def dump(self) -> bytes:
+        return b"".join(self.snapshot_parts())
+
+    def snapshot_parts(self) -> Parts:
         """Return the newest version as a state file, with the outer optimizer's state, but without frozen parameters."""
         assert self.layout is not None and self.outer_optimizer is not None
         extra = {
-            "shadow": self.shadow,
+            **({} if self.shadow is self.theta else {"shadow": self.shadow}),
             "momentum": self.outer_optimizer.momentum,
             **self.outer_optimizer.history,
             "largest_delta": torch.tensor(self._largest_delta),
             **{buffers.PREFIX + name: buffer for name, buffer in buffers.copy(self.buffers).items()},
             **self.files,
         }
-        return pack_state(self.layout, self.theta, self._optimizer_state(), extra)
+        return state_parts(self.layout, self.theta, self._optimizer_state() | extra)
 
     def dense(self) -> bytes:
         """Return the state file for a learner that joins: the model as the other learners have decoded it."""
@@ -106,7 +112,7 @@ class OuterState:
     def _optimizer_state(self) -> dict[str, Tensor]:
         return self.optimizer if self.served is None else self.served.optimizer.state()
 
-    def model_files(self) -> dict[str, bytes]:
+    def model_files(self) -> dict[str, Parts]:
         """Return the files that users load: a complete state_dict for each model, and the models' configurations."""
         assert self.layout is not None
         kept = {name.removeprefix(buffers.FROZEN): tensor for name, tensor in self.buffers.items()}
@@ -121,7 +127,7 @@ class OuterState:
             raise CodecError("the uploaded state belongs to another model")
         if any(name.startswith(("shadow", "momentum", PREFIX, "largest_delta")) for name in tensors):
             raise CodecError("the uploaded state contains the outer optimizer's state, which learners do not have")
-        if not bool(theta.isfinite().all()):
+        if not math.isfinite(_largest(theta)):
             raise CodecError("the uploaded state contains NaN or Inf")
         if buffers.describe(buffers.frozen(self.buffers) | _buffers_in(tensors)) != layout.buffers:
             raise CodecError("the uploaded state's buffers do not match its model")
@@ -161,10 +167,8 @@ class OuterState:
         elif kind == "replicated":
             read_step(rule)
 
-    def excess(self, update: Update, kind: Kind) -> str:
-        """Return why the values of a push would destroy the model, or '' if they would not. Call it after `check`."""
-        pieces = (piece for packet in update.packets.values() for _, piece in codecs.merged([packet], [1.0]))
-        largest = max((*map(_largest, pieces), *(_largest(rows.values) for rows in update.rows.values())), default=0.0)
+    def excess(self, largest: float, kind: Kind) -> str:
+        """Return why a push with this largest absolute value would destroy the model, or '' if it would not."""
         known = max(1.0, self._largest_parameter, self._largest_delta)
         if not largest <= (min(LARGEST, GROWTH * known) if kind == "local" and self._largest_delta else LARGEST):
             return f"its update contains the value {largest:.3g}, which is far too large"
@@ -173,10 +177,12 @@ class OuterState:
         return ""
 
     def merge(
-        self, order: CloseRound, updates: Sequence[Update], rules: Sequence[bytes], strategy: Strategy
-    ) -> tuple[str, bytes]:
+        self, order: CloseRound, updates: Sequence[Update], rules: Sequence[bytes], strategy: Strategy,
+        sums: Mapping[Range, Terms] = MappingProxyType({}),
+    ) -> tuple[str, bytes]:  # fmt: skip
         """Merge the pushes of a round into the next version. Returns (kind, payload), as VersionMade describes them.
 
+        `sums`: what regional synchronizers have added up; the updates of these pushes are empty.
         Raises CodecError if the result is not finite. This object is then unusable.
         """
         assert self.layout is not None and self.outer_optimizer is not None
@@ -185,7 +191,7 @@ class OuterState:
                 self.served, self.optimizer = ParameterServer(self.layout, self.theta, self.optimizer), {}
             rows = self.served.apply(order, updates, rules, strategy)
             return self._encode_change(self.layout.ranges(dense=True), rows)
-        terms = by_range(order, updates)
+        terms = by_range(order, updates, sums)
         if strategy.kind == "replicated":
             return "gradient", self._encode_gradient(terms, _mean_rows(updates, order.factors, self.layout))
         # From now on, each learner's optimizer has its own state. The saved one is outdated, and would triple downloads.
@@ -259,6 +265,12 @@ def _mean_rows(updates: Sequence[Update], factors: Sequence[float], layout: Layo
             term = Rows(indices, values * factor).to_sparse(layout.shapes[index])
             sums[index] = sums[index] + term if index in sums else term
     return {index: Rows.of(total) for index, total in sums.items()}
+
+
+def largest_in(update: Update) -> float:
+    """Return the largest absolute value in an update."""
+    pieces = (piece for packet in update.packets.values() for _, piece in codecs.merged([packet], [1.0]))
+    return max((*map(_largest, pieces), *(_largest(rows.values) for rows in update.rows.values())), default=0.0)
 
 
 def _buffers_in(tensors: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -37,9 +38,9 @@ class Terms(NamedTuple):
         return found
 
 
-def by_range(order: CloseRound, updates: Sequence[Update]) -> dict[Range, Terms]:
-    """Sort the packets of a round's pushes by their ranges."""
-    found: dict[Range, Terms] = {}
+def by_range(order: CloseRound, updates: Sequence[Update], sums: Mapping[Range, Terms]) -> dict[Range, Terms]:
+    """Sort the packets of a round's pushes by their ranges, and add them to `sums`."""
+    found = dict(sums)
     for number, (update, factor) in enumerate(zip(updates, order.factors, strict=True)):
         name = order.pushes[number][0] if order.pushes else str(number)
         for span, packet in update.packets.items():
@@ -57,7 +58,8 @@ class OuterOptimizer:
     def __init__(self, layout: Layout, theta: Tensor, saved: Mapping[str, Tensor]) -> None:
         self.layout = layout
         self.theta = theta
-        self.momentum = saved["momentum"] if "momentum" in saved else torch.zeros_like(theta)
+        zeros = torch.from_numpy(np.zeros(theta.nbytes, np.uint8))  # these take no memory until they are written
+        self.momentum = saved.get("momentum", zeros.view(theta.dtype))
         self.history = {name: tensor.clone() for name, tensor in saved.items() if name.startswith(f"{PREFIX}.")}
 
     def step(self, order: CloseRound, strategy: Strategy, span: Range, terms: Terms) -> None:

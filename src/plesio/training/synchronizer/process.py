@@ -33,14 +33,16 @@ from plesio.training.followers.messages import ROLE as FOLLOWER
 from plesio.training.followers.publisher import WeightsPublisher
 from plesio.training.followers.service import FollowerService
 from plesio.training.identities import LearnerGenerations
+from plesio.training.regions.messages import ROLE as REGIONAL
+from plesio.training.regions.root import Regions
 from plesio.training.remote.uploads import folder_at
-from plesio.training.synchronizer import snapshots
+from plesio.training.synchronizer import rounds, snapshots
 from plesio.training.synchronizer.outer_state import OuterState, snapshot_name
 from plesio.training.synchronizer.receiver import BODY_BYTES, Receiver
+from plesio.training.synchronizer.saving import SnapshotWriter
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.synchronizer.subscribers import Subscribers
 from plesio.training.tensors.compression import compress, decompress
-from plesio.training.tensors.optimizers import merge_steps
 from plesio.training.tracing import Kind, SpanRecorder, report
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
@@ -48,7 +50,6 @@ from plesio.wire.frames import Limits
 from plesio.wire.reconnect import keep_connected
 from plesio.wire.tls import Tls, from_environment
 
-LAST = "last-"  # prefix for the files of the last version, if the run's result is an earlier one
 ABSENT_S = 30.0  # an interrupted transfer can continue for this many seconds; later it begins again
 
 
@@ -76,14 +77,16 @@ class Synchronizer:
     ) -> None:
         self.run_dir = run_dir
         self.token = token
-        self.folder = snapshots.SnapshotFolder(run_dir, keep)
         self.tls = tls
         self.learners = LearnerGenerations()
         self.versions = Versions(incarnation, self.learners.generation)
         self.work, self.sends = SpanRecorder(), SpanRecorder()
+        self.writer = SnapshotWriter(snapshots.SnapshotFolder(run_dir, keep), self.versions, self._tell, self.work)
         self.subscribers = Subscribers(self.versions, self.sends)
         self.orders: asyncio.Queue[Any] = asyncio.Queue()
         self.receiver = Receiver(self.versions, self.learners, self._tell, self._on_subscribe, self._on_upload)
+        self.regions = Regions(self.versions, lambda: self.outer.layout, self._tell, self._tell_sites)
+        self.receiver.sites, self.receiver.on_reached = self.regions.sites, self.subscribers.on_reached
         self.publisher = WeightsPublisher(run_dir, self.versions, lambda: self.outer)
         self.followers = FollowerService(self.publisher)
         self.tensors = ThreadPoolExecutor(1, "tensors")
@@ -111,18 +114,23 @@ class Synchronizer:
             on_lost=self._on_lost, tls=self.tls,
         )  # fmt: skip
         try:
-            await run_until(self.stopping, connection, self._obey(), self._measure())
+            loops = self._obey(), self._measure(), self.regions.keep_measuring(), self.writer.raise_errors()
+            await run_until(self.stopping, connection, *loops)
             await self.followers.farewell()
         finally:
             self._tell_metrics()
             self.subscribers.close()
             await server.close()
             self.tensors.shutdown(wait=True)
+            self.writer.thread.shutdown(wait=True)
 
     def _on_channel(self, channel: wire.Channel) -> None:
         self.channels.add(channel)
         if channel.role == FOLLOWER:
             self.followers.accept(channel)
+            return
+        if channel.role == REGIONAL:
+            self.regions.accept(channel)
             return
         if (channel.role, channel.kind) != ("learner", "bulk"):
             raise WireError(f"unexpected role {channel.role!r} on the synchronizer's port; only learners connect to it")
@@ -131,6 +139,8 @@ class Synchronizer:
     def _on_frame(self, channel: wire.Channel, body: Any, payload: memoryview | None) -> None:
         if channel.role == FOLLOWER:
             self.followers.receive(channel, body)
+        elif channel.role == REGIONAL:
+            self.regions.links[channel].on_frame(channel, body, payload)
         else:
             self.receiver.receive(channel, body, payload)
 
@@ -141,9 +151,14 @@ class Synchronizer:
         self.closed_bytes[1] += channel.bytes_received
         self.subscribers.closed(channel)
         self.followers.closed(channel)
+        self.regions.closed(channel)
+
+    def _tell_sites(self, *learners: str) -> None:
+        self.subscribers.tell_sites(self.regions.of_region, *learners)
 
     def _on_subscribe(self, channel: wire.Channel, message: m.SubscribeVersions) -> None:
         self.subscribers.add(channel, message, self.outer.parameter_bytes)
+        self._tell_sites(message.name)
         if message.name in self.versions.waiting:
             self.orders.put_nowait(SendState())  # queued, so that a merge under way is finished first
 
@@ -198,17 +213,17 @@ class Synchronizer:
         elif isinstance(order, e.CloseRound):
             await self._close_round(order)
         elif isinstance(order, e.TakeSnapshot):
-            await self._take_snapshot()
+            await self.writer.take(self.outer, self._in_thread)
         elif isinstance(order, SendState):
             await self._send_state()
         elif isinstance(order, TakeUpload):
             await self._take_upload(order.upload, order.payload)
         elif isinstance(order, m.Committed):
             self.publisher.commit(order.version, order.snapshot, order.digest)
-            await self._in_thread(self.folder.prune, order.snapshot, order.needed)
+            self.writer.prune(order.snapshot, order.needed)
         elif isinstance(order, e.WriteModel) and self.versions.state_of == order.version:
             self.publisher.best = order.best, order.digest
-            self._tell(await self._in_thread(self._write_model, order))
+            self._tell(await self.writer.on_disk(self.writer.write_model, order, self.outer))
 
     async def _in_thread(self, function: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self.tensors, function, *args)
@@ -217,7 +232,8 @@ class Synchronizer:
         for (name, generation), incarnation in zip(order.learners, order.incarnations, strict=True):
             self.learners.admit(name, generation, incarnation)
         if order.lineage > self.versions.lineage:
-            await self._in_thread(self.folder.begin_lineage, order.snapshot, order.digests)
+            await self.writer.wait()
+            await self.writer.on_disk(self.writer.folder.begin_lineage, order.snapshot, order.digests)
         frozen = await self._in_thread(snapshots.read_frozen, self.run_dir)
         if not self.versions.start_lineage(order, self.subscribers.connected):
             if order.version is not None:  # a coordinator that was killed may not have sent Committed
@@ -267,32 +283,22 @@ class Synchronizer:
             self._tell(held)
         if not isinstance(held, list):
             return
-        pushes = [push.data for push in held]
-        strategy = self.versions.strategy_of(order.version.number)
-        updates, rules = [push.update for push in pushes], [push.rule for push in pushes]
         try:
-            kind, payload = await self._in_thread(self.outer.merge, order, updates, rules, strategy)
-        except CodecError as error:
-            names = ", ".join(dict.fromkeys(name for name, *_ in order.pushes))
-            advice = "the snapshots are intact; lower the learning rate, then continue with `plesio resume`"
-            raise CodecError(f"the pushes of {names} were refused: {error}; {advice}") from error
-        buffers = self.outer.merge_buffers(order.factors, [push.buffers for push in pushes])
-        spent_s = time.monotonic() - began_s
-        step = merge_steps(rules, order.factors) if strategy.kind == "replicated" else b""
-        made, merged = self.versions.finish_round(order, kind, payload, buffers, spent_s, step)
-        self.work.add(Kind.MERGE, began_s, spent_s, order.version.number)
+            regional = await rounds.regional_sums(order, held, self.regions, self.outer)
+        except (WireError, CodecError) as error:
+            self.regions.failed({push.data.stored.site for push in held if push.data.stored is not None})
+            self._tell(s.refused("a regional synchronizer", f"the pushes of round {order.version.number} are lost: {error}"))
+            await self.writer.take(self.outer, self._in_thread)
+            await self.writer.wait()
+            self._tell(self.versions.give_up())
+            return
+        made, payload, merged = await rounds.merge(order, held, regional, self.versions, self.outer, self._in_thread)
+        self.work.add(Kind.MERGE, began_s, time.monotonic() - began_s, order.version.number)
         self._tell(merged)
-        self.subscribers.offer(made, payload, self.outer.parameter_bytes)
+        stored = await rounds.publish(made, payload, self.subscribers, self.regions, self._in_thread)
+        self.subscribers.offer(made, payload, self.outer.parameter_bytes, stored)
         self.followers.offer(made, payload)
         await self._send_state()
-
-    async def _take_snapshot(self) -> None:
-        due = self.versions.snapshot_due()
-        if isinstance(due, Version):
-            data = await self._in_thread(self.outer.dump)
-            await self._write_snapshot(due, data, await self._in_thread(digest, data))
-        elif due is not None:
-            self._tell(due)
 
     async def _take_upload(self, upload: m.StateUpload, payload: memoryview) -> None:
         version, news = self.versions.accept_upload(upload.name, upload.generation, upload.version)
@@ -301,7 +307,7 @@ class Synchronizer:
         if version is None:
             return
         try:
-            data = bytes(await self._in_thread(decompress, payload, self.receiver.largest_payload()))
+            data = await self._in_thread(decompress, payload, self.receiver.largest_payload())
             await self._in_thread(self.outer.check_state, data)
             code = await self._in_thread(digest, data)
             if self.versions.newest in (None, version):
@@ -313,33 +319,8 @@ class Synchronizer:
         except CodecError as error:
             self._tell(s.refused(upload.name, str(error)))
             return
-        await self._write_snapshot(version, data, code)
+        await self.writer.write_upload(version, data, code)
         await self._send_state()
-
-    async def _write_snapshot(self, version: Version, data: bytes, code: str) -> None:
-        """Write a state file to the disk, and report it. `code`: its digest."""
-        began_s, name = time.monotonic(), snapshot_name(version)
-        written = s.SnapshotWritten(self.versions.incarnation, version, name, code)
-        cost_s = await self._in_thread(self.folder.save, written, data)
-        self._tell(self.versions.written(version, name, code, cost_s))
-        self.work.add(Kind.SNAPSHOT, began_s, time.monotonic() - began_s, version.number)
-
-    def _write_model(self, order: e.WriteModel) -> s.Stimulus:
-        """Write the run's result, and return the report.
-
-        If the result is an earlier version, also write the last version.
-        """
-        files = self.outer.model_files()
-        if order.best:
-            data = self.folder.read(order.best, order.digest)
-            if data is None:
-                return s.SnapshotUnusable(order.best, "")
-            best = OuterState("none", snapshots.read_frozen(self.run_dir))
-            best.load(data)
-            files = {LAST + name: x for name, x in files.items() if name.endswith(".safetensors")} | best.model_files()
-        for name in sorted(files, key="model.safetensors".__eq__):  # this file last: other programs may wait for it
-            self.folder.write_result(name, files[name])
-        return s.ModelWritten(order.version, order.best)
 
     async def _measure(self) -> None:
         while True:
@@ -374,8 +355,8 @@ def main() -> None:
     async def serve() -> None:
         token, incarnation = os.environ.pop("PLESIO_TOKEN"), os.environ["PLESIO_INCARNATION"]
         synchronizer = Synchronizer(run_dir, token, incarnation, keep, from_environment(serves=True))
-        synchronizer.folder = folder_at(run_dir, keep)
-        synchronizer.epoch = synchronizer.folder.wait_for_lease()  # a standby's synchronizer waits here
+        synchronizer.writer.folder = folder_at(run_dir, keep)
+        synchronizer.epoch = synchronizer.writer.folder.wait_for_lease()  # a standby's synchronizer waits here
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         secret, follow_token = os.environ.pop(m.SECRET_VARIABLE), os.environ.pop(TOKEN_VARIABLE)

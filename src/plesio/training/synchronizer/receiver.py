@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, NamedTuple
 
 from plesio.errors import CodecError, WireError
@@ -10,9 +10,10 @@ from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import MAX_HELD_PER_LEARNER, Versions
 from plesio.training.identities import LearnerGenerations
-from plesio.training.synchronizer.outer_state import OuterState
+from plesio.training.regions.messages import StoredPush
+from plesio.training.synchronizer.outer_state import OuterState, largest_in
 from plesio.training.synchronizer.snapshots import digest
-from plesio.training.tensors.updates import Update
+from plesio.training.tensors.updates import NO_UPDATE, Update
 from plesio.wire import channel as wire
 from plesio.wire.frames import Limits
 from plesio.wire.receive_buffers import BufferPool
@@ -23,17 +24,19 @@ STATE_FACTOR, STATE_BYTES = 8, 64 << 20  # largest payload: 8 times the model's 
 
 
 class PushData(NamedTuple):
-    """The contents of a push that passed all checks. buffers, rule: see protocol.Push."""
+    """The contents of a push that passed all checks. The other fields: see protocol.Push."""
 
     update: Update
     buffers: bytes
     rule: bytes
+    stored: StoredPush | None = None
 
 
 class Receiver:
     """Joins the parts of the learners' messages, and checks the messages. Owned by the synchronizer's event loop.
 
     tell: sends a message to the coordinator. on_subscribe, on_upload: called for each valid subscription or upload.
+    `on_reached` gets a learner's name and its regional synchronizers; `sites` has the names of all.
     """
 
     def __init__(
@@ -50,6 +53,8 @@ class Receiver:
         self.on_subscribe = on_subscribe
         self.on_upload = on_upload
         self.outer = OuterState("none")  # contains no model until the first one is loaded
+        self.on_reached: Callable[[str, tuple[str, ...]], None] = lambda learner, names: None
+        self.sites: Container[str] = ()
         self._buffers = BufferPool()
         self._assemblers: dict[str, tuple[int, Assembler]] = {}  # by learner: (generation, assembler)
 
@@ -62,7 +67,7 @@ class Receiver:
                 if whole is None:
                     return
                 message, payload = m.decode("bulk", whole[0]), whole[1]
-            elif not isinstance(message, m.SubscribeVersions):
+            elif not isinstance(message, m.SubscribeVersions | m.SitesReached):
                 raise WireError(f"{type(message).__name__} must be sent in parts, as MessagePart messages")
             self._handle(channel, message, payload)
         except (WireError, CodecError) as error:
@@ -73,6 +78,8 @@ class Receiver:
     def _handle(self, channel: wire.Channel, message: Any, payload: memoryview | None) -> None:
         if isinstance(message, m.SubscribeVersions):
             self._subscribe(channel, message)
+        elif isinstance(message, m.SitesReached):
+            self.on_reached(self.learners.subscriber(channel)[0], message.names)
         elif isinstance(message, m.Push) and payload is not None:
             self.learners.check(channel, message.contribution.contributor, message.contribution.generation)
             self.hold(message, payload)
@@ -106,14 +113,20 @@ class Receiver:
             self.tell(stimulus)
         if not wanted:
             return
-        if push.digest != digest(payload):
+        strategy, stored, update = self.versions.strategy_of(push.base.number + 1), message.stored, NO_UPDATE
+        header = message.buffers, message.rule, strategy.kind, self.versions.cuts
+        if stored is not None:
+            if stored.site not in self.sites or not strategy.adds_pushes:  # the learner sends the whole push again
+                raise WireError(f"push {push.seq} is at a regional synchronizer that cannot add it up")
+            self.outer.check_header(stored.ranges, *header)
+        elif push.digest != digest(payload):
             raise CodecError(f"the digest of push {push.seq} does not match its bytes")
-        kind = self.versions.strategy_of(push.base.number + 1).kind
-        update = self.outer.check(payload, message.buffers, message.rule, kind, self.versions.cuts)
-        if reason := self.outer.excess(update, kind):
+        else:
+            update = self.outer.check(payload, *header)
+        if reason := self.outer.excess(largest_in(update) if stored is None else stored.largest, strategy.kind):
             self.tell(s.PushTooLarge(push.contributor, push.generation, reason))
             raise CodecError(reason)  # closes the connection, so that a lost report is repeated with the push
-        self.tell(self.versions.hold(push, PushData(update, message.buffers, message.rule)))
+        self.tell(self.versions.hold(push, PushData(update, message.buffers, message.rule, stored)))
 
     def forget(self, learner: str) -> None:
         """Drop the unfinished message of a learner that has left, and free its memory."""

@@ -7,8 +7,8 @@ import itertools
 import os
 import re
 import time
-from collections.abc import Iterable
-from hashlib import sha256
+from collections.abc import Iterable, Iterator
+from hashlib import file_digest, sha256
 from pathlib import Path
 
 import msgspec
@@ -17,6 +17,7 @@ from plesio.errors import StoreError
 from plesio.training.core.stimuli import SnapshotWritten
 
 FROZEN_FILE, FROZEN_DIGEST = "frozen.safetensors", "frozen.digest"  # frozen parameters are the same in all snapshots
+DIGEST_LENGTH = 32
 RESTORE = "restore the file from a backup, or start a new run"
 _NAME = re.compile(r"snapshot-(\d+)-(\d+)\.safetensors")
 
@@ -53,36 +54,61 @@ class SnapshotFolder:
         """Return a snapshot; None if it is damaged or missing."""
         return read(self.path, name, code)
 
-    def save(self, report: SnapshotWritten, data: bytes) -> float:
+    def save(self, report: SnapshotWritten, data: bytes | memoryview) -> float:
         """Make a snapshot durable, so that `report` may be sent. Return how many seconds a snapshot costs."""
         began_s = time.monotonic()
         write(self.path, report.snapshot, data)
         return time.monotonic() - began_s
 
+    def save_staged(self, report: SnapshotWritten) -> tuple[str, float]:
+        """Do what `save` does with a file that `stage` has written. Return its digest, and the seconds."""
+        began_s = time.monotonic()
+        with _writing(self.path, report.snapshot), staged(self.path, report.snapshot).open("rb") as file:
+            code = file_digest(file, sha256).hexdigest()[:DIGEST_LENGTH]
+        _make_durable(self.path, report.snapshot)
+        return code, time.monotonic() - began_s
+
     def prune(self, committed: str, needed: tuple[str, ...]) -> None:
         """Delete old snapshots after a commit."""
         prune(self.path, committed, self.keep, needed)
 
-    def write_result(self, name: str, data: bytes) -> None:
+    def write_result(self, name: str, *parts: bytes | memoryview) -> None:
         """Make a file of the final model durable."""
-        write(self.path, name, data)
+        write(self.path, name, *parts)
 
 
-def write(folder: Path, name: str, data: bytes) -> None:
+def write(folder: Path, name: str, *parts: bytes | memoryview) -> None:
     """Write a file atomically and durably. Raises StoreError if that fails, for example because the disk is full."""
-    target, temporary = folder / name, folder / (name + ".tmp")
-    try:
-        with temporary.open("wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(target)
+    stage(folder, name, parts)
+    _make_durable(folder, name)
+
+
+def staged(folder: Path, name: str) -> Path:
+    return folder / (name + ".tmp")
+
+
+def stage(folder: Path, name: str, parts: Iterable[bytes | memoryview]) -> None:
+    """Write a file under a temporary name, without a wait for the disk. Raises StoreError."""
+    with _writing(folder, name), staged(folder, name).open("wb") as file:
+        file.writelines(parts)
+
+
+def _make_durable(folder: Path, name: str) -> None:
+    with _writing(folder, name):
+        sync(staged(folder, name))
+        staged(folder, name).replace(folder / name)
         sync(folder)
+
+
+@contextlib.contextmanager
+def _writing(folder: Path, name: str) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         with contextlib.suppress(OSError):
-            temporary.unlink(missing_ok=True)
+            staged(folder, name).unlink(missing_ok=True)
         raise StoreError(
-            f"cannot write {target}: {error.strerror}; free some space, or make the folder writable"
+            f"cannot write {folder / name}: {error.strerror}; free some space, or make the folder writable"
         ) from error
 
 
@@ -97,7 +123,7 @@ def sync(path: Path) -> None:
 
 def digest(data: bytes | memoryview) -> str:
     """Return the first 128 bits of the SHA-256 of a snapshot or a push. Most processors compute SHA-256 in hardware."""
-    return sha256(data).hexdigest()[:32]
+    return sha256(data).hexdigest()[:DIGEST_LENGTH]
 
 
 def read(folder: Path, name: str, code: str) -> bytes | None:

@@ -6,13 +6,15 @@ import asyncio
 import contextlib
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from types import MappingProxyType
 
 import msgspec
 
 from plesio.errors import WireError
 from plesio.training import protocol as m
 from plesio.training.core.versions import Offer, Versions
+from plesio.training.regions.messages import Site, StoredVersion
 from plesio.training.tracing import Kind, SpanRecorder
 from plesio.wire import channel as wire
 from plesio.wire.resumable import OutgoingMessage, PartialMessage
@@ -36,8 +38,10 @@ class Subscriber:
         self.sent: deque[Offer] = deque(maxlen=2)  # the last two versions sent; the learner may not have them yet
         self.begun = next((o for o in sent if self.id(o[0]) == have.id), None)  # the version that was partly sent
         self.wake = asyncio.Event()
+        self.region = ""
+        self.reached: tuple[str, ...] = ()  # see SitesReached
 
-    def offer(self, made: m.VersionMade, payload: bytes) -> None:
+    def offer(self, made: m.VersionMade, payload: bytes | StoredVersion) -> None:
         """Queue a version. If its kind is 'params', it replaces queued 'params' versions whose transfer has not begun."""
         while made.kind == "params" and self.queue and self._replaceable(self.queue[-1][0]):
             made = made.replacing(self.queue.pop()[0])
@@ -47,7 +51,7 @@ class Subscriber:
     @property
     def queued_bytes(self) -> int:
         """The size of all queued versions."""
-        return sum(len(payload) for _, payload in self.queue)
+        return sum(len(payload) for _, payload in self.queue if not isinstance(payload, StoredVersion))
 
     def _replaceable(self, made: m.VersionMade) -> bool:
         return made.kind == "params" and self.id(made) != self.have.id
@@ -66,9 +70,13 @@ class Subscriber:
                     self.sent.append(self.queue.popleft())
                     await self._send(*self.sent[-1])
 
-    async def _send(self, made: m.VersionMade, payload: bytes) -> None:
+    async def _send(self, made: m.VersionMade, payload: bytes | StoredVersion) -> None:
         began_s = time.monotonic()
-        for part, piece in OutgoingMessage(self.id(made), m.encode(made), payload).parts(self.have):
+        if isinstance(payload, StoredVersion):
+            outgoing = OutgoingMessage(f"{self.id(made)}.stored", m.encode(m.VersionInRegion(made, payload)), b"")
+        else:
+            outgoing = OutgoingMessage(self.id(made), m.encode(made), payload)
+        for part, piece in outgoing.parts(self.have):
             await self.channel.send_bulk(m.encode(part), piece)
         self.have = PartialMessage()
         self.sends.add(Kind.SEND, began_s, time.monotonic() - began_s, made.version.number)
@@ -92,7 +100,7 @@ class Subscribers:
             self.connected[name].channel.abort()
             self.remove(name)
         subscriber = Subscriber(channel, self.versions.incarnation, message.have, self.sends, self._sent.pop(name, ()))
-        self.connected[name] = subscriber
+        self.connected[name], subscriber.region = subscriber, message.region
         self.left_s.pop(name, None)
         self._pumps[name] = asyncio.create_task(subscriber.pump())
         missed = self.versions.catch_up(name, message.base, parameter_bytes, message.created)
@@ -125,11 +133,27 @@ class Subscribers:
         for subscriber in self.connected.values():
             subscriber.queue.clear()
 
-    def offer(self, made: m.VersionMade, payload: bytes, parameter_bytes: int) -> None:
-        """Send a new version to every learner that does not wait for a state file."""
+    def on_reached(self, learner: str, sites: tuple[str, ...]) -> None:
+        if learner in self.connected:
+            self.connected[learner].reached = sites
+
+    def tell_sites(self, of_region: Callable[[str], tuple[Site, ...]], *names: str) -> None:
+        """Tell these learners, or all, which regional synchronizers their regions have."""
+        for subscriber in (self.connected[name] for name in names or self.connected):
+            sites = of_region(subscriber.region)
+            subscriber.reached = tuple(x for x in subscriber.reached if any(site.name == x for site in sites))
+            if subscriber.region:
+                with contextlib.suppress(WireError):
+                    subscriber.channel.send(m.encode(m.RegionSites(sites)))
+
+    def offer(
+        self, made: m.VersionMade, payload: bytes, parameter_bytes: int,
+        stored: Mapping[str, StoredVersion] = MappingProxyType({}),
+    ) -> None:  # fmt: skip
+        """Send a new version to every learner that does not wait for a state file. `stored`: see VersionInRegion."""
         for name, subscriber in self.connected.items():
             if self.versions.receives(name, made, subscriber.queued_bytes, parameter_bytes):
-                subscriber.offer(made, payload)
+                subscriber.offer(made, stored.get(name, payload))
             else:
                 subscriber.queue.clear()
 

@@ -12,14 +12,12 @@ from hashlib import blake2b
 from types import MappingProxyType
 
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import load as load_tensors
-from safetensors.torch import save as save_tensors
 from torch import Tensor
 
 from plesio.codecs import Codec, for_flat_parameters
 from plesio.errors import CodecError, UserError
 from plesio.records import WHOLE, Fragment
+from plesio.training.tensors.tensor_files import Parts, TensorFile, to_parts
 
 Range = tuple[int, int]  # the values from start to stop - 1 of a flat vector
 RANGE_VALUES = 1 << 22  # a larger model is encoded and merged in several ranges, so that this needs little memory
@@ -177,38 +175,32 @@ class Layout:
         """Return the `views` of a flat vector in a dict. Its keys are `prefix` + the parameter's name."""
         return {prefix + n: v for n, v in zip(self.names, self.views(flat), strict=True)}
 
-    def flat(self, tensors: dict[str, Tensor]) -> Tensor:
-        """Join the tensors named 'param.*' into a flat vector. Raises CodecError if one is missing or has another shape."""
-        out = torch.empty(self.numel, dtype=self.dtype)
-        for name, view in zip(self.names, self.views(out), strict=True):
-            found = tensors.get("param." + name)
-            if found is None or found.shape != view.shape:
-                raise CodecError(f"the state has no parameter {name!r} of shape {tuple(view.shape)}")
-            view.copy_(found)
-        return out
+
+def state_parts(layout: Layout, flat: Tensor, others: Mapping[str, Tensor]) -> Parts:
+    """Return a state file; see `to_parts`. This safetensors file has the layout, param.* and the other tensors.
+
+    The layout is a uint8 tensor instead of metadata, because safetensors' `load` does not return metadata.
+    """
+    header = torch.frombuffer(bytearray(layout.to_json().encode()), dtype=torch.uint8)
+    return to_parts({"plesio.layout": header, **layout.named(flat), **others})
 
 
 def pack_state(
     layout: Layout, flat: Tensor, optimizer: dict[str, Tensor], extra: dict[str, Tensor] | None = None
 ) -> bytes:
-    """Return the bytes of a state file. This safetensors file has param.*, optim.* and extra tensors, and the layout.
-
-    The layout is a uint8 tensor instead of metadata, because safetensors' `load` does not return metadata.
-    """
-    header = torch.frombuffer(bytearray(layout.to_json().encode()), dtype=torch.uint8)
-    tensors, storages = {"plesio.layout": header, **layout.named(flat)}, {flat.untyped_storage().data_ptr()}
-    for name, tensor in {**optimizer, **(extra or {})}.items():
-        storage = tensor.untyped_storage().data_ptr()
-        tensors[name] = (tensor.clone() if storage in storages else tensor).contiguous()  # safetensors refuses overlaps
-        storages.add(storage)
-    return save_tensors(tensors)
+    """Return the bytes of a state file with optim.* and extra tensors."""
+    return b"".join(state_parts(layout, flat, {**optimizer, **(extra or {})}))
 
 
 def unpack_state(data: bytes | memoryview) -> tuple[Layout, Tensor, dict[str, Tensor]]:
     """Return (layout, flat parameters, all tensors) from the bytes of `pack_state`. Raises CodecError for other bytes."""
     try:
-        tensors = load_tensors(bytes(data))
-        layout = Layout.from_json(bytes(tensors["plesio.layout"].numpy().tobytes()).decode())
-        return layout, layout.flat(tensors), tensors
-    except (SafetensorError, KeyError, ValueError, TypeError, AttributeError, RuntimeError, OSError) as error:
+        file = TensorFile(data)
+        layout = Layout.from_json(file.read("plesio.layout").numpy().tobytes().decode())
+        if layout.numel * layout.dtype.itemsize > len(data):
+            raise ValueError("it is smaller than its parameters")
+        flat = torch.empty(layout.numel, dtype=layout.dtype)
+        tensors = {name: file.read(name, view) for name, view in layout.named(flat).items()}
+        return layout, flat, tensors | {name: file.read(name) for name in file.shapes if name not in tensors}
+    except (KeyError, ValueError, TypeError, AttributeError, RuntimeError) as error:
         raise CodecError(f"the received or loaded data is not a model's state: {error}") from error

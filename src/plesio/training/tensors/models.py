@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import torch
-from safetensors.torch import save
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from plesio.errors import UserError
 from plesio.training.tensors.buffers import FROZEN
+from plesio.training.tensors.tensor_files import Parts, to_parts
 
 FILE = "file."  # in a state file, a tensor with this prefix holds the bytes of another file, such as config.json
 COMPILED = "_orig_mod."  # torch.compile puts this into the names of a model's tensors
@@ -81,13 +81,11 @@ def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
     return found
 
 
-def model_files(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
-    """Return the files that users load. `tensors`: the complete states of all models, and their `config_files`."""
-    files = {name.removeprefix(FILE): x.numpy().tobytes() for name, x in tensors.items() if name.startswith(FILE)}
-    for name, found in by_file({name: x for name, x in tensors.items() if not name.startswith(FILE)}).items():
-        # `save` gets clones, because safetensors refuses tensors that share memory
-        files[name] = save({k: v.clone() for k, v in found.items()}, metadata={"format": "pt"})
-    return files
+def model_files(tensors: Mapping[str, Tensor]) -> dict[str, Parts]:
+    """Return the files that users load; see `to_parts`. `tensors`: the states of all models, and their `config_files`."""
+    states = by_file({name: x for name, x in tensors.items() if not name.startswith(FILE)})
+    files = {name: to_parts(found, {"format": "pt"}) for name, found in states.items()}
+    return files | {name.removeprefix(FILE): [x.numpy().tobytes()] for name, x in tensors.items() if name.startswith(FILE)}
 
 
 def by_file(tensors: Mapping[str, Any]) -> dict[str, dict[str, Any]]:

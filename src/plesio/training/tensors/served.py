@@ -1,4 +1,4 @@
-"""The optimizers of a parameter server. Learners send their settings in a `Rule`, and the synchronizer keeps their states."""
+"""The optimizers of a parameter server. Learners send the settings in a `Rule`; the synchronizer keeps the states."""
 
 from __future__ import annotations
 

@@ -133,6 +133,9 @@ class Update(NamedTuple):
                 flat[low:high].add_(codecs.decode(packet)[low - start : high - start], alpha=weight)
 
 
+NO_UPDATE = Update({})
+
+
 def gradient_values(
     layout: Layout, parameters: Sequence[Tensor], gradients: Sequence[Tensor | None], scale: float | None
 ) -> Values:

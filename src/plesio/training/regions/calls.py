@@ -1,0 +1,137 @@
+"""Requests and replies in both directions of one channel, with heartbeats. Used on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, TypeVar
+
+from plesio.errors import PlesioError, WireError
+from plesio.training.regions import messages as m
+from plesio.wire import channel as wire
+from plesio.wire.tls import Tls
+
+SILENT_S = 10  # a peer is lost if it sends nothing for this long, not even a heartbeat
+STALLED_S = 60  # or if it neither answers a request nor moves any data for this long
+WINDOW = 64  # how many chunks of one transfer are requested at once
+MAX_CALLS = 16 * WINDOW  # how many requests of one peer may be unanswered
+BODY_BYTES = 1 << 20
+HEARTBEAT_BYTES = 256  # more bytes than this in a second are data
+
+Buffer = bytes | memoryview
+Handler = Callable[["CallLink", Any, Buffer], Awaitable[Buffer]]
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+async def refuse(link: CallLink, request: Any, payload: Buffer) -> Buffer:
+    raise WireError(f"{type(request).__name__} is not a request for this process")
+
+
+class CallLink:
+    """Takes over a channel. `handle`: answers the peer's requests; a PlesioError from it becomes the caller's WireError."""
+
+    def __init__(self, channel: wire.Channel, handle: Handler = refuse) -> None:
+        self.channel = channel
+        self.handle = handle
+        self.closed = asyncio.Event()
+        self._numbers = itertools.count(1)
+        self._waiting: dict[int, asyncio.Future[Buffer | str]] = {}  # a reply's payload, or an error's text
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._stalled_s = 0
+        self._spawn(self._watch())
+        self._spawn(self._until_closed())
+
+    async def call(self, request: m.SiteRequest, payload: Buffer = b"") -> Buffer:
+        """Return the payload of the reply. Raises WireError if the peer refuses the request, or is lost."""
+        number = next(self._numbers)
+        self._waiting[number] = asyncio.get_running_loop().create_future()
+        self._spawn(self._send(m.CallFrame(number, request), payload))  # a cancelled caller must not cut a frame
+        try:
+            result = "its connection is closed" if self.closed.is_set() else await self._waiting[number]
+        finally:
+            del self._waiting[number]
+        if isinstance(result, str):
+            raise WireError(f"{self.channel.peer}: {result}")
+        return result
+
+    def on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
+        frame = m.decode("any", body)
+        if frame.request is not None:
+            if len(self._tasks) > 2 * MAX_CALLS:
+                raise WireError(f"a peer has over {MAX_CALLS} unanswered requests")
+            self._spawn(self._answer(frame, payload or b""))
+        elif (reply := self._waiting.get(frame.number)) is not None and not reply.done():
+            self._stalled_s = 0
+            reply.set_result(frame.error[:300] or payload or b"")
+
+    def _spawn(self, work: Any) -> None:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+
+    async def _send(self, frame: m.CallFrame, payload: Buffer = b"") -> None:
+        with contextlib.suppress(WireError, OSError):  # `_until_closed` tells the callers
+            await self.channel.send_bulk(m.encode(frame), payload)
+
+    async def _answer(self, frame: m.CallFrame, payload: Buffer) -> None:
+        try:
+            result = await self.handle(self, frame.request, payload)
+        except Exception as error:  # the caller must hear of any error, or it would wait
+            await self._send(m.CallFrame(frame.number, error=str(error) if isinstance(error, PlesioError) else repr(error)))
+        else:
+            await self._send(m.CallFrame(frame.number), result)
+
+    async def _watch(self) -> None:
+        """Count seconds in turns of this loop, because a stall of this process is not the peer's fault."""
+        channel, silent_s = self.channel, 0
+        with contextlib.suppress(WireError):
+            while silent_s < SILENT_S and self._stalled_s < STALLED_S:
+                channel.send(m.encode(m.CallFrame(0)))
+                received, moved = channel.bytes_received, channel.bytes_received + channel.bytes_sent
+                await asyncio.sleep(1.0)
+                silent_s = 0 if channel.bytes_received > received else silent_s + 1
+                idle = channel.bytes_received + channel.bytes_sent - moved < HEARTBEAT_BYTES
+                self._stalled_s = self._stalled_s + 1 if self._waiting and idle else 0
+        channel.abort()
+
+    async def _until_closed(self) -> None:
+        try:
+            await self.channel.wait_closed()
+        finally:
+            self.closed.set()
+            for reply in self._waiting.values():
+                if not reply.done():
+                    reply.set_result("its connection was lost, or it stopped answering")
+
+
+async def connect(host: str, port: int, token: str, tls: Tls | None, handle: Handler = refuse) -> CallLink:
+    """Connect to a synchronizer. Raises WireError."""
+    early: list[tuple[Any, ...]] = []
+    try:
+        channel = await wire.connect(host, port, token, m.ROLE, "bulk", lambda *x: early.append(x), lambda *_: None, tls)
+    except (OSError, PlesioError) as error:
+        raise WireError(f"{host}:{port} cannot be reached: {error}") from error
+    link = CallLink(channel, handle)
+    channel.on_message = link.on_frame
+    for frame in early:
+        link.on_frame(*frame)
+    return link
+
+
+async def in_window(work: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
+    """Do the work for all items, for up to WINDOW at once. If one fails, cancel the others and raise its error."""
+    room = asyncio.Semaphore(WINDOW)
+
+    async def one(item: T) -> R:
+        async with room:
+            return await work(item)
+
+    tasks = [asyncio.create_task(one(item)) for item in items]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

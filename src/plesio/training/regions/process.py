@@ -1,0 +1,159 @@
+"""The regional synchronizer's process. It keeps nothing that the run needs later, so it can be killed at any time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+import msgspec
+import torch
+
+from plesio.errors import WireError
+from plesio.processes.launcher import inherited_socket
+from plesio.training.regions import calls, sums
+from plesio.training.regions import messages as m
+from plesio.training.regions.calls import Buffer, CallLink
+from plesio.training.tensors.flat import Layout
+from plesio.wire import channel as wire
+from plesio.wire import server as serving
+from plesio.wire.frames import Limits
+from plesio.wire.reconnect import ReconnectPauses
+from plesio.wire.tls import Tls, from_environment
+
+VERSIONS = 4  # the chunks of this many versions are kept
+MAX_PEERS = 256
+T = TypeVar("T")
+
+
+class RegionalSynchronizer:
+    """Answers the requests in messages.py. The event loop uses the sockets, and one worker thread uses the tensors."""
+
+    def __init__(self, region: str, token: str, tls: Tls | None) -> None:
+        self.region, self.token, self.tls = region, token, tls
+        self.name = secrets.token_hex(4)
+        self.root: CallLink | None = None
+        self.links: dict[wire.Channel, CallLink] = {}
+        self.learners: list[CallLink] = []  # the links on which learners have shared work
+        self.tensors: tuple[sums.RegionalSums, sums.RegionalWork] | None = None
+        self._thread = ThreadPoolExecutor(1, "tensors")
+        self._peers: dict[m.Site, asyncio.Task[CallLink]] = {}
+        self._versions: dict[str, dict[int, asyncio.Task[Buffer]]] = {}  # digest -> offset -> chunk
+
+    async def run(self, listener: socket.socket, root: tuple[str, int]) -> None:
+        """Serve on `listener`, and stay registered with the run's synchronizer, until cancelled."""
+        await serving.serve(
+            listener, token=self.token, on_channel=self._on_channel, on_close=self._on_close, tls=self.tls,
+            on_message=lambda channel, *frame: self.links[channel].on_frame(channel, *frame),
+        )  # fmt: skip
+        pauses, said = ReconnectPauses(), ""
+        while True:
+            try:
+                await self._stay_registered(root, *listener.getsockname()[:2])
+                pauses.reset()
+            except (WireError, OSError) as error:
+                if said != (said := str(error)):
+                    print(f"regional synchronizer: {error}; trying again", file=sys.stderr, flush=True)
+            await asyncio.sleep(pauses.next_s())
+
+    async def _stay_registered(self, root: tuple[str, int], host: str, port: int) -> None:
+        link = self.root = await calls.connect(*root, self.token, self.tls, self._handle)
+        try:
+            host = _address_towards(link.channel.peer) if host in ("0.0.0.0", "::") else host  # noqa: S104
+            text = await link.call(m.RegisterSite(m.Site(self.name, self.region, host, port)))
+            layout = Layout.from_json(bytes(text).decode())
+            if self.tensors is None or self.tensors[0].layout.signature() != layout.signature():
+                self.tensors = sums.RegionalSums(self.name, layout), sums.RegionalWork(layout)
+            await link.closed.wait()
+        finally:
+            link.channel.abort()
+
+    def _on_channel(self, channel: wire.Channel) -> None:
+        if channel.role != m.ROLE or self.tensors is None or len(self.links) >= MAX_PEERS:
+            raise WireError("this regional synchronizer is not ready, or the connection is not for it")
+        channel.accept_frames(Limits(calls.BODY_BYTES, 16 * self.tensors[0].layout.numel + calls.BODY_BYTES))
+        self.links[channel] = CallLink(channel, self._handle)
+
+    def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
+        if (link := self.links.pop(channel, None)) in self.learners:
+            self.learners.remove(link)
+
+    async def _handle(self, link: CallLink, request: m.SiteRequest, payload: Buffer) -> Buffer:
+        if isinstance(request, m.Echo):
+            return payload
+        if isinstance(request, m.FetchChunk):
+            return await self._fetch(request)
+        if self.tensors is None or isinstance(request, m.RegisterSite):
+            return await calls.refuse(link, request, payload)
+        if isinstance(request, m.StorePush):
+            return m.encode(await self._in_thread(self.tensors[0].store, request.learner, payload))
+        if isinstance(request, m.ShareWork):
+            self.learners += [] if link in self.learners else [link]
+            return await self._in_thread(self._share, link, request, payload, tuple(self.learners))
+
+        async def ask(tree: m.Subtree) -> Buffer:
+            return await (await self._peer(tree.site)).call(msgspec.structs.replace(request, tree=tree))
+
+        below = await calls.in_window(ask, request.tree.below)
+        return await self._in_thread(self.tensors[0].chunk, request, below)
+
+    def _share(self, link: CallLink, request: m.ShareWork, payload: Buffer, learners: tuple[CallLink, ...]) -> bytes:
+        assert self.tensors is not None
+        shared = self.tensors[1]
+        sums.add_packet(payload, work := sums.zeros(shared.layout.numel, shared.layout))
+        return sums.encode(shared.share(link, request.base, work, learners), request.codec).to_bytes()
+
+    async def _in_thread(self, function: Callable[..., T], *args: Any) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, function, *args)
+
+    async def _fetch(self, request: m.FetchChunk) -> Buffer:
+        """Return a chunk of a version. All who ask for it share one download."""
+
+        async def download() -> Buffer:
+            link = await self._peer(request.above[0]) if request.above else self.root
+            assert link is not None
+            return await link.call(msgspec.structs.replace(request, above=request.above[1:]))
+
+        chunks = self._versions.setdefault(request.digest, {})
+        if len(self._versions) > VERSIONS:
+            del self._versions[next(iter(self._versions))]
+        if request.offset not in chunks:
+            chunks[request.offset] = asyncio.create_task(download())
+        try:
+            return await chunks[request.offset]
+        except WireError:
+            chunks.pop(request.offset, None)
+            raise
+
+    async def _peer(self, site: m.Site) -> CallLink:
+        """Return the link to another regional synchronizer. Raises WireError."""
+        for known, task in list(self._peers.items()):
+            if task.done() and (task.exception() is not None or task.result().closed.is_set()):
+                del self._peers[known]
+        if site not in self._peers:
+            if len(self._peers) >= MAX_PEERS:
+                raise WireError(f"this regional synchronizer is connected to {MAX_PEERS} others already")
+            self._peers[site] = asyncio.create_task(calls.connect(site.host, site.port, self.token, self.tls))
+        return await asyncio.shield(self._peers[site])
+
+
+def _address_towards(host: str) -> str:
+    """Return this machine's address on the network that leads to `host`."""
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((host, 9))  # sends nothing
+        return str(probe.getsockname()[0])
+
+
+def main() -> None:
+    """Run a regional synchronizer. It reads PLESIO_* variables, and inherits the listening socket from its parent."""
+    torch.set_num_threads(1)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    host, _, port = os.environ["PLESIO_COORDINATOR"].rpartition(":")
+    own = RegionalSynchronizer(os.environ["PLESIO_REGION"], os.environ.pop("PLESIO_TOKEN"), from_environment(serves=True))
+    asyncio.run(own.run(inherited_socket("listener"), (host, int(port) + 1)))

@@ -1,0 +1,184 @@
+"""The regional synchronizers as the run's synchronizer sees them: it measures their links, and asks them for sums."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import os
+import time
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from plesio.errors import WireError
+from plesio.records import Version
+from plesio.training.core import stimuli as s
+from plesio.training.core.link_settings import BITS
+from plesio.training.core.versions import Versions
+from plesio.training.regions import calls, sums, topology
+from plesio.training.regions import messages as m
+from plesio.training.regions.calls import Buffer, CallLink
+from plesio.training.regions.topology import CHUNK_BYTES, ROOT, SiteLink
+from plesio.training.tensors.flat import Layout, Range
+from plesio.wire import channel as wire
+from plesio.wire.frames import Limits
+
+MAX_SITES = 128
+CHUNK_VALUES = 1 << 16
+KEPT_BYTES, VERSIONS = 128 << 20, 4  # limits of the versions that regions can fetch; the newest one stays
+MEASURE_S = 600.0  # the links are measured again after this long, and whenever a regional synchronizer comes or goes
+ECHO_S, ECHO_BYTES = 0.3, 1 << 20  # an echo grows until it takes this long, or has this size
+Stored = tuple[m.StoredPush, str, float]  # where a push is, its digest, and its factor
+
+
+@dataclass
+class KnownSite:
+    site: m.Site
+    link: CallLink
+    measured: SiteLink
+
+
+class Regions:
+    """Owned by the synchronizer's event loop. `on_change`: called when a regional synchronizer comes or goes."""
+
+    def __init__(
+        self, versions: Versions, layout: Callable[[], Layout | None], tell: Callable[[s.Stimulus], None],
+        on_change: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self.versions, self.layout, self.tell, self.on_change = versions, layout, tell, on_change
+        self.links: dict[wire.Channel, CallLink] = {}
+        self.sites: dict[str, KnownSite] = {}
+        self.topology = "star"
+        self._star_until_s = 0.0  # after a failure, the run avoids the links between regions until this time
+        self._failed: dict[str, int] = {}  # a regional synchronizer that was lost in a round -> how often
+        self._payloads: dict[str, bytes] = {}  # digest -> a version, oldest first
+        self._changed = asyncio.Event()
+
+    def accept(self, channel: wire.Channel) -> None:
+        if len(self.links) >= MAX_SITES:
+            raise WireError(f"the run has {MAX_SITES} regional synchronizers, and accepts no more")
+        channel.accept_frames(Limits(calls.BODY_BYTES, ECHO_BYTES))
+        self.links[channel] = CallLink(channel, self._handle)
+
+    def closed(self, channel: wire.Channel) -> None:
+        link = self.links.pop(channel, None)
+        for name in [name for name, known in self.sites.items() if known.link is link]:
+            del self.sites[name]
+            self._changed.set()
+            self.on_change()
+
+    def of_region(self, region: str) -> tuple[m.Site, ...]:
+        return tuple(known.site for _, known in sorted(self.sites.items()) if known.site.region == region)
+
+    async def _handle(self, link: CallLink, request: m.SiteRequest, payload: Buffer) -> Buffer:
+        if isinstance(request, m.FetchChunk) and request.offset % CHUNK_BYTES == 0:
+            if request.offset >= len(data := self._payloads.get(request.digest, b"")):
+                raise WireError("the run's synchronizer does not have this version any more")
+            return memoryview(data)[request.offset : request.offset + CHUNK_BYTES]
+        if not isinstance(request, m.RegisterSite) or any(known.link is link for known in self.sites.values()):
+            return await calls.refuse(link, request, payload)
+        site, layout = request.site, self.layout()
+        if layout is None or site.name in self.sites:
+            raise WireError("the run has no model yet, or knows this regional synchronizer already")
+        if self._failed.get(site.name, 0) >= 3:
+            raise WireError("this regional synchronizer has failed in three rounds; see `plesio log`, and start it again")
+        listens = not _is_loopback(site.host) or _is_loopback(link.channel.peer)
+        self.sites[site.name] = KnownSite(site, link, SiteLink(site.name, listens=listens))
+        self._changed.set()
+        asyncio.get_running_loop().call_soon(self.on_change)
+        return layout.to_json().encode()
+
+    def _parents(self, names: Collection[str]) -> dict[str, str]:
+        chosen = "star" if time.monotonic() < self._star_until_s else self.topology
+        return topology.parents(chosen, [self.sites[name].measured for name in names])
+
+    def publish(self, digest: str, payload: bytes, names: Collection[str]) -> dict[str, m.StoredVersion]:
+        """Keep a version for these regional synchronizers. Return what each one's learners get instead of the payload."""
+        self._payloads.pop(digest, None)
+        while self._payloads and (len(self._payloads) >= VERSIONS or sum(map(len, self._payloads.values())) > KEPT_BYTES):
+            del self._payloads[next(iter(self._payloads))]
+        self._payloads[digest] = payload
+        parents = self._parents(names)
+        paths = {name: tuple(self.sites[above].site for above in topology.path(parents, name)) for name in names}
+        return {name: m.StoredVersion(digest, len(payload), path) for name, path in paths.items()}
+
+    async def sum(self, version: Version, span: Range, pushes: Sequence[Stored], codec: str, stream: str) -> Tensor:
+        """Return the weighted sum of one range of stored pushes. Raises WireError or CodecError; then call `failed`."""
+        names, layout = {stored.site for stored, *_ in pushes}, self.layout()
+        if not names <= self.sites.keys():
+            raise WireError("a regional synchronizer is gone")
+        assert layout is not None
+        parents, total = self._parents(names), sums.zeros(span[1] - span[0], layout)
+
+        def below(parent: str) -> tuple[m.Subtree, ...]:
+            own = {name: tuple(x[1:] for x in pushes if x[0].site == name) for name in names if parents[name] == parent}
+            return tuple(m.Subtree(self.sites[name].site, terms, below(name)) for name, terms in sorted(own.items()))
+
+        trees = [(self.sites[tree.site.name].link, tree) for tree in below(ROOT)]
+
+        async def add_chunk(start: int) -> None:
+            chunk = start, min(span[1], start + CHUNK_VALUES)
+            parts = await calls.in_window(lambda x: x[0].call(m.SumChunk(version, x[1], span, chunk, codec, stream)), trees)
+            for data in parts:
+                sums.add_packet(data, total[chunk[0] - span[0] : chunk[1] - span[0]])
+
+        await calls.in_window(add_chunk, range(*span, CHUNK_VALUES))
+        return total
+
+    def failed(self, names: set[str]) -> None:
+        """Record that a sum of these regional synchronizers did not arrive. One that fails again and again is refused."""
+        if names <= self.sites.keys():
+            self._star_until_s = time.monotonic() + MEASURE_S
+            self._changed.set()
+            for name in names:
+                self._failed[name] = self._failed.get(name, 0) + 1
+                if self._failed[name] >= 3:
+                    self.sites[name].link.channel.abort()
+
+    async def keep_measuring(self) -> None:
+        """Choose the topology, and report it, until cancelled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._changed.wait(), MEASURE_S)
+            self._changed.clear()
+            if (spec := self.versions.spec) is None or (layout := self.layout()) is None:
+                continue
+            if spec.topology != "auto" or sum(known.measured.listens for known in self.sites.values()) < 2:
+                self.topology = spec.topology.replace("auto", "star")
+            else:
+                bits = BITS.get(sums.codec_like(spec.downlink), 8 * layout.dtype.itemsize)
+                with contextlib.suppress(WireError):  # then a link has closed, and the next turn measures the others
+                    await self._measure(layout.numel * bits / 8 / spec.schedule.phases[-1].strategy.fragments)
+            regions = tuple(sorted(known.site.region for known in self.sites.values()))
+            self.tell(s.RegionsSeen(regions, "star" if time.monotonic() < self._star_until_s else self.topology))
+
+    async def _measure(self, size_bytes: float) -> None:
+        """Measure each link alone. Then measure all together, which shows the speed of this machine's own link."""
+        sites, sizes = list(self.sites.values()), []
+        for known in sites:
+            round_trip_s, size = min([await _echo_s([(known.link, 0)]) for _ in range(3)]), CHUNK_BYTES
+            while (spent_s := await _echo_s([(known.link, size)]) - round_trip_s) < ECHO_S and size < ECHO_BYTES:
+                size *= 2
+            known.measured = known.measured._replace(bytes_per_s=2 * size / max(spent_s, 1e-6), round_trip_s=round_trip_s)
+            sizes.append((known.link, size))
+        measured = [known.measured for known in sites]
+        spent_s = await _echo_s(sizes) - max(x.round_trip_s for x in measured)
+        own = max(2 * sum(size for _, size in sizes) / max(spent_s, 1e-6), *(x.bytes_per_s for x in measured))
+        self.topology = topology.choose(measured, own, size_bytes)
+
+
+async def _echo_s(echoes: Sequence[tuple[CallLink, int]]) -> float:
+    """Return how long it takes to send this many bytes over each link at once, and to get them back."""
+    payloads = [(link, os.urandom(size)) for link, size in echoes]
+    began_s = time.monotonic()
+    await calls.in_window(lambda echo: echo[0].call(m.Echo(), echo[1]), payloads)
+    return time.monotonic() - began_s
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False

@@ -1,0 +1,117 @@
+"""The tensors of a regional synchronizer: its learners' pushes and their sums, and the work that its learners share."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+
+import torch
+from torch import Tensor
+
+from plesio import codecs
+from plesio.codecs.packets import Packet
+from plesio.errors import CodecError
+from plesio.records import Version
+from plesio.training.core.versions import MAX_HELD_PER_LEARNER
+from plesio.training.regions import messages as m
+from plesio.training.synchronizer.outer_state import largest_in
+from plesio.training.synchronizer.snapshots import digest
+from plesio.training.tensors.flat import Layout, Range
+from plesio.training.tensors.updates import Update
+
+MAX_LEARNERS = 256
+CODECS = ("none", "int8", "int4")
+
+
+def codec_like(text: str) -> str:
+    """Return the codec for sums and shared work in a run whose versions have this codec."""
+    return text if text in CODECS else "int8"
+
+
+def encode(values: Tensor, text: str) -> Packet:
+    if text not in CODECS:
+        raise CodecError(f"a regional synchronizer has only the codecs {', '.join(CODECS)}")
+    codec = codecs.parse(text)
+    return codec.encode(values, codec.init(values))[0]
+
+
+def add_packet(data: bytes | memoryview, into: Tensor) -> None:
+    """Add a received packet to a tensor. Raises CodecError unless it has the tensor's shape, and is finite."""
+    if not codecs.is_finite(packet := Packet.from_bytes(data)):
+        raise CodecError("a regional synchronizer got NaN or Inf")
+    codecs.accumulate(packet, into, 1.0)
+
+
+def zeros(size: int, layout: Layout) -> Tensor:
+    return torch.zeros(size, dtype=torch.promote_types(layout.dtype, torch.float32))
+
+
+class RegionalSums:
+    """Keeps the newest pushes of each learner, and adds them up. Owned by one thread."""
+
+    def __init__(self, name: str, layout: Layout) -> None:
+        self.name = name
+        self.layout = layout
+        self._pushes: dict[str, dict[str, Update]] = {}  # learner -> digest -> push; oldest first
+        self._sums: tuple[Version | None, dict[Range, Tensor]] = None, {}  # the sums of the newest round
+        self._errors: tuple[str, dict[Range, Tensor]] = "", {}  # a stream, and the codec's error in each of its chunks
+
+    def store(self, learner: str, data: bytes | memoryview) -> m.StoredPush:
+        """Check a push, and keep it. Raises CodecError."""
+        update = Update.from_bytes(data)
+        if update.rows or any(stop > self.layout.numel for _, stop in update.packets):
+            raise CodecError("the push does not fit the model")
+        if not all(map(codecs.is_finite, update.packets.values())):
+            raise CodecError("a push contains NaN or Inf")
+        own = [*self._pushes.pop(learner, {}).items(), (digest(data), update)]
+        self._pushes[learner] = dict(own[-MAX_HELD_PER_LEARNER:])
+        if len(self._pushes) > MAX_LEARNERS:
+            del self._pushes[next(iter(self._pushes))]
+        return m.StoredPush(self.name, tuple(update.packets), largest_in(update))
+
+    def chunk(self, request: m.SumChunk, below: Sequence[bytes | memoryview]) -> bytes:
+        """Return an encoded chunk of the sum. `below`: the same chunk from the synchronizers below. Raises CodecError."""
+        (first, last), (start, stop) = request.span, request.chunk
+        if not first <= start < stop <= last <= self.layout.numel:
+            raise CodecError("the requested chunk lies outside of the model")
+        if self._sums[0] != request.version:
+            self._sums = request.version, {}
+        if self._errors[0] != request.stream:
+            self._errors = request.stream, {}
+        if request.span not in self._sums[1]:
+            self._sums[1][request.span] = self._sum(request)
+        total = self._sums[1][request.span][start - first : stop - first] + self._errors[1].get(request.chunk, 0.0)
+        for data in below:
+            add_packet(data, total)
+        data = (packet := encode(total, request.codec)).to_bytes()
+        if request.codec != "none":
+            self._errors[1][request.chunk] = codecs.encoding_error(codecs.parse(request.codec), packet, total)
+        return data
+
+    def _sum(self, request: m.SumChunk) -> Tensor:
+        known = {code: update for own in self._pushes.values() for code, update in own.items()}
+        total = zeros(request.span[1] - request.span[0], self.layout)
+        for code, factor in request.tree.pushes:
+            if code not in known or request.span not in known[code].packets:
+                raise CodecError("the regional synchronizer does not have a push of this round")
+            codecs.accumulate(known[code].packets[request.span], total, factor)
+        return total
+
+
+class RegionalWork:
+    """The newest work that each learner of the region has shared. Owned by one thread."""
+
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+        self._work: dict[Hashable, tuple[Version, Tensor]] = {}
+
+    def share(self, learner: Hashable, base: Version, work: Tensor, learners: Sequence[Hashable]) -> Tensor:
+        """Return how far a learner must move its model, so that it is the base with the region's mean work. (n,)
+
+        `work`: (n,), the learner's delta that its base lacks. Work on another base counts as zero, because it may be merged.
+        """
+        self._work = {name: self._work[name] for name in learners if name in self._work} | {learner: (base, work)}
+        shift = work.clone()
+        for other_base, other in self._work.values():
+            if other_base == base:
+                shift.sub_(other, alpha=1 / len(learners))
+        return shift

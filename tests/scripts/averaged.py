@@ -1,0 +1,18 @@
+"""A task that averages with two others. Rank 1 dies once, between its two averages."""
+
+import os
+from pathlib import Path
+
+import numpy as np
+
+import plesio
+
+
+def party(rank, died):
+    client, value = plesio.connect(), 10 * (rank + 1)
+    first = client.average("loss", value, rank=rank, parties=3)
+    if rank == 1 and not Path(died).exists():
+        Path(died).touch()
+        os._exit(1)
+    second = client.average("loss", {"w": np.full(2, value)}, rank=rank, parties=3, step=1, weight=1 + (rank == 2))
+    return [first, second["w"].tolist()]
