@@ -6,7 +6,6 @@ A step changes the model's first rows and then sleeps, as if a GPU computed. Wri
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import subprocess
 import sys
@@ -22,8 +21,9 @@ import plesio
 from chaos.processes import descendants, log_file
 from chaos.results import provenance, write_results
 from plesio.training.reports.events import read_events
+from plesio.training.reports.spans import read_spans
 
-WIDTH, LAYERS, STEP_S, STEPS = 2500, 16, 0.25, 900
+WIDTH, LAYERS, STEP_S, STEPS = 2500, 16, 0.25, 640
 PARAMETERS = LAYERS * WIDTH * WIDTH
 RUNS = {"local steps": "--start-rounds 0", "with a synchronous start": "--start-rounds 2"}
 
@@ -57,8 +57,8 @@ def measure(options: str, folder: Path) -> dict[str, Any]:
     """A commit lasts from the start of its snapshot until the journal has it. The run's first and last ones are left out."""
     words = ["run", "--name", "r", "--every", "32", "--keep-snapshots", "1", *options.split(), __file__, "learn"]
     peak = peak_mb(subprocess.Popen([sys.executable, "-m", "plesio", *words], cwd=folder))
-    lines = [json.loads(line) for line in (folder / "runs/r/spans.jsonl").read_text().splitlines()]
-    spans = [(name, x["unix_s"] + at / 1e6, us / 1e6, number) for x in lines for name, at, us, number in x["spans"]]
+    lines = read_spans(folder / "runs/r")
+    spans = [(name, x.unix_s + at / 1e6, us / 1e6, number) for x in lines for name, at, us, number in x.spans]
     ends_s = {x["version"][1]: x["unix_s"] for x in read_events(folder / "runs/r") if x["type"] == "VersionCommitted"}
     commits = [(at_s, ends_s[n], s) for name, at_s, s, n in spans if name == "snapshot" and 2 < n < max(ends_s) - 1]
     waits = [s for name, at_s, s, _ in spans if name == "wait" and any(a < at_s + s and at_s < b for a, b, _ in commits)]

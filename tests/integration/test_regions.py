@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -17,15 +18,20 @@ import torch
 from chaos import run_verdict
 from chaos.processes import descendants, log_file
 from chaos.waiting import free_port, wait_for
+from plesio import codecs
+from plesio.errors import CodecError, WireError
 from plesio.processes.machines import Machines
 from plesio.records import Version
 from plesio.training import protocol
-from plesio.training.regions import calls, topology
+from plesio.training.core.versions import Versions
+from plesio.training.regions import calls, sums, topology
 from plesio.training.regions import messages as m
 from plesio.training.regions.client import RegionClient
+from plesio.training.regions.root import Regions
 from plesio.training.regions.topology import SiteLink
 from plesio.training.reports.events import read_events
 from plesio.training.synchronizer.snapshots import digest
+from plesio.training.tensors.flat import Layout
 from plesio.wire import server
 from tests import background
 from tests.pages import WAIT_S, Terminal
@@ -159,15 +165,15 @@ def test_the_measured_links_choose_another_topology_than_a_star_for_a_slow_root(
         machines.build()
         for letter in "abcd":
             machines.slow_down(letter, "20mbit")
-            own = ["--name", "r", "--strategy", "localsgd", "--codec", "none"] if letter == "a" else ["--region", letter]
+            own = ["--region", letter, *(["--name", "r", "--strategy", "localsgd", "--codec", "none"] * (letter == "a"))]
             parent = [] if letter == "a" else ["--parent", f"{machines.address('a')}:7700"]
             words = [*plesio, *own, *parent, "--listen", "0.0.0.0:7700", str(SCRIPT), "units"]
             commands.append(machines.start(letter, words, tmp_path))
 
         def chosen() -> list[str]:
-            return [x["topology"] for x in read_events(tmp_path / "runs/r") if len(x.get("regions", ())) == 3]
+            return [x["topology"] for x in read_events(tmp_path / "runs/r") if len(x.get("regions", ())) == 4]
 
-        wait_for(lambda: chosen() and len(list(tmp_path.glob("ready-*"))) == 4, "three regions are measured", WAIT_S)
+        wait_for(lambda: chosen() and len(list(tmp_path.glob("ready-*"))) == 4, "four regions are measured", WAIT_S)
         (tmp_path / "go").touch(), (tmp_path / "hurry").touch()
         assert [(x.communicate(timeout=WAIT_S)[1], x.returncode)[1] for x in commands] == [0] * 4
     finally:
@@ -175,6 +181,7 @@ def test_the_measured_links_choose_another_topology_than_a_star_for_a_slow_root(
             command.kill()
         machines.close()
     assert chosen()[0] in ("ring", "tree") and not run_verdict.problems(tmp_path / "runs/r")
+    assert not any(event["type"] == "RolledBack" for event in read_events(tmp_path / "runs/r"))
 
 
 @pytest.mark.parametrize(
@@ -191,6 +198,43 @@ def test_each_topology_is_the_fastest_somewhere(
 def test_a_site_that_others_cannot_reach_stays_directly_below_the_root() -> None:
     sites = [SiteLink("slow", 1), SiteLink("hidden", 9, listens=False), SiteLink("fast", 5)]
     assert topology.parents("ring", sites) == {"fast": "", "slow": "fast", "hidden": ""}
+
+
+def test_a_sum_is_not_decoded_unless_it_has_the_requested_shape() -> None:
+    codec, small = codecs.parse("powersgd(1)"), torch.ones(64, 64)
+    with mock.patch.object(codecs, "is_finite") as decodes, pytest.raises(CodecError, match="another shape or codec"):
+        sums.add_packet(codec.encode(small, codec.init(small))[0].to_bytes(), torch.zeros(4096))
+    assert not decodes.called
+
+
+@pytest.mark.parametrize("fault", ["fails", "stalls", "floods"])
+def test_only_a_faulty_regional_synchronizer_is_dropped(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "STALLED_S", 1 if fault == "stalls" else calls.STALLED_S)
+
+    async def answer(link: calls.CallLink, request: Any, payload: Any) -> bytes:
+        if request.tree.site.name == "good":
+            return sums.encode(torch.ones(4), "none").to_bytes()
+        if fault == "floods":
+            await link.call(m.Echo(), b"a payload")
+        return await asyncio.Future() if fault == "stalls" else b"garbage"
+
+    async def main() -> None:
+        regions = Regions(Versions("", lambda _: 0), lambda: Layout(["w"], [(4,)], torch.float32), print, lambda: None)
+        listener = await server.serve(
+            ("127.0.0.1", 0), token="t" * 32, on_channel=regions.accept, on_close=lambda x, _: regions.closed(x),
+            on_message=lambda x, *frame: regions.links[x].on_frame(x, *frame),
+        )  # fmt: skip
+        for name in ("good", "bad"):
+            link = await calls.connect(*listener.address, "t" * 32, None, answer)
+            await link.call(m.RegisterSite(m.Site(name, name, "127.0.0.1", 1)))
+        pushes = [(m.StoredPush(name, (), 0.0), "", 1.0) for name in ("good", "bad")]
+        while "bad" in regions.sites:
+            with pytest.raises(WireError, match="region bad: "):
+                await regions.sum(Version(1, 1), (0, 4), pushes, "none", "")
+        assert list(regions.sites) == ["good"]
+        await listener.close()
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
 
 
 @pytest.mark.parametrize("sent", [b"right", b"wrong"])

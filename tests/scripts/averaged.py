@@ -1,6 +1,7 @@
 """A task that averages with two others. Rank 1 dies once, between its two averages."""
 
 import os
+from collections import OrderedDict
 from pathlib import Path
 
 import numpy as np
@@ -14,5 +15,6 @@ def party(rank, died):
     if rank == 1 and not Path(died).exists():
         Path(died).touch()
         os._exit(1)
-    second = client.average("loss", {"w": np.full(2, value)}, rank=rank, parties=3, step=1, weight=1 + (rank == 2))
+    state = OrderedDict(w=np.full(2, value))
+    second = client.average("loss", state, rank=rank, parties=3, step=1, weight=1 + (rank == 2))
     return [first, second["w"].tolist()]

@@ -68,6 +68,7 @@ def make_spec(
     name: str,
     over_network: bool = False,
     topology: str = "auto",
+    region: str = "",
 ) -> RunSpec:
     """Make a run's specification from the options of `plesio run`. Raises UserError if an option is wrong.
 
@@ -78,6 +79,8 @@ def make_spec(
     if over_network and learners == 1 and start_rounds is None:
         start_rounds = 0  # a single learner gains nothing from synchronous rounds
     schedule = parse_schedule(strategy, every, start_rounds)
+    if every is not None and all(phase.strategy.kind != "local" for phase in schedule.phases):
+        say(f"--every has no effect, because {strategy} exchanges gradients at every step")
     text = codec or default_codec(schedule, over_network)
     advice = advise(text, schedule)
     if advice.message:
@@ -93,6 +96,7 @@ def make_spec(
         downlink=advice.downlink,
         moves_codec=every == "auto" and codec is None and text in link_settings.BITS,
         topology=topology,
+        region=region,
         until_tokens=until_tokens,
         epochs=epochs,
         script=script,
@@ -200,7 +204,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     supervisor = FailoverSupervisor(plan, show, table.say, leader) if store else Supervisor(plan, show, table.say)
     if options.region:
         supervisor.region = options.region
-        supervisor.add_regional(bind(address[0], 0))
+        supervisor.add_regional(bind(address[0], 0 if is_loopback(address[0]) or not address[1] else address[1] + 2))
     if address[1] and leader is None:
         encrypted = " --tls NODE.pem,NODE-key.pem,ca.pem" if options.tls else ""
         command = f"plesio join HOST:{address[1]} --token-file {token_file}{encrypted} {script}"

@@ -162,6 +162,7 @@ def run(
         name=name or run_dir.name,
         over_network=not is_loopback(read_address(listen, "--listen")[0]) if on is None else not Path(on).is_dir(),
         topology=topology,
+        region=region,
     )
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}
@@ -242,7 +243,6 @@ def resume(
     keep_snapshots: Annotated[int, typer.Option(help=KEEP_HELP, min=1)] = 3,
     as_json: Annotated[bool, typer.Option("--json", help=SUMMARY_HELP)] = False,
     take_over: Annotated[bool, typer.Option("--take-over", help="If the run is still running, stop it first.")] = False,
-    region: Annotated[str, typer.Option(help=REGION_HELP)] = "",
 ) -> None:
     """Continue a run that was stopped or killed."""
     from plesio.cli import launch
@@ -254,7 +254,7 @@ def resume(
         spec = msgspec.structs.replace(spec, script=scripts.find(script, False))
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard, keep_snapshots=keep_snapshots,
-        as_json=as_json, take_over=take_over, url=url, store=store or "", region=check_region(region),
+        as_json=as_json, take_over=take_over, url=url, store=store or "", region=spec.region,
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=True)
 

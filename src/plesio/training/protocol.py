@@ -158,6 +158,7 @@ class Status(WireMessage, frozen=True):
     stopping: bool = False  # whether the run is being stopped, so that all learners must leave
     trouble: str = ""  # why files in the run's folder are incomplete; '' if they are complete
     saving: bool = False  # whether the training is over, and the run is writing its model
+    regions: tuple[str, ...] = ()  # the regions that have a synchronizer
 
 
 class SubscribeVersions(WireMessage, frozen=True):

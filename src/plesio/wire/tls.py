@@ -220,7 +220,7 @@ def _test_handshake(server: ssl.SSLContext, client: ssl.SSLContext, cert: Path, 
             raise UserError(f"the certificate {which} is invalid: {error.verify_message}; {NEW_SET}") from error
         if error.verify_code == WRONG_PURPOSE:
             raise UserError(
-                f"the certificate {cert} is for clients only, and this process is a server; {NEW_SET}"
+                f"the certificate {cert} is for clients only, and this process is a server; {NEW_SET}; use one of --host"
             ) from error
         raise UserError(
             f"the certificate {cert} is not signed by the CA in {ca} ({error.verify_message}); {NEW_SET}"

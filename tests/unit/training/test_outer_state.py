@@ -104,7 +104,7 @@ def test_learners_keep_up_with_the_server_s_model(downlink: str) -> None:
     draw = torch.Generator().manual_seed(1)
     state = OuterState(downlink)
     state.load(pack_state(Layout(["w"], [(3000,)], torch.float32), torch.zeros(3000), {}))
-    learner = torch.zeros(3000)
+    learner, state.shadow = torch.zeros(3000), torch.zeros(3000)
     for _ in range(60):
         state.theta += torch.randn(3000, generator=draw)
         kind, data = state._encode_change([(0, 3000)], {})

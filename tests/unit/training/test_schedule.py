@@ -98,6 +98,7 @@ def test_every_auto_is_refused_if_learners_wait_for_each_merge() -> None:
         ("strategy(barrier=most)", "must be all"),
         ("strategy(outer=outer(adaptive=true, delayed=true))", "cannot be delayed"),
         ("localsgd until rounds=3; elastic", "cannot come after localsgd"),
+        ("sync until rounds=5; async until rounds=2; stale", "counts from the start"),
         ("missing.toml", "cannot be read"),
         ("missing.py:mine", "must name a file and a variable"),
         ("sync until tokens=1.5; async", "must be a whole number"),

@@ -105,8 +105,36 @@ def test_the_library_reads_our_tensor_files_and_we_read_its_files() -> None:
 def test_a_parameter_server_refuses_an_optimizer_that_would_change_rows_without_gradients() -> None:
     table = torch.nn.Embedding(10, 2, sparse=True)
     replica = Replica([table], [optimizer := torch.optim.SGD(table.parameters(), 0.1, momentum=0.9)], None)
+    replica.keep_state()
     replica.set_kind("served")
     table(torch.tensor([1])).sum().backward()
     optimizer.step()
     with pytest.raises(UserError, match="without momentum"):
         replica.take_gradient()
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_a_parameter_server_refuses_a_script_that_changes_its_weights_by_hand(sparse: bool) -> None:
+    table = torch.nn.Embedding(10, 2, sparse=sparse, max_norm=0.01 if sparse else None)
+    replica = Replica([table], [optimizer := torch.optim.SGD(table.parameters(), 0.1)], None)
+    replica.keep_state()
+    replica.set_kind("served")
+    if not sparse:
+        table.weight.data.clamp_(-0.01, 0.01)
+    table(torch.tensor([1])).sum().backward()
+    optimizer.step()
+    with pytest.raises(UserError, match="changes 'weight' outside of its optimizer"):
+        replica.take_gradient()
+
+
+def test_two_optimizers_share_a_push_until_one_of_them_steps_again() -> None:
+    model = torch.nn.Linear(2, 1)
+    often, rarely = (torch.optim.SGD([parameter], 0.1) for parameter in model.parameters())
+    replica, pushes = Replica([model], [often, rarely], None), []
+    replica.keep_state()
+    replica.set_kind("served")
+    replica.optimizers.flush = lambda: pushes.append(replica.take_gradient()[0].flat.tolist())
+    model(torch.tensor([2.0, 3.0])).backward()
+    for optimizer in (often, often, rarely, often):
+        optimizer.step()
+    assert pushes == [[2, 3, 0], [2, 3, 1]]

@@ -27,7 +27,7 @@ def average(
 ) -> Any:
     if not 0 <= rank < parties or step < 0 or not weight > 0:
         raise UserError(f"average needs a rank from 0 to {parties - 1}, a step of at least 0, and a weight above 0")
-    _mean([value], [1.0])  # refuses a wrong value before the other parties get it
+    value = _plain(value)
     keys = [f"average/{name}/{parties}/{other}" for other in range(parties)]
     first = client.put((value, weight), key=f"{keys[rank]}/{step}")
     if (stored := first.result()) is None or not _equal(tuple(stored), (value, weight)):
@@ -56,6 +56,17 @@ def _wait(name: str, counters: list[Counter], step: int, timeout: float | None) 
         time.sleep(pause_s := min(LONGEST_PAUSE_S, 2 * pause_s))
 
 
+def _plain(value: Any) -> Any:
+    """Return a value, such as a state_dict, with plain dicts, lists and tensors. Raises UserError if it has no mean."""
+    if isinstance(value, dict):
+        return {key: _plain(part) for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        return list(map(_plain, value))
+    if not isinstance(value, int | float) and not hasattr(value, "shape"):
+        raise UserError(f"average takes numbers, arrays, tensors, and dicts or lists of them, not a {type(value).__name__}")
+    return value.detach().cpu() if hasattr(value, "detach") else value
+
+
 def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
     """Return the weighted mean of numbers, arrays or tensors, or of dicts or lists of them."""
     first = values[0]
@@ -65,8 +76,6 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
         return {key: _mean([value[key] for value in values], weights) for key in first}
     if isinstance(first, list | tuple):
         return [_mean(parts, weights) for parts in zip(*values, strict=True)]
-    if not isinstance(first, int | float) and not hasattr(first, "shape"):
-        raise UserError(f"average takes numbers, arrays, tensors, and dicts or lists of them, not a {type(first).__name__}")
     return sum(value * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
 
 
@@ -81,5 +90,5 @@ def _equal(one: Any, other: Any) -> bool:
         return False
     if isinstance(one, dict | list | tuple):
         return all(_equal(one[key], other[key]) for key in (one if isinstance(one, dict) else range(len(one))))
-    one, other = (x.detach().cpu().double() if hasattr(x, "detach") else x for x in (one, other))
+    one, other = (x.double() if hasattr(x, "detach") else x for x in (one, other))
     return bool(np.array_equal(np.asarray(one), np.asarray(other), equal_nan=True))

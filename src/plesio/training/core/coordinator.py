@@ -145,7 +145,8 @@ def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Membe
     """Start a new generation of a learner that joins. `former`: its last generation, which ends now if still live."""
     durable, name = tx.durable, stimulus.name
     if former is not None and former.live:
-        recovery.end_member(tx, former, "replaced")
+        same = process_of(former.incarnation) == process_of(stimulus.incarnation)
+        recovery.end_member(tx, former, "rejoined" if same else "replaced")
     generation = 1 + (former.generation if former else durable.forgotten_generation)
     if not durable.signature:
         tx.emit(f.ModelDeclared(stimulus.signature, stimulus.parameters))

@@ -29,9 +29,9 @@ class MemberEnded(Fact, frozen=True):
 
     name: str
     generation: int
-    reason: (
-        str  # 'left' (finished), 'exited' (failed), 'killed', 'silent', 'hung', 'diverged' or 'replaced' (joined again)
-    )
+    # 'left' (finished), 'exited' (failed), 'killed', 'silent', 'hung', 'diverged', 'replaced' (by a new process), or
+    # 'rejoined' (the same process joins again, for example for the next phase)
+    reason: str
     returned: tuple[Span, ...]  # units of the learner that are free again
     partial: tuple[Span, ...]  # units that the learner has pushed in part; they are never leased again
 

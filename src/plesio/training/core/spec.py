@@ -20,6 +20,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     last_uplink: str = ""  # codec of each learner's last delta, if `uplink` would leave much of it unsent; otherwise ''
     downlink: str = "none"  # codec of the versions that learners receive
     moves_codec: bool = False  # whether the speed of the links chooses the codec of deltas; see `link_settings.next_codec`
+    region: str = ""  # the region of the learners that the run's own command starts
     topology: str = "auto"  # how regional synchronizers are connected; see regions/topology.py
     until_tokens: int | None = None
     epochs: int | None = None

@@ -234,7 +234,7 @@ class ProcessGroup:
 
     async def report_waits(self) -> None:
         """Until this group stops its processes, print which learners delay the run for more than a few seconds."""
-        reporter = WaitReporter()
+        reporter = WaitReporter(self.region)
         while not self.ending:
             if self.status is not None and any(c.id for c in self.children.values()) and not self.run_dir.is_dir():
                 raise self._deleted()

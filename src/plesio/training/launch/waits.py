@@ -42,7 +42,8 @@ class Reason(msgspec.Struct, frozen=True):
 class WaitReporter:
     """Remembers how long each reason for a delay has lasted, and when it was printed. Owned by the ProcessGroup."""
 
-    def __init__(self) -> None:
+    def __init__(self, region: str = "") -> None:
+        self.region = region  # of this machine's learners
         self._since: dict[tuple[str, str, int], float] = {}  # (learner, kind, progress) -> since when
         self._next_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> print at this many seconds of waiting
         self._stuck: dict[str, bool] = {}  # learners whose stack is printed; True: the run goes on without the learner
@@ -55,6 +56,10 @@ class WaitReporter:
         `starting`: this machine's learners that have no process. `running`: its learners that have a process.
         """
         reasons = list(_find(starting, running, status))
+        if self.region and status is not None and status.version and self.region not in status.regions:
+            known = f"the run has {', '.join(sorted(set(status.regions))) or 'none'}"
+            text = f"region {self.region} has no synchronizer ({known}), so its learners send to the run directly"
+            reasons += [] if status.finished else [Reason("", "region", text, 15.0)]
         self._since = {key: self._since.get(key, now_s) for key in ((r.learner, r.kind, r.progress) for r in reasons)}
         due: dict[str, list[tuple[str, float]]] = defaultdict(list)
         for reason in reasons:

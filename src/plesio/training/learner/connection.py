@@ -227,7 +227,7 @@ class LearnerConnection:
             address = (channel.peer if same_host else message.host, message.port)
             if address != self._synchronizer:  # after a take-over, the run has a synchronizer on another machine
                 self._close_bulk()
-            self._synchronizer = address
+            self._synchronizer, self.region.root_host = address, address[0]
             self._connect_bulk()
         elif isinstance(message, m.Standbys):
             self.coordinators.learn(channel, message)

@@ -53,6 +53,7 @@ class LearnerEngine:
         self.push_log = self.participant.push_log
         self.replica = self.participant.replica
         self.meter = self.participant.meter
+        self.replica.optimizers.flush = lambda: self._push_gradient(weight=1.0)
         self._loss: float | None = None  # the loss that the script has logged since its last step
         self.epochs_trained = 0  # see Leave.epochs
         self.finished = False  # whether the user's model is the run's final version

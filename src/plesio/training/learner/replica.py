@@ -21,6 +21,8 @@ from plesio.training.tensors.flat import Layout, Range, pack_state
 from plesio.training.tensors.models import config_files, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
+WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
+
 
 class Replica:
     """The user's model, and the run's newest version. Owned by the main thread; vectors have shape (n,).
@@ -56,6 +58,7 @@ class Replica:
         self.anchor = torch.empty_like(self._scratch)
         self.residual: Tensor | None = None
         self.mix = self.pull = 0.0
+        self._gradients = 0  # how many were pushed to a parameter server
         self._unsent: Tensor | None = None  # (n,): after `show_base`, the changes that `hide_base` will restore
 
     def set_kind(self, kind: Kind) -> bool:
@@ -70,7 +73,27 @@ class Replica:
     def take_gradient(self) -> tuple[Values, bytes]:
         """Return the last step's gradient, and the `rule` for protocol.Push. The caller may change the tensors."""
         gradient, step = self.optimizers.take_gradient()
-        return gradient, self.optimizers.rule() if self.kind == "served" else step
+        if self.kind != "served":
+            return gradient, step
+        self._check_unchanged(gradient)
+        return gradient, self.optimizers.rule()
+
+    def _check_unchanged(self, gradient: Values) -> None:
+        """Raise UserError if the model differs from the base. A parameter server would never hear of the difference.
+
+        Of sparse tables, usually only the used rows are compared.
+        """
+        whole, self._gradients = self._gradients % WHOLE_CHECK == 1, self._gradients + 1
+        for index, parameter in enumerate(self.parameters):
+            own, base = parameter.detach(), self.layout.view(self.base, index)
+            if index in self.layout.sparse and not whole:
+                used = gradient.rows[index].indices if index in gradient.rows else torch.zeros(0, dtype=torch.int64)
+                own, base = own[used], base[used]
+            if not torch.equal(own.cpu(), base):
+                raise UserError(
+                    f"the script changes {self.layout.names[index]!r} outside of its optimizer, for example with clamp_, "
+                    "max_norm or a moving average, but a parameter server gets only gradients; use another strategy"
+                )
 
     def take_delta(self, fragment: Fragment = WHOLE) -> Values:
         """Return a fragment of the unsent changes as a delta, and count it as sent. The caller may change the tensor."""

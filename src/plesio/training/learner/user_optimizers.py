@@ -59,6 +59,7 @@ class UserOptimizers:
         self.skipping = False
         self.served = False  # whether the synchronizer takes the steps
         self.before_step: Callable[[], None] = lambda: None
+        self.flush: Callable[[], None] = lambda: None  # pushes `recorded`, because one of its parameters steps again
         self.after_step: Callable[[Optimizer, Any], None] | None = None
         self.stepped = False  # whether any optimizer has stepped in the last `apply`
         self.recorded: Values | None = None  # the gradients of the last step, with zeros for unused parameters
@@ -156,6 +157,10 @@ class UserOptimizers:
             self._check_parameters(optimizer)
             self._checked = size
         self.before_step()
+        if self.collects and self.recorded is not None and not self.skipping:
+            pending = {id(p) for p in self.parameters} - {id(self.parameters[index]) for index in self._step.unused}
+            if any(id(p) in pending for group in optimizer.param_groups for p in group["params"]):
+                self.flush()
         self._loss = None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is not None:
@@ -197,11 +202,6 @@ class UserOptimizers:
         values = gradient_values(self.layout, self.parameters, gradients, None if scale is None else float(scale))
         unused = tuple(i for i, gradient in enumerate(gradients) if gradient is None)
         if self.collects and self.recorded is not None:
-            if len({*unused, *self._step.unused}) < len(gradients):
-                raise UserError(
-                    "a parameter gets two optimizer steps for one batch, which a parameter server cannot take for a script "
-                    "with several optimizers; use another strategy"
-                )
             for part, earlier in values.beside(self.recorded.flat):
                 part.add_(earlier)
             values = values._replace(rows={**self.recorded.rows, **values.rows})

@@ -14,11 +14,11 @@ from plesio.wire import channel as wire
 from plesio.wire.tls import Tls
 
 SILENT_S = 10  # a peer is lost if it sends nothing for this long, not even a heartbeat
-STALLED_S = 60  # or if it neither answers a request nor moves any data for this long
+STALLED_S = 60  # or if it answers none of the waiting requests for this long
+SLOWEST_BYTES_PER_S = 100_000  # a request's payload adds the time that it takes at this speed
 WINDOW = 64  # how many chunks of one transfer are requested at once
-MAX_CALLS = 16 * WINDOW  # how many requests of one peer may be unanswered
+MAX_CALLS = 16 * WINDOW  # how many requests and replies may wait on one link
 BODY_BYTES = 1 << 20
-HEARTBEAT_BYTES = 256  # more bytes than this in a second are data
 
 Buffer = bytes | memoryview
 Handler = Callable[["CallLink", Any, Buffer], Awaitable[Buffer]]
@@ -31,22 +31,27 @@ async def refuse(link: CallLink, request: Any, payload: Buffer) -> Buffer:
 
 
 class CallLink:
-    """Takes over a channel. `handle`: answers the peer's requests; a PlesioError from it becomes the caller's WireError."""
+    """Takes over a channel. `handle`: answers the peer's requests; a PlesioError from it becomes the caller's WireError.
 
-    def __init__(self, channel: wire.Channel, handle: Handler = refuse) -> None:
+    `payloads`: how many unanswered requests of the peer may have a payload.
+    """
+
+    def __init__(self, channel: wire.Channel, handle: Handler = refuse, payloads: int = 8) -> None:
+        self.payloads = payloads
         self.channel = channel
         self.handle = handle
         self.closed = asyncio.Event()
         self._numbers = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[Buffer | str]] = {}  # a reply's payload, or an error's text
         self._tasks: set[asyncio.Task[None]] = set()
-        self._stalled_s = 0
+        self._stalled_s = 0.0
         self._spawn(self._watch())
         self._spawn(self._until_closed())
 
     async def call(self, request: m.SiteRequest, payload: Buffer = b"") -> Buffer:
         """Return the payload of the reply. Raises WireError if the peer refuses the request, or is lost."""
         number = next(self._numbers)
+        self._stalled_s = (self._stalled_s if self._waiting else 0.0) - 2 * len(payload) / SLOWEST_BYTES_PER_S
         self._waiting[number] = asyncio.get_running_loop().create_future()
         self._spawn(self._send(m.CallFrame(number, request), payload))  # a cancelled caller must not cut a frame
         try:
@@ -54,17 +59,18 @@ class CallLink:
         finally:
             del self._waiting[number]
         if isinstance(result, str):
-            raise WireError(f"{self.channel.peer}: {result}")
+            raise WireError(result)
         return result
 
     def on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
         frame = m.decode("any", body)
         if frame.request is not None:
-            if len(self._tasks) > 2 * MAX_CALLS:
-                raise WireError(f"a peer has over {MAX_CALLS} unanswered requests")
+            self.payloads -= bool(payload)
+            if len(self._tasks) > MAX_CALLS or self.payloads < 0:
+                raise WireError("a peer has too many unanswered requests")
             self._spawn(self._answer(frame, payload or b""))
         elif (reply := self._waiting.get(frame.number)) is not None and not reply.done():
-            self._stalled_s = 0
+            self._stalled_s = min(0.0, self._stalled_s)
             reply.set_result(frame.error[:300] or payload or b"")
 
     def _spawn(self, work: Any) -> None:
@@ -82,6 +88,7 @@ class CallLink:
             await self._send(m.CallFrame(frame.number, error=str(error) if isinstance(error, PlesioError) else repr(error)))
         else:
             await self._send(m.CallFrame(frame.number), result)
+        self.payloads += bool(payload)
 
     async def _watch(self) -> None:
         """Count seconds in turns of this loop, because a stall of this process is not the peer's fault."""
@@ -89,11 +96,10 @@ class CallLink:
         with contextlib.suppress(WireError):
             while silent_s < SILENT_S and self._stalled_s < STALLED_S:
                 channel.send(m.encode(m.CallFrame(0)))
-                received, moved = channel.bytes_received, channel.bytes_received + channel.bytes_sent
+                received = channel.bytes_received
                 await asyncio.sleep(1.0)
                 silent_s = 0 if channel.bytes_received > received else silent_s + 1
-                idle = channel.bytes_received + channel.bytes_sent - moved < HEARTBEAT_BYTES
-                self._stalled_s = self._stalled_s + 1 if self._waiting and idle else 0
+                self._stalled_s += bool(self._waiting)
         channel.abort()
 
     async def _until_closed(self) -> None:

@@ -43,6 +43,7 @@ class RegionClient:
         reconnect: Callable[[], None],
     ) -> None:  # fmt: skip
         self.token, self.tls, self.deliver, self.tell, self.reconnect = token, tls, deliver, tell, reconnect
+        self.root_host = ""  # the host of the run's synchronizer
         self.links: dict[str, CallLink] = {}
         self.shares = False  # whether a ShareWork is unanswered; the main thread sets it
         self._keepers: dict[m.Site, asyncio.Task[None]] = {}
@@ -96,7 +97,7 @@ class RegionClient:
         pause_s, told = FIRST_PAUSE_S, False
         while True:
             try:
-                link = self.links[site.name] = await calls.connect(site.host, site.port, self.token, self.tls)
+                link = self.links[site.name] = await calls.connect(*site.address(self.root_host), self.token, self.tls)
             except WireError as error:
                 if pause_s > 2.0 and not told:
                     told, advice = True, "so this learner sends to the run's synchronizer; check its --listen and --tls"

@@ -10,6 +10,7 @@ from plesio.records import Version
 from plesio.wire.typed import MessageTables, WireMessage
 
 ROLE = "regional"
+EVERYWHERE = ("0.0.0.0", "::")  # noqa: S104
 NAME_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,59}\Z"
 RegionName = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
 Offset = Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
@@ -23,6 +24,10 @@ class Site(msgspec.Struct, frozen=True, array_like=True):
     host: Annotated[str, msgspec.Meta(pattern=r"\A[\w.:%-]{1,255}\Z")]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
+    def address(self, root_host: str) -> tuple[str, int]:
+        """Return where to connect. A host in EVERYWHERE stands for the machine of the run's synchronizer."""
+        return root_host if self.host in EVERYWHERE else self.host, self.port
+
 
 class RegisterSite(WireMessage, frozen=True):
     """To the run's synchronizer: learners of this region may use me. The reply is the model's layout."""
@@ -32,6 +37,13 @@ class RegisterSite(WireMessage, frozen=True):
 
 class Echo(WireMessage, frozen=True):
     """To a regional synchronizer: return the payload, so that the link can be measured."""
+
+
+class ReachSite(WireMessage, frozen=True):
+    """To a regional synchronizer: check that you can connect to this one. `asks`: false if you should be that one."""
+
+    site: Site
+    asks: bool = True
 
 
 class StorePush(WireMessage, frozen=True):
@@ -94,7 +106,7 @@ class ShareWork(WireMessage, frozen=True):
     codec: str
 
 
-SiteRequest = RegisterSite | Echo | StorePush | SumChunk | FetchChunk | ShareWork
+SiteRequest = RegisterSite | Echo | ReachSite | StorePush | SumChunk | FetchChunk | ShareWork
 
 
 class CallFrame(msgspec.Struct, frozen=True, array_like=True):

@@ -10,6 +10,7 @@ import socket
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_address
 from typing import Any, TypeVar
 
 import msgspec
@@ -65,7 +66,8 @@ class RegionalSynchronizer:
     async def _stay_registered(self, root: tuple[str, int], host: str, port: int) -> None:
         link = self.root = await calls.connect(*root, self.token, self.tls, self._handle)
         try:
-            host = _address_towards(link.channel.peer) if host in ("0.0.0.0", "::") else host  # noqa: S104
+            if host in m.EVERYWHERE and not ip_address(link.channel.peer).is_loopback:
+                host = _address_towards(link.channel.peer)
             text = await link.call(m.RegisterSite(m.Site(self.name, self.region, host, port)))
             layout = Layout.from_json(bytes(text).decode())
             if self.tensors is None or self.tensors[0].layout.signature() != layout.signature():
@@ -87,6 +89,12 @@ class RegionalSynchronizer:
     async def _handle(self, link: CallLink, request: m.SiteRequest, payload: Buffer) -> Buffer:
         if isinstance(request, m.Echo):
             return payload
+        if isinstance(request, m.ReachSite):
+            if request.asks:
+                return await (await self._peer(request.site)).call(m.ReachSite(request.site, asks=False))
+            if request.site.name != self.name:
+                raise WireError("another regional synchronizer listens at this address")
+            return b""
         if isinstance(request, m.FetchChunk):
             return await self._fetch(request)
         if self.tensors is None or isinstance(request, m.RegisterSite):
@@ -98,7 +106,10 @@ class RegionalSynchronizer:
             return await self._in_thread(self._share, link, request, payload, tuple(self.learners))
 
         async def ask(tree: m.Subtree) -> Buffer:
-            return await (await self._peer(tree.site)).call(msgspec.structs.replace(request, tree=tree))
+            try:
+                return await (await self._peer(tree.site)).call(msgspec.structs.replace(request, tree=tree))
+            except WireError as error:
+                raise WireError(f"region {tree.site.region}: {error}") from error
 
         below = await calls.in_window(ask, request.tree.below)
         return await self._in_thread(self.tensors[0].chunk, request, below)
@@ -139,7 +150,9 @@ class RegionalSynchronizer:
         if site not in self._peers:
             if len(self._peers) >= MAX_PEERS:
                 raise WireError(f"this regional synchronizer is connected to {MAX_PEERS} others already")
-            self._peers[site] = asyncio.create_task(calls.connect(site.host, site.port, self.token, self.tls))
+            assert self.root is not None
+            address = site.address(self.root.channel.peer)
+            self._peers[site] = asyncio.create_task(calls.connect(*address, self.token, self.tls))
         return await asyncio.shield(self._peers[site])
 
 

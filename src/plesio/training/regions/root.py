@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
 
-from plesio.errors import WireError
+from plesio.errors import CodecError, WireError
 from plesio.records import Version
 from plesio.training.core import stimuli as s
 from plesio.training.core.link_settings import BITS
@@ -25,7 +25,7 @@ from plesio.training.tensors.flat import Layout, Range
 from plesio.wire import channel as wire
 from plesio.wire.frames import Limits
 
-MAX_SITES = 128
+MAX_SITES, FAILURES = 128, 3
 CHUNK_VALUES = 1 << 16
 KEPT_BYTES, VERSIONS = 128 << 20, 4  # limits of the versions that regions can fetch; the newest one stays
 MEASURE_S = 600.0  # the links are measured again after this long, and whenever a regional synchronizer comes or goes
@@ -52,7 +52,7 @@ class Regions:
         self.sites: dict[str, KnownSite] = {}
         self.topology = "star"
         self._star_until_s = 0.0  # after a failure, the run avoids the links between regions until this time
-        self._failed: dict[str, int] = {}  # a regional synchronizer that was lost in a round -> how often
+        self._failed: Counter[str] = Counter()  # regional synchronizer -> how many of its sums in a row have failed
         self._payloads: dict[str, bytes] = {}  # digest -> a version, oldest first
         self._changed = asyncio.Event()
 
@@ -60,7 +60,7 @@ class Regions:
         if len(self.links) >= MAX_SITES:
             raise WireError(f"the run has {MAX_SITES} regional synchronizers, and accepts no more")
         channel.accept_frames(Limits(calls.BODY_BYTES, ECHO_BYTES))
-        self.links[channel] = CallLink(channel, self._handle)
+        self.links[channel] = CallLink(channel, self._handle, payloads=0)
 
     def closed(self, channel: wire.Channel) -> None:
         link = self.links.pop(channel, None)
@@ -76,16 +76,15 @@ class Regions:
         if isinstance(request, m.FetchChunk) and request.offset % CHUNK_BYTES == 0:
             if request.offset >= len(data := self._payloads.get(request.digest, b"")):
                 raise WireError("the run's synchronizer does not have this version any more")
-            return memoryview(data)[request.offset : request.offset + CHUNK_BYTES]
+            return data[request.offset : request.offset + CHUNK_BYTES]
         if not isinstance(request, m.RegisterSite) or any(known.link is link for known in self.sites.values()):
             return await calls.refuse(link, request, payload)
         site, layout = request.site, self.layout()
         if layout is None or site.name in self.sites:
-            raise WireError("the run has no model yet, or knows this regional synchronizer already")
-        if self._failed.get(site.name, 0) >= 3:
-            raise WireError("this regional synchronizer has failed in three rounds; see `plesio log`, and start it again")
-        listens = not _is_loopback(site.host) or _is_loopback(link.channel.peer)
-        self.sites[site.name] = KnownSite(site, link, SiteLink(site.name, listens=listens))
+            raise WireError("the run has no model yet" if layout is None else "the run still has my former connection")
+        if self._failed[site.name] >= FAILURES:
+            raise WireError(f"my sums have failed {FAILURES} times in a row; see `plesio log`, and start me again")
+        self.sites[site.name] = KnownSite(site, link, SiteLink(site.name, listens=False))
         self._changed.set()
         asyncio.get_running_loop().call_soon(self.on_change)
         return layout.to_json().encode()
@@ -105,10 +104,10 @@ class Regions:
         return {name: m.StoredVersion(digest, len(payload), path) for name, path in paths.items()}
 
     async def sum(self, version: Version, span: Range, pushes: Sequence[Stored], codec: str, stream: str) -> Tensor:
-        """Return the weighted sum of one range of stored pushes. Raises WireError or CodecError; then call `failed`."""
+        """Return the weighted sum of one range of stored pushes. Raises WireError, which names the failed region."""
         names, layout = {stored.site for stored, *_ in pushes}, self.layout()
         if not names <= self.sites.keys():
-            raise WireError("a regional synchronizer is gone")
+            raise WireError("its regional synchronizer is gone")
         assert layout is not None
         parents, total = self._parents(names), sums.zeros(span[1] - span[0], layout)
 
@@ -120,22 +119,39 @@ class Regions:
 
         async def add_chunk(start: int) -> None:
             chunk = start, min(span[1], start + CHUNK_VALUES)
-            parts = await calls.in_window(lambda x: x[0].call(m.SumChunk(version, x[1], span, chunk, codec, stream)), trees)
-            for data in parts:
-                sums.add_packet(data, total[chunk[0] - span[0] : chunk[1] - span[0]])
+            requests = [(link, m.SumChunk(version, tree, span, chunk, codec, stream)) for link, tree in trees]
+            for part in await calls.in_window(ask, requests):  # in a fixed order, so that the rounding is the same
+                total[chunk[0] - span[0] : chunk[1] - span[0]] += part
 
-        await calls.in_window(add_chunk, range(*span, CHUNK_VALUES))
+        async def ask(call: tuple[CallLink, m.SumChunk]) -> Tensor:
+            link, request = call
+            try:
+                sums.add_packet(await link.call(request), part := sums.zeros(request.chunk[1] - request.chunk[0], layout))
+            except (WireError, CodecError) as error:
+                failed.setdefault(request.tree.site.name, request.tree)
+                raise WireError(f"region {request.tree.site.region}: {error}") from error
+            return part
+
+        failed: dict[str, m.Subtree] = {}
+        try:
+            await calls.in_window(add_chunk, range(*span, CHUNK_VALUES))
+        finally:
+            for tree in failed.values():
+                self._blame(tree)
+        for name in names:
+            del self._failed[name]
         return total
 
-    def failed(self, names: set[str]) -> None:
-        """Record that a sum of these regional synchronizers did not arrive. One that fails again and again is refused."""
-        if names <= self.sites.keys():
+    def _blame(self, tree: m.Subtree) -> None:
+        """Avoid what has made a sum fail. Only in a star is it clear which regional synchronizer that was."""
+        if tree.below:
             self._star_until_s = time.monotonic() + MEASURE_S
             self._changed.set()
-            for name in names:
-                self._failed[name] = self._failed.get(name, 0) + 1
-                if self._failed[name] >= 3:
-                    self.sites[name].link.channel.abort()
+            return
+        name = tree.site.name
+        self._failed[name] += 1
+        if self._failed[name] >= FAILURES and name in self.sites:
+            self.sites[name].link.channel.abort()
 
     async def keep_measuring(self) -> None:
         """Choose the topology, and report it, until cancelled."""
@@ -145,6 +161,8 @@ class Regions:
             self._changed.clear()
             if (spec := self.versions.spec) is None or (layout := self.layout()) is None:
                 continue
+            if spec.topology != "star":
+                await calls.in_window(self._check_listens, list(self.sites.values()))
             if spec.topology != "auto" or sum(known.measured.listens for known in self.sites.values()) < 2:
                 self.topology = spec.topology.replace("auto", "star")
             else:
@@ -153,6 +171,14 @@ class Regions:
                     await self._measure(layout.numel * bits / 8 / spec.schedule.phases[-1].strategy.fragments)
             regions = tuple(sorted(known.site.region for known in self.sites.values()))
             self.tell(s.RegionsSeen(regions, "star" if time.monotonic() < self._star_until_s else self.topology))
+
+    async def _check_listens(self, known: KnownSite) -> None:
+        """Find out whether all other regional synchronizers can connect to this one."""
+        listens, others = False, [other.link for other in self.sites.values() if other is not known]
+        with contextlib.suppress(WireError):
+            await calls.in_window(lambda link: link.call(m.ReachSite(known.site)), others)
+            listens = True
+        known.measured = known.measured._replace(listens=listens)
 
     async def _measure(self, size_bytes: float) -> None:
         """Measure each link alone. Then measure all together, which shows the speed of this machine's own link."""
@@ -175,10 +201,3 @@ async def _echo_s(echoes: Sequence[tuple[CallLink, int]]) -> float:
     began_s = time.monotonic()
     await calls.in_window(lambda echo: echo[0].call(m.Echo(), echo[1]), payloads)
     return time.monotonic() - began_s
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False

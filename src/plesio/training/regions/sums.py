@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from plesio import codecs
-from plesio.codecs.packets import Packet
+from plesio.codecs.packets import Packet, parse_packet
 from plesio.errors import CodecError
 from plesio.records import Version
 from plesio.training.core.versions import MAX_HELD_PER_LEARNER
@@ -36,8 +36,11 @@ def encode(values: Tensor, text: str) -> Packet:
 
 def add_packet(data: bytes | memoryview, into: Tensor) -> None:
     """Add a received packet to a tensor. Raises CodecError unless it has the tensor's shape, and is finite."""
-    if not codecs.is_finite(packet := Packet.from_bytes(data)):
-        raise CodecError("a regional synchronizer got NaN or Inf")
+    packet = parse_packet(data)
+    if packet.shape != tuple(into.shape) or any(name not in CODECS for name, _ in packet.stages):  # before it is decoded
+        raise CodecError("a packet has another shape or codec than was requested")
+    if not codecs.is_finite(packet):
+        raise CodecError("a packet contains NaN or Inf")
     codecs.accumulate(packet, into, 1.0)
 
 

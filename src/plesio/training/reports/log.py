@@ -152,8 +152,10 @@ _DESCRIPTIONS: dict[str, Callable[[Event], str]] = {
     "VersionMerged": lambda e: f"{_version(e['version'])} was merged",
     "VersionCommitted": lambda e: f"{_version(e['version'])} was committed ({e['snapshot']})",
     "RolledBack": _rolled_back,
-    "SynchronizerSeen": lambda e: "the synchronizer started",
-    "RegionsChanged": lambda e: f"regional synchronizers: {', '.join(e['regions']) or 'none'}; they form a {e['topology']}",
+    "SynchronizerSeen": lambda e: f"the synchronizer {'dropped a round' if '+' in e['incarnation'] else 'started'}",
+    "RegionsChanged": lambda e: (
+        f"the synchronizers of {', '.join(e['regions'])} form a {e['topology']}" if e["regions"] else "no region is left"
+    ),
     "SharedWritten": lambda e: f"{e['name']} wrote version {e['version']} of the shared tensor {e['key']!r}",
     "Evaluated": _evaluated,
     "PeerRefused": lambda e: (

@@ -98,6 +98,7 @@ class StatusBoard:
             stopping=self.stopping,
             trouble=self.trouble,
             saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
+            regions=durable.regions.regions,
         )
 
     def _learner(self, state: RunState, name: str, now_s: float) -> m.LearnerStatus:

@@ -77,9 +77,13 @@ def _check(phases: list[Phase], text: str) -> None:
                 else "it has no end; add `until tokens=N` or `until rounds=N`"
             )  # fmt: skip
             raise UserError(f"phase {number} of the schedule {text!r} ({phase.strategy.name}): {problem}")
-    for first, later in itertools.combinations((phase.strategy for phase in phases), 2):
-        if (first.sends, later.sends) == ("delta", "params"):  # a late delta would count in full for each learner
-            raise UserError(f"{later.name} cannot come after {first.name} in a schedule; put it first, or use two runs")
+    for first, later in itertools.combinations(phases, 2):
+        names = f"{later.strategy.name} cannot come after {first.strategy.name}"
+        if (first.strategy.sends, later.strategy.sends) == ("delta", "params"):
+            raise UserError(f"{names}, because it would apply each late change in full; put it first, or use two runs")
+        limits = (first.until_rounds, later.until_rounds), (first.until_tokens, later.until_tokens)
+        if any(earlier and limit and limit <= earlier for earlier, limit in limits):
+            raise UserError(f"{names} and end earlier; `until` counts from the start of the run, so raise its limit")
 
 
 def _self_paced(phases: list[Phase]) -> list[Phase]:

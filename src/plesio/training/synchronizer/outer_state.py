@@ -37,8 +37,8 @@ GROWTH = 1000.0  # a delta's values may be at most this many times the largest v
 class OuterState:
     """The newest version of the model. `theta`: its parameters. `shadow`: its parameters as the learners have decoded them.
 
-    theta and shadow are vectors of shape (n,), in the model's dtype. If versions are
-    sent with a lossless codec, shadow is the same tensor as theta. Owned by the synchronizer's tensor thread.
+    theta and shadow are vectors of shape (n,), in the model's dtype. Until a version is
+    sent with a lossy codec, shadow is the same tensor as theta. Owned by the synchronizer's tensor thread.
     """
 
     def __init__(self, downlink: str, frozen: bytes = b"") -> None:
@@ -73,8 +73,6 @@ class OuterState:
         self.outer_optimizer, self.served, self.optimizer, self._encoders = None, None, {}, {}
         self.layout, self.theta, tensors = unpack_state(data)
         self.shadow = tensors.get("shadow", self.theta)
-        if self._changes.needs_feedback and self.shadow is self.theta:
-            self.shadow = self.shadow.clone()
         self.outer_optimizer = OuterOptimizer(self.layout, self.theta, tensors)
         self.optimizer = {k: v for k, v in tensors.items() if k.startswith("optim.")}
         self.buffers = buffers.frozen(self.buffers) | _buffers_in(tensors)
@@ -186,6 +184,8 @@ class OuterState:
         Raises CodecError if the result is not finite. This object is then unusable.
         """
         assert self.layout is not None and self.outer_optimizer is not None
+        if strategy.kind != "replicated" and self._changes.needs_feedback and self.shadow is self.theta:
+            self.shadow = self.theta.clone()  # only now, because the state file is in memory during `load`
         if strategy.kind == "served":
             if self.served is None:
                 self.served, self.optimizer = ParameterServer(self.layout, self.theta, self.optimizer), {}

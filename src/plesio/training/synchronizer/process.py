@@ -286,8 +286,7 @@ class Synchronizer:
         try:
             regional = await rounds.regional_sums(order, held, self.regions, self.outer)
         except (WireError, CodecError) as error:
-            self.regions.failed({push.data.stored.site for push in held if push.data.stored is not None})
-            self._tell(s.refused("a regional synchronizer", f"the pushes of round {order.version.number} are lost: {error}"))
+            self._tell(s.refused("the sum of a region", f"{error}; the pushes of this round are lost"))
             await self.writer.take(self.outer, self._in_thread)
             await self.writer.wait()
             self._tell(self.versions.give_up())
@@ -327,6 +326,8 @@ class Synchronizer:
             await asyncio.sleep(1.0)
             self._tell_metrics()
             self.forget_absent(time.monotonic())
+            for subscriber in self.subscribers.connected.values():
+                subscriber.drop_delivered()
 
     def forget_absent(self, now_s: float) -> None:
         """Free the memory of unfinished transfers whose learners have not connected again."""

@@ -124,7 +124,8 @@ class Receiver:
         else:
             update = self.outer.check(payload, *header)
         if reason := self.outer.excess(largest_in(update) if stored is None else stored.largest, strategy.kind):
-            self.tell(s.PushTooLarge(push.contributor, push.generation, reason))
+            if stored is None:  # otherwise the region may have lied; the learner sends the whole push again
+                self.tell(s.PushTooLarge(push.contributor, push.generation, reason))
             raise CodecError(reason)  # closes the connection, so that a lost report is repeated with the push
         self.tell(self.versions.hold(push, PushData(update, message.buffers, message.rule, stored)))
 

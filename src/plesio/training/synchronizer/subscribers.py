@@ -19,6 +19,8 @@ from plesio.training.tracing import Kind, SpanRecorder
 from plesio.wire import channel as wire
 from plesio.wire.resumable import OutgoingMessage, PartialMessage
 
+LARGE_BYTES = 32 << 20
+
 
 class Subscriber:
     """The connection to one learner, and the versions that wait to be sent on it. Used only on the event loop.
@@ -38,6 +40,7 @@ class Subscriber:
         self.sent: deque[Offer] = deque(maxlen=2)  # the last two versions sent; the learner may not have them yet
         self.begun = next((o for o in sent if self.id(o[0]) == have.id), None)  # the version that was partly sent
         self.wake = asyncio.Event()
+        self.sends_now = False
         self.region = ""
         self.reached: tuple[str, ...] = ()  # see SitesReached
 
@@ -52,6 +55,12 @@ class Subscriber:
     def queued_bytes(self) -> int:
         """The size of all queued versions."""
         return sum(len(payload) for _, payload in self.queue if not isinstance(payload, StoredVersion))
+
+    def drop_delivered(self) -> None:
+        """Free large versions that the learner's machine has received."""
+        large = any(isinstance(payload, bytes) and len(payload) > LARGE_BYTES for _, payload in self.sent)
+        if large and not self.sends_now and not self.channel.undelivered_bytes():
+            self.sent.clear()
 
     def _replaceable(self, made: m.VersionMade) -> bool:
         return made.kind == "params" and self.id(made) != self.have.id
@@ -68,7 +77,9 @@ class Subscriber:
                 self.wake.clear()
                 while self.queue:
                     self.sent.append(self.queue.popleft())
+                    self.sends_now = True
                     await self._send(*self.sent[-1])
+                    self.sends_now = False
 
     async def _send(self, made: m.VersionMade, payload: bytes | StoredVersion) -> None:
         began_s = time.monotonic()

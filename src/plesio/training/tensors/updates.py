@@ -144,9 +144,11 @@ def gradient_values(
     for index, (parameter, gradient) in enumerate(zip(parameters, gradients, strict=True)):
         if gradient is not None and (gradient.layout != torch.strided) != (index in layout.sparse):
             raise UserError(
-                f"the gradient of {layout.names[index]!r} must be sparse if and only if it belongs to an nn.Embedding or "
-                "nn.EmbeddingBag with sparse=True; set sparse=False, or use `--strategy localsgd`"
-            )
+                f"the gradient of {layout.names[index]!r} is "
+                + ("dense despite sparse=True, maybe because it is tied to another layer" if index in layout.sparse
+                   else "sparse, but it belongs to no nn.Embedding or nn.EmbeddingBag with sparse=True")
+                + "; set sparse=False, or use `--strategy localsgd`"
+            )  # fmt: skip
         if gradient is not None and index in layout.sparse:
             rows[index] = Rows.of(gradient)
         dense.append(parameter.new_zeros(()).expand(parameter.shape) if gradient is None else gradient)
