@@ -18,6 +18,8 @@ from chaos.fuzzing import NUMBERS
 from plesio.errors import InternalError, ProtocolRefused, WireError
 from plesio.training import protocol as m
 from plesio.training.core import ledger
+from plesio.training.strategies.base import Strategy
+from plesio.training.strategies.presets import Async, Decoupled, Elastic, Hierarchical, StreamingDiLoCo, Sync
 from plesio.wire.frames import BEFORE_AUTH, BUFFER_BYTES, HEADER, FrameReader, Limits, header
 from plesio.wire.handshake import PROTOCOL_VERSION, Greeting, read_greeting
 from plesio.wire.resumable import Assembler
@@ -31,6 +33,8 @@ ATTEMPTS = 1000
 def sample(rng: random.Random, kind: Any) -> Any:
     """Return a random value of the type `kind`: a random message, or a value for one of its fields."""
     origin, arguments = get_origin(kind), get_args(kind)
+    if kind is Strategy:  # nearly all random settings contradict each other
+        return rng.choice([Sync, Async, StreamingDiLoCo, Decoupled, Hierarchical, Elastic])()
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         hints = get_type_hints(kind)
         for _ in range(ATTEMPTS):

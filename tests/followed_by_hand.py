@@ -22,6 +22,7 @@ from plesio.training.synchronizer import snapshots
 from plesio.training.synchronizer.outer_state import OuterState, snapshot_name
 from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.receiver import PushData
+from plesio.training.tensors.updates import Update
 from plesio.wire.tls import Tls
 
 TOKEN = "a-token-for-followers"
@@ -60,12 +61,14 @@ class HandRun:
         """Make the next version by adding `change` to the flat parameters. Return its number."""
         base, delta = self.server.versions.newest, torch.zeros_like(self.server.outer.theta) - change
         push, plain = Contribution("r", "learner-0", 1, base.number + 1, (base,), 1, 1), codecs.parse("none")
-        self.server.versions.hold(push, PushData(plain.encode(delta, plain.init(delta))[0], b"", b""))
+        update = Update({(0, len(delta)): plain.encode(delta, plain.init(delta))[0]})
+        self.server.versions.hold(push, PushData(update, b"", b""))
         self.order(e.CloseRound(Version(base.lineage, base.number + 1), (push.id,), (1.0,), 1, False, "", ""))
         return base.number + 1
 
     def commit(self) -> Version:
         self.order(e.TakeSnapshot(self.server.versions.newest))
+        asyncio.run_coroutine_threadsafe(self.server.writer.wait(), self.loop).result(60)
         written = self.server.versions.snapshot
         self.order(m.Committed(written.snapshot, (), written.version, written.digest))
         return written.version

@@ -17,7 +17,7 @@ from plesio.codecs.base import Packet
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
-from plesio.training.core.arrivals import LoadVersion
+from plesio.training.core.arrivals import Arrivals, LoadVersion
 from plesio.training.core.spec import RunSpec
 from plesio.training.learner import participant as runtime
 from plesio.training.learner.loop import LearnerEngine
@@ -257,6 +257,7 @@ def test_a_learner_drops_the_residual_of_gradients_before_it_pushes_deltas_and_p
 ) -> None:
     codec_thread = learner.participant.codec_thread
     codec_thread.set_codec("ef(int8(2))", False)
+    monkeypatch.setattr(Arrivals, "codec", lambda self: "ef(int8(2))")
     learner.optimizer_steps([127.0, 0.3, -5.5, 77.7])
     codec_thread.wait()
     assert codec_thread.encoder is not None and bool(codec_thread.encoder._encoders[0, SIZE].state.residual.any())
@@ -264,7 +265,7 @@ def test_a_learner_drops_the_residual_of_gradients_before_it_pushes_deltas_and_p
     learner.version_arrives(1, 0.0)
     codec_thread.wait()
     assert capsys.readouterr().err == ""
-    assert codec_thread.encoder.state is None
+    assert all(encoder.state is None for encoder in codec_thread.encoder._encoders.values())
 
 
 def test_a_learner_says_that_it_drops_the_residual_after_a_roll_back(

@@ -65,7 +65,7 @@ def test_a_lost_learner_delays_a_quorum_by_at_most_the_grace_period(seed: int, f
     seen = RoundTimes(seed, Schedule.of(main))
     seen.run_with(fault)
     cycle_s = EVERY * LONGEST_STEP_S  # the time in which each of the other learners pushes once
-    grace_s = main.overlap * LONGEST_STEP_S
+    grace_s = main.barrier.overlap * LONGEST_STEP_S
     assert seen.longest_gap_s(AT_S) <= cycle_s + grace_s + SLACK_S
 
 
@@ -85,7 +85,7 @@ def test_a_slow_learner_delays_a_quorum_by_at_most_the_grace_period(seed: int) -
     main = Decoupled(every=EVERY)
     seen = RoundTimes(seed, Schedule.of(main), speeds=(STEP_S, STEP_S, 20 * STEP_S))
     seen.cluster.run()
-    cycle_s, grace_s = EVERY * LONGEST_STEP_S, main.overlap * LONGEST_STEP_S
+    cycle_s, grace_s = EVERY * LONGEST_STEP_S, main.barrier.overlap * LONGEST_STEP_S
     busy_s = (
         seen.cluster.world.now_s - 3 * EVERY * 20 * LONGEST_STEP_S
     )  # at the end, rounds wait for the slow learner's last push

@@ -33,7 +33,7 @@ from plesio.training.strategies.schedule import Schedule
 SEEDS = range(60)
 # learners run ahead of the others, so that a version often lacks their newest push; in these seeds, a roll-back follows
 AHEAD = Schedule.of(Strategy(name="ahead", every=4, barrier=All(), overlap=8))
-AHEAD_SEEDS = range(780, 840)
+AHEAD_SEEDS = range(690, 770)
 
 
 def first_caught(steps: int = 1, seeds: range = SEEDS, of: Schedule | None = None) -> int | None:

@@ -173,7 +173,7 @@ def test_a_late_learner_begins_its_loop_with_the_others(
     engine, connection = learner.engine, learner.engine.participant.connection
     groups = ({"lr": 0.1},) if others == "train" else None
 
-    def merge(push: Any, data: bytes) -> None:
+    def merge(push: Any, data: bytes, fragment: Any) -> None:
         seq = push.contribution.seq
         version, steps = Version(1, 85 + seq), seq // 4  # the fourth push is merged with a counted step
         made = m.VersionMade(

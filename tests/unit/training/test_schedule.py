@@ -131,5 +131,5 @@ def test_a_roll_back_restores_the_phases_of_the_older_version() -> None:
 
 
 def test_a_phase_that_is_over_before_it_begins_is_skipped() -> None:
-    timeline = Timeline(parse("sync until tokens=10; async until tokens=9; localsgd")).after_round(1, tokens=12)
+    timeline = Timeline(parse("sync until tokens=10; async until tokens=11; localsgd")).after_round(1, tokens=12)
     assert timeline.ends == (1, 1) and timeline.at(2).name == "localsgd"
