@@ -145,6 +145,7 @@ bench: setup
 	$(LINKS) --task images --out $(RESULTS)/links_images
 	for ms in 0 100; do $(EVERY_STRATEGY) --round-trip-ms $$ms --out $(RESULTS)/strategies_$${ms}ms; done
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_slow_link.py
+	.ci/with-namespaces $(BIN)/python benchmarks/bench_pipeline.py
 
 # 20 minutes: does anything grow with a run's length?
 soak: setup

@@ -79,7 +79,8 @@ def objects(found: Any, owner: str = "") -> Iterator[str]:
     if inspect.isclass(found):
         yield f"\n### {name}\n"
         yield text_of(found)
-        members = [m for m in vars(found).items() if not m[0].startswith("_")]
+        inherited = vars(found.__base__) if found is plesio.training.Run else {}
+        members = [m for m in (vars(found) | inherited).items() if not m[0].startswith("_")]
         for key, member in members:
             if isinstance(member, property):
                 yield f"\n**`.{key}`**  \n{text_of(member)}"

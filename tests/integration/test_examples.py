@@ -65,3 +65,13 @@ def test_the_whole_flow_says_what_readme_says(tmp_path: Path) -> None:
 def test_a_policy_learns_from_rollouts_of_bounded_age_although_a_worker_is_killed() -> None:
     found = bench_rl.train("--workers", "2", "--staleness", "2", "--seconds", "0.01")
     assert found["reward"] > 0.9 and found["oldest"] <= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("example", "ranks", "loss"), [("stages.py", 3, 0.4), ("additive.py", 2, 0.2)])
+def test_a_divided_model_learns(tmp_path: Path, example: str, ranks: int, loss: float) -> None:
+    command = [sys.executable, "-m", "plesio", "run", "--json", "--learners", "1", "--ranks", str(ranks), EXAMPLES / example]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert ran.returncode == 0, ran.stderr
+    summary = json.loads(ran.stdout)
+    assert summary["val_loss"] < loss < 1.0 < summary["val_loss_start"]

@@ -24,15 +24,15 @@ from plesio.processes.machines import Machines
 from plesio.records import Version
 from plesio.training import protocol
 from plesio.training.core.versions import Versions
-from plesio.training.regions import calls, sums, topology
 from plesio.training.regions import messages as m
+from plesio.training.regions import sums, topology
 from plesio.training.regions.client import RegionClient
 from plesio.training.regions.root import Regions
 from plesio.training.regions.topology import SiteLink
 from plesio.training.reports.events import read_events
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.flat import Layout
-from plesio.wire import server
+from plesio.wire import calls, server
 from tests import background
 from tests.pages import WAIT_S, Terminal
 
@@ -225,7 +225,7 @@ def test_only_a_faulty_regional_synchronizer_is_dropped(fault: str, monkeypatch:
             on_message=lambda x, *frame: regions.links[x].on_frame(x, *frame),
         )  # fmt: skip
         for name in ("good", "bad"):
-            link = await calls.connect(*listener.address, "t" * 32, None, answer)
+            link = await calls.connect(*listener.address, "t" * 32, None, m.CALLS, answer)
             await link.call(m.RegisterSite(m.Site(name, name, "127.0.0.1", 1)))
         pushes = [(m.StoredPush(name, (), 0.0), "", 1.0) for name in ("good", "bad")]
         while "bad" in regions.sites:
@@ -246,7 +246,7 @@ def test_a_learner_takes_no_version_that_a_regional_synchronizer_has_changed(sen
             return sent
 
         listener = await server.serve(
-            ("127.0.0.1", 0), token="t" * 32, on_channel=lambda x: links.update({x: calls.CallLink(x, answer)}),
+            ("127.0.0.1", 0), token="t" * 32, on_channel=lambda x: links.update({x: calls.CallLink(x, m.CALLS, answer)}),
             on_message=lambda x, *frame: links[x].on_frame(x, *frame), on_close=lambda *_: None,
         )  # fmt: skip
         site = m.Site("s", "eu", *listener.address)

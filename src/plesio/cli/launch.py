@@ -29,8 +29,10 @@ from plesio.training.core import link_settings
 from plesio.training.core.spec import RunSpec
 from plesio.training.failover import checks
 from plesio.training.failover.leader import LeaderNote
+from plesio.training.groups import messages as groups
 from plesio.training.launch import faults, run_lock
 from plesio.training.launch.joiner import LOST_S, Joiner, Joining
+from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.standby import FailoverSupervisor
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
 from plesio.training.remote import commands as remote
@@ -48,6 +50,7 @@ from plesio.wire import token_file as tokens
 from plesio.wire.tls import load as load_tls
 
 SPEC_FILE, MODEL = "run.json", "model.safetensors"
+INDEX = f"{MODEL}.index.json"  # of a model in several files
 UNUSUAL = {  # key of `units` in summary.json -> words to print after its count, if the count is not 0
     "reissued": "were given to another learner", "partial": "were only partly merged", "lost": "were lost",
     "duplicated": "were merged twice",
@@ -69,6 +72,7 @@ def make_spec(
     over_network: bool = False,
     topology: str = "auto",
     region: str = "",
+    ranks: int = 1,
 ) -> RunSpec:
     """Make a run's specification from the options of `plesio run`. Raises UserError if an option is wrong.
 
@@ -97,6 +101,7 @@ def make_spec(
         moves_codec=every == "auto" and codec is None and text in link_settings.BITS,
         topology=topology,
         region=region,
+        ranks=ranks,
         until_tokens=until_tokens,
         epochs=epochs,
         script=script,
@@ -120,7 +125,8 @@ def read_spec(run_dir: Path, url: str = "") -> RunSpec:
 def _check_resumable(run_dir: Path, in_store: bool) -> None:
     """Raise UserError if the run is finished, or if it has lost its journal and would begin again."""
     if is_finished(run_dir):
-        model = f"its model is {run_dir / MODEL}" if (run_dir / MODEL).exists() else f"its {MODEL} was removed"
+        path = run_dir / (INDEX if (run_dir / INDEX).exists() else MODEL)
+        model = f"its model is {path}" if path.exists() else f"its {MODEL} was removed"
         raise UserError(f"{run_dir} is finished; {model}; start a new run instead")
     journal = run_dir / "journal.db"
     if not in_store and any(run_dir.glob("snapshot-*.safetensors")) and not (journal.exists() and journal.stat().st_size):
@@ -143,6 +149,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     store: str = ""  # the URL of the database that keeps the journal
     standby: bool = False
     region: str = ""
+    own_ranks: tuple[int, ...] = ()  # see LocalRanks.chosen
 
 
 def execute(spec: RunSpec, run_dir: Path, options: RunOptions, *, resume: bool) -> None:
@@ -164,7 +171,11 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     scripts.check(spec.script)
     address = read_address(options.listen, "--listen")
     tls = load_tls(options.tls, serves=True) if options.tls else None
-    slowdowns, injected = read_slowdowns(options.slow, spec.learners), faults.parse(options.chaos, spec.learners)
+    if spec.ranks > 1 and (store or options.url or options.region):
+        raise UserError("--ranks cannot be combined with --store, --dir or --region; remove one of them")
+    ranks = LocalRanks(spec.ranks, options.own_ranks, address[0], token="-")
+    names = ranks.names(f"learner-{i}" for i in range(spec.learners))
+    slowdowns, injected = read_slowdowns(options.slow, spec.learners), faults.parse(options.chaos, spec.learners, names)
     if options.tensorboard:
         extras.require("--tensorboard", "tensorboard", "tensorboard")
     copy = WorkingCopy(RemoteFiles(options.url, say), run_dir, say) if options.url else None
@@ -188,6 +199,9 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         if store:
             stores.remember_store(run_dir, store, checks.journal_name(spec))
         replace(run_dir / SPEC_FILE, msgspec.json.encode(spec))
+        (run_dir / groups.AGREED_FILE).unlink(missing_ok=True)
+        if spec.ranks > 1:
+            ranks = msgspec.structs.replace(ranks, token=tokens.read_or_create(run_dir / groups.TOKEN_FILE))
     logs, token_file = run_dir / "logs", options.token_file
     if token_file is None and address[1]:
         token_file = run_dir / "token"
@@ -195,6 +209,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     plan = Plan(
         spec=spec, run_dir=run_dir, token=token, listen=address, slowdowns=slowdowns, faults=injected,
         keep_snapshots=options.keep_snapshots, tls=tls, prefix=f"learner-s{secrets.token_hex(3)}" if leader else "learner",
+        ranks=ranks,
     )  # fmt: skip
     script = " ".join((scripts.name_of(spec.script), *spec.argv))
     first = f"{plan.prefix}-0"
@@ -264,14 +279,19 @@ def join_run(
     tls: str | None = None,
     region: str = "",
     listen: str = "",
+    own_ranks: tuple[int, ...] = (),
+    synchronizer_token_file: Path | None = None,
 ) -> None:
     """Add learners on this machine to a run. Return when their scripts have ended, or after Ctrl-C when they have left.
 
     `listen`: if it is given, also start a synchronizer for `region` at this address.
     """
     coordinator = read_address(address, "the address")
+    if own_ranks and not name:
+        raise UserError("--rank needs a --name, which must be the same on all machines of the learner")
+    host = coordinator[0] if is_loopback(coordinator[0]) else "::" if ":" in coordinator[0] else "0.0.0.0"  # noqa: S104
     name = name or re.sub(r"[^A-Za-z0-9-]", "-", socket.gethostname()) + "-" + secrets.token_hex(2)
-    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9-]{0,60}", name) or name.startswith("learner"):
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9-]{0,60}", name) or (name.startswith("learner") and 0 in (own_ranks or [0])):
         raise UserError(
             f"--name {name!r} is not allowed: use letters, digits and dashes, and do not begin with 'learner'"
         )
@@ -284,6 +304,7 @@ def join_run(
         argv=argv,
         tls=load_tls(tls, serves=bool(listen)) if tls else None,
         lost_s=LOST_S if pool() is None else math.inf,  # a pool decides itself when its learners end
+        ranks=LocalRanks(1, own_ranks, host, tokens.read(synchronizer_token_file) if synchronizer_token_file else ""),
     )
     with LiveTable(f"{name} joins {address}; logs in {joining.folder / 'logs'}") as table:
         joiner = Joiner(joining, table.show, table.say)
@@ -347,8 +368,7 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, url: str = "") -> lis
     lines += [f"warning: {text}" for text in summary["incidents"][-1:]]
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
-    if (run_dir / MODEL).exists():
-        lines.append(f"model:    {url or run_dir}/{MODEL}")
+    lines += [f"model:    {url or run_dir}/{name}" for name in (MODEL, INDEX) if (run_dir / name).exists()]
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:

@@ -15,9 +15,12 @@ from plesio import extras
 from plesio.cli import bench, codecs, follow, map, pool, queue, scripts, serve, services, tasks
 from plesio.cli import runs as pool_runs
 from plesio.cli.options import (
+    RANKS_HELP,
     TLS_HELP,
     AsJson,
+    OwnRanks,
     StoreUrl,
+    SynchronizerToken,
     check_folder,
     check_local,
     check_region,
@@ -99,6 +102,8 @@ def run(
     script: Script,
     module: Module = False,
     learners: Annotated[int, typer.Option(help="How many processes train.", min=0)] = 2,
+    ranks: Annotated[int, typer.Option(help=RANKS_HELP, min=1, max=64)] = 1,
+    rank: OwnRanks = None,
     strategy: Annotated[str, typer.Option(help=STRATEGY_HELP)] = "decoupled",
     codec: Annotated[Optional[str], typer.Option(help=CODEC_HELP)] = None,
     every: Annotated[Optional[str], typer.Option(help=EVERY_HELP, metavar="N|auto")] = None,
@@ -163,9 +168,11 @@ def run(
         over_network=not is_loopback(read_address(listen, "--listen")[0]) if on is None else not Path(on).is_dir(),
         topology=topology,
         region=region,
+        ranks=ranks,
     )
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}
+        unused |= {"--ranks": ranks > 1}
         unused |= {"--store": bool(store) and store != os.environ.get("PLESIO_STORE"), "--standby": standby}
         if wrong := [option for option, given in (unused | {"--dir": folder, "--region": region}).items() if given]:
             raise UserError(f"{', '.join(wrong)} cannot be combined with --on; remove one of them")
@@ -174,6 +181,7 @@ def run(
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, slow=slow, chaos=chaos, tensorboard=tensorboard,
         keep_snapshots=keep_snapshots, as_json=as_json, url=url, store=store or "", standby=standby, region=region,
+        own_ranks=tuple(rank or ()),
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=False)
 
@@ -203,6 +211,8 @@ def join(
     name: Annotated[Optional[str], typer.Option(help="Name of these learners. Default: the host's name.")] = None,
     runs: Annotated[Path, typer.Option(help="Folder for the logs.")] = Path("runs"),
     region: Annotated[str, typer.Option(help="Use the synchronizers of this region; see `plesio run --region`.")] = "",
+    rank: OwnRanks = None,
+    synchronizer_token_file: SynchronizerToken = None,
 ) -> None:
     """Add learners on this machine to a run that another machine started.
 
@@ -213,7 +223,8 @@ def join(
     from plesio.cli import launch
 
     found, argv = scripts.find(script, module), tuple(context.args)
-    launch.join_run(address, token_file, found, argv, learners, name, runs, tls, check_region(region))
+    group = tuple(rank or ()), synchronizer_token_file
+    launch.join_run(address, token_file, found, argv, learners, name, runs, tls, check_region(region), "", *group)
 
 
 @app.command()
@@ -235,6 +246,8 @@ def resume(
     folder: Annotated[str, typer.Argument(help="Folder or URL of the run, e.g. runs/20261121-093000.")],
     runs: Annotated[Path, typer.Option(help="With a URL: the folder that holds the working copy.")] = Path("runs"),
     script: Annotated[Optional[str], typer.Option(help="The run's script, if it has another path now.")] = None,
+    ranks: Annotated[Optional[int], typer.Option(help="Another number of ranks for each learner.", min=2, max=64)] = None,
+    rank: OwnRanks = None,
     store: StoreUrl = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
@@ -250,11 +263,13 @@ def resume(
 
     run_dir, url = locate(folder, runs)
     spec = launch.read_spec(run_dir, url)
-    if script is not None:
-        spec = msgspec.structs.replace(spec, script=scripts.find(script, False))
+    if ranks and spec.ranks == 1:
+        raise UserError(f"{run_dir} was started without --ranks, so it cannot be resumed with that option")
+    found = scripts.find(script, False) if script else spec.script
+    spec = msgspec.structs.replace(spec, script=found, ranks=ranks or spec.ranks)
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard, keep_snapshots=keep_snapshots,
-        as_json=as_json, take_over=take_over, url=url, store=store or "", region=spec.region,
+        as_json=as_json, take_over=take_over, url=url, store=store or "", region=spec.region, own_ranks=tuple(rank or ()),
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=True)
 

@@ -68,6 +68,8 @@ def run(job: ProcessJob) -> None:
         random.seed(int(seed))
         importlib.import_module("numpy").random.seed(int(seed))
     try:
+        if job.spec.setup:
+            _call(job.spec.setup)
         if script.startswith(MODULE):
             sys.path.insert(0, os.getcwd())
             runpy.run_module(script.removeprefix(MODULE), run_name="__main__", alter_sys=True)
@@ -75,8 +77,7 @@ def run(job: ProcessJob) -> None:
             sys.path.insert(0, os.path.dirname(os.path.abspath(script)))
             runpy.run_path(os.path.abspath(script), run_name="__main__")
         else:
-            module, _, function = job.spec.target.partition(":")
-            getattr(importlib.import_module(module), function)()
+            _call(job.spec.target)
         succeeded.set()
     except SystemExit as end:
         if end.code in (None, 0):
@@ -87,6 +88,11 @@ def run(job: ProcessJob) -> None:
         _write_error(job.log + ".error", error, trace)  # the file must exist before the log contains the traceback
         traceback.print_exception(type(error), error, trace)
         raise SystemExit(1) from None
+
+
+def _call(target: str) -> None:
+    module, _, function = target.partition(":")
+    getattr(importlib.import_module(module), function)()
 
 
 def _without_own_frames(trace: TracebackType | None) -> TracebackType | None:

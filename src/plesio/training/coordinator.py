@@ -184,6 +184,9 @@ class RunCoordinator:
         if channel is not None:
             self._send_to(channel, message)
 
+    def _status(self) -> m.Status:
+        return msgspec.structs.replace(self.board.status(self.state, self.clock.now_s()), ranks=self.spec.ranks)
+
     def _send_to(self, channel: wire.Channel, message: msgspec.Struct) -> None:
         try:
             channel.send(m.encode(message))
@@ -192,7 +195,7 @@ class RunCoordinator:
 
     def _send_status(self) -> None:
         for channel in list(self.viewers):
-            self._send_to(channel, self.board.status(self.state, self.clock.now_s()))
+            self._send_to(channel, self._status())
 
     def _send_standbys(self, *channels: wire.Channel) -> None:
         for channel in channels:
@@ -266,7 +269,7 @@ class RunCoordinator:
             self.viewers.add(channel)
             if self.journal.store.shared:
                 self._send_standbys(channel)
-            self._send_to(channel, self.board.status(self.state, self.clock.now_s()))
+            self._send_to(channel, self._status())
         elif isinstance(message, m.StandbyListening):
             self.standbys[channel] = (channel.peer if message.host in LOOPBACK else message.host, message.port)
             self._send_standbys(*self.viewers, *(other for other in self.channels if other.role == "learner"))

@@ -24,6 +24,7 @@ NAME_LENGTH, VALUES = 64, 32  # limits of `run.log`: characters in a name, and n
 STACK_LENGTH = 4000
 ValueName = Annotated[str, msgspec.Meta(pattern=r"\A[\w ./-]+\Z", max_length=NAME_LENGTH)]
 LoggedNumbers = Annotated[dict[ValueName, float], msgspec.Meta(max_length=VALUES)]
+Digests = Annotated[tuple[str, ...], msgspec.Meta(max_length=64)]
 
 
 class Metrics(WireMessage, frozen=True):
@@ -159,6 +160,7 @@ class Status(WireMessage, frozen=True):
     trouble: str = ""  # why files in the run's folder are incomplete; '' if they are complete
     saving: bool = False  # whether the training is over, and the run is writing its model
     regions: tuple[str, ...] = ()  # the regions that have a synchronizer
+    ranks: int = 1  # how many processes each learner has
 
 
 class SubscribeVersions(WireMessage, frozen=True):
@@ -196,6 +198,13 @@ class VersionInRegion(WireMessage, frozen=True):
     stored: StoredVersion
 
 
+class VersionInPieces(WireMessage, frozen=True):
+    """Synchronizer to a group: each rank fetches its piece of this version from its fragment's synchronizer."""
+
+    made: VersionMade
+    key: tuple[str, int, int]
+
+
 class Subscribed(WireMessage, frozen=True):
     """Synchronizer to learner: the subscription is accepted.
 
@@ -218,6 +227,7 @@ class Push(WireMessage, frozen=True):
     buffers: bytes = b""
     rule: bytes = b""
     stored: StoredPush | None = None  # if a regional synchronizer has the payload
+    pieces: Digests = ()  # instead of a payload, if the learner is a group: the digest of each rank's piece
 
 
 class StateUpload(WireMessage, frozen=True):
@@ -226,6 +236,7 @@ class StateUpload(WireMessage, frozen=True):
     name: str
     generation: int
     version: Version
+    pieces: Digests = ()  # see Push
 
 
 PROBE_BYTES = 1 << 20  # largest payload of a probe and of its answer, so that a viewer cannot slow down the run
@@ -268,7 +279,7 @@ ToCoordinator = s.AnyStimulus | Metrics | SynchronizerListening | WatchStatus | 
 FromCoordinator = e.AnyEffect | SynchronizerAt | Committed | Status | Probed | Standbys
 Bulk = (
     SubscribeVersions | Subscribed | MessagePart | Push | StateUpload | VersionMade | RegionSites | SitesReached
-    | VersionInRegion
+    | VersionInRegion | VersionInPieces
 )  # fmt: skip
 
 # the directions of messages: "to" the coordinator, "from" the coordinator, and "bulk" between learner and synchronizer

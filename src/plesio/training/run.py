@@ -18,6 +18,7 @@ import numpy as np
 
 from plesio.errors import UserError
 from plesio.records import Dataset
+from plesio.training.groups.interface import GroupMember
 
 if TYPE_CHECKING:
     import torch
@@ -67,7 +68,7 @@ class Learner:
         return self._run.version
 
 
-class Run:
+class Run(GroupMember):
     """The run that this process takes part in. If plesio did not start the script, no other process takes part."""
 
     def __init__(self, settings: Any | None, first: bool) -> None:
@@ -97,7 +98,7 @@ class Run:
 
         If this learner dies, another one that has been in the run from the start takes its place.
         """
-        return self._engine.participant.first if self._engine is not None else self._first
+        return not self.rank and (self._engine.participant.first if self._engine is not None else self._first)
 
     @property
     def finished(self) -> bool:
@@ -181,6 +182,7 @@ class Run:
         """The secret for `plesio.follow(run.address, model, token=...)`. It allows reading the weights, but no training."""
         from plesio.training.followers.access import follow_token
 
+        self._refuse_group("following")
         engine = self._joined("follow_token")
         assert engine.arrivals.spec is not None
         return follow_token(engine.settings.token, engine.arrivals.spec)
@@ -199,6 +201,7 @@ class Run:
         """
         from plesio.training.learner.sharing import SharedClient
 
+        self._refuse_group("run.shared(...)")
         if self.alone and self._shared is None:
             self._shared = SharedClient.alone()
         client = self._shared or self._joined("shared").participant.connection.shared
@@ -212,6 +215,10 @@ class Run:
             self._engine.log(values)
         elif not self.alone:
             raise UserError("run.log(...) was called before run.prepare(...); swap the two calls")
+
+    def _log_loss(self, loss: float) -> None:
+        if self._engine is not None:
+            self.log(loss=loss)
 
     @property
     def index(self) -> int:
@@ -239,7 +246,7 @@ class Run:
 
         self._evaluations += 1
         name = str(self._evaluations)
-        if self._engine is not None and self._engine.participant.came_late and self.first:
+        if self._engine is not None and self._engine.participant.came_late and self._engine.participant.first:
             # measure again: the run's result can be that of an older model, but this learner saves the newest one
             name += " " + self._engine.settings.incarnation
         began_s = time.monotonic()
@@ -273,10 +280,7 @@ class Run:
             raise UserError(
                 "run.learner(...) or run.prepare(...) was called twice, but a process can be one learner only"
             )
-        from plesio.training.learner.loop import LearnerEngine
-
-        assert self._settings is not None
-        self._engine = LearnerEngine(self._settings, models, optimizers, evaluate)
+        self._engine = self._make_engine(self._settings, models, optimizers, evaluate)
         self._engine.join()
         self._engine.replica.optimizers.watch_others()
         atexit.register(self._engine.leave)
@@ -340,7 +344,7 @@ class Run:
     def _on_sigterm(self) -> None:
         """End the script at its next step, without losing work. Preemptible machines send SIGTERM before they stop."""
         if self._engine is None:
-            raise SystemExit(0)
+            raise SystemExit(0) if self.ranks == 1 else os._exit(0)  # a rank would wait for its group
         self._engine.request_exit()
 
     def _count_step(self, tokens: int, loss: float | None) -> None:

@@ -22,6 +22,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     moves_codec: bool = False  # whether the speed of the links chooses the codec of deltas; see `link_settings.next_codec`
     region: str = ""  # the region of the learners that the run's own command starts
     topology: str = "auto"  # how regional synchronizers are connected; see regions/topology.py
+    ranks: int = 1  # how many processes each learner has; a resumed run may have another number than its journal
     until_tokens: int | None = None
     epochs: int | None = None
     seed: int = 0

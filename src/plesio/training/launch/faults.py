@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 import signal
+from collections.abc import Iterable
 
 import msgspec
 
 from plesio.errors import UserError
 
-_PATTERN = re.compile(r"^(kill|stop) ([a-z]+(?:-\d+)?) at (\d+)(s| tokens)(?: for (\d+(?:\.\d+)?)s)?$")
+_PATTERN = re.compile(r"^(kill|stop) ([a-z]+(?:-\d+)?(?:\.\d+)?) at (\d+)(s| tokens)(?: for (\d+(?:\.\d+)?)s)?$")
 
 
 class InjectedFault(msgspec.Struct, frozen=True):
@@ -31,12 +32,14 @@ class InjectedFault(msgspec.Struct, frozen=True):
         return since_s >= (self.at_s or 0.0)
 
 
-def parse(text: str, learners: int) -> tuple[InjectedFault, ...]:
+def parse(text: str, learners: int, others: Iterable[str] = ()) -> tuple[InjectedFault, ...]:
     """Return the faults that `text` describes. Raises UserError. `learners`: how many learners the run has.
+
+    `others`: the names of further processes.
 
     Example: 'kill learner-1 at 30s; stop learner-0 at 40s for 10s; kill all at 50000 tokens'.
     """
-    faults, targets = [], {"all", "coordinator", "synchronizer", *(f"learner-{n}" for n in range(learners))}
+    faults, targets = [], {"all", "coordinator", "synchronizer", *others, *(f"learner-{n}" for n in range(learners))}
     for part in filter(None, (p.strip() for p in text.split(";"))):
         match = _PATTERN.match(part)
         if match is None:

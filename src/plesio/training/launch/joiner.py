@@ -13,6 +13,7 @@ import msgspec
 from plesio.errors import PlesioError, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
+from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.wire.tls import Tls
 
@@ -35,6 +36,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
     argv: tuple[str, ...] = ()
     tls: Tls | None = None
     lost_s: float = LOST_S
+    ranks: LocalRanks = LocalRanks()  # the run's status tells their number
 
 
 class Joiner(ProcessGroup):
@@ -60,7 +62,8 @@ class Joiner(ProcessGroup):
         try:
             self.spawn(self.stay_connected(*self.joining.coordinator, self.token))
             await self._reach()
-            if not self.stop_requested.is_set():
+            if not self.stop_requested.is_set() and self.status is not None:
+                self._use_ranks(self.status.ranks)
                 self.spawn(self.report_waits())
                 for child in self.children.values():
                     await self.start(child)
@@ -72,6 +75,13 @@ class Joiner(ProcessGroup):
             await self.close()
         if self.error is not None:
             raise self.error
+
+    def _use_ranks(self, size: int) -> None:
+        self.ranks = msgspec.structs.replace(self.joining.ranks, size=size)
+        if size > 1 and self.region:
+            raise UserError("a run with --ranks has no regions; join it without --region")
+        others = {name: child for name, child in self.children.items() if not child.learner}
+        self.children = others | {name: ManagedProcess(name) for name in self.ranks.names(self.joining.names)}
 
     async def _until_over(self) -> None:
         """Return when the scripts have ended, or must end now. Raises PlesioError if the run does not answer any more."""
@@ -135,6 +145,8 @@ class Joiner(ProcessGroup):
         env = self.environment(child, self.coordinators.address() if self.coordinators else self.joining.coordinator)
         if child.name == REGIONAL:
             return self.regional_process(env)
+        if child.member == "synchronizer":
+            return self.fragment_process(child, env)
         return self.learner_process(child, self.joining.script, self.joining.argv, env)
 
     def on_all_done(self) -> None:

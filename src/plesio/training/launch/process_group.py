@@ -31,7 +31,9 @@ from plesio.training.core import effects as e
 from plesio.training.core import hangs
 from plesio.training.core import stimuli as s
 from plesio.training.failover.coordinators import CoordinatorList
+from plesio.training.groups.messages import RESTART
 from plesio.training.launch import gpus
+from plesio.training.launch.local_ranks import LocalRanks, take_waits
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
@@ -66,7 +68,12 @@ class ManagedProcess(msgspec.Struct):
     @property
     def learner(self) -> bool:
         """Whether this process runs the user's script."""
-        return self.name not in ("coordinator", "synchronizer", REGIONAL)
+        return self.member not in ("coordinator", "synchronizer", REGIONAL)
+
+    @property
+    def member(self) -> str:
+        """The name without the rank; see LocalRanks."""
+        return self.name.partition(".")[0]
 
 
 class ProcessGroup:
@@ -96,6 +103,7 @@ class ProcessGroup:
         self.tasks: set[asyncio.Task[None]] = set()
         self.region = ""  # the region of this group's learners
         self._regional: socket.socket | None = None
+        self.ranks = LocalRanks()
 
     def add_regional(self, listener: socket.socket) -> None:
         """Also run a synchronizer for `region`, which listens on this socket."""
@@ -107,6 +115,10 @@ class ProcessGroup:
             name=REGIONAL, target="plesio.training.regions.process:main", env=env | {"OMP_NUM_THREADS": "1"},
             secrets=self.secrets, sockets={"listener": self._regional.fileno()},
         )  # fmt: skip
+
+    def fragment_process(self, child: ManagedProcess, env: dict[str, str]) -> ProcessSpec:
+        env, target = env | {"OMP_NUM_THREADS": "1"}, "plesio.training.groups.owner:main"
+        return self.ranks.adapt(ProcessSpec(name=child.name, target=target, env=env, secrets=self.secrets))
 
     # -- for subclasses
 
@@ -130,7 +142,7 @@ class ProcessGroup:
         return {name: states.get(name, "") for name in self.running_scripts()}
 
     def running_scripts(self) -> list[str]:
-        return [c.name for c in self.learners if not c.done]
+        return list(dict.fromkeys(c.member for c in self.learners if not c.done))
 
     async def wait_for_scripts(self) -> None:
         """After the run is finished, wait until the scripts have ended. Kill scripts that hang; see HUNG_S."""
@@ -166,9 +178,8 @@ class ProcessGroup:
         own_gpu = gpus.share_of(self.learners.index(child), gpus.visible_gpus())
         env = {**env, **own_gpu, "OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}
         seed = int(sha256(f"seed {self.token}".encode()).hexdigest()[:8], 16)
-        return ProcessSpec(
-            name=child.name, script=script, argv=argv, env=env, secrets={**self.secrets, SEED_VARIABLE: str(seed)}
-        )
+        secrets = {**self.secrets, SEED_VARIABLE: str(seed)}
+        return self.ranks.adapt(ProcessSpec(name=child.name, script=script, argv=argv, env=env, secrets=secrets))
 
     @property
     def secrets(self) -> dict[str, str]:
@@ -234,15 +245,18 @@ class ProcessGroup:
 
     async def report_waits(self) -> None:
         """Until this group stops its processes, print which learners delay the run for more than a few seconds."""
-        reporter = WaitReporter(self.region)
+        reporter, said = WaitReporter(self.region), set[str]()
         while not self.ending:
             if self.status is not None and any(c.id for c in self.children.values()) and not self.run_dir.is_dir():
                 raise self._deleted()
-            waiting = [c for c in self.learners if not c.done]
+            waiting = [c for c in self.learners if not c.done and c.name == c.member]
             starting, running = (
                 [c.name for c in waiting if bool(c.id) is has_process] for has_process in (False, True)
             )
             for line in reporter.lines(time.monotonic(), starting, running, self.status):
+                self.say(line)
+            for line in set(take_waits(self.run_dir / "logs")) - said:
+                said.add(line)
                 self.say(line)
             await asyncio.sleep(WAITS_S)
 
@@ -256,8 +270,9 @@ class ProcessGroup:
                 self._on_exit(child, ended)
 
     def _on_exit(self, child: ManagedProcess, ended: Exit) -> None:
-        if child.learner:
-            reason = "left" if ended.code == 0 else "killed" if ended.code < 0 else "exited"
+        regroups = ended.code == RESTART and self.ranks.size > 1  # this rank has lost another one
+        if child.learner and child.name == child.member:
+            reason = "left" if ended.code == 0 else "killed" if ended.code < 0 or regroups else "exited"
             self._report_end(s.ProcessEnded(child.name, child.incarnation, reason))
         if child.learner and (ended.code == 0 or self.finished.is_set()):
             child.done, child.warnings = True, logs.take_warnings(self.run_dir / "logs" / f"{child.name}.log")
@@ -269,7 +284,7 @@ class ProcessGroup:
             return
         if self.ending:
             return
-        if ended.code > 0:
+        if ended.code > 0 and not regroups:
             self.give_up(self._script_error(child))
             return
         pause_s = child.restarts.pause_s(time.monotonic() - child.started_s)
@@ -277,7 +292,8 @@ class ProcessGroup:
             log = self.run_dir / "logs" / f"{child.name}.log"
             self.give_up(PlesioError(f"{child.restarts.explain(child.name, ended.code)}; see {log}"))
             return
-        self.say(f"{child.name} ended ({describe_exit(ended.code)}); restarting it")
+        why = "has lost another rank of its group" if regroups else f"ended ({describe_exit(ended.code)})"
+        self.say(f"{child.name} {why}; restarting it")
         self.spawn(self._start_again(child, pause_s))
 
     async def _start_again(self, child: ManagedProcess, pause_s: float) -> None:

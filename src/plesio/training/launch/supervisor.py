@@ -23,6 +23,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
+from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.training.synchronizer import snapshots
 from plesio.wire.tls import Tls
@@ -49,15 +50,16 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     tls: Tls | None = None
     local: bool = True  # whether the learners run on this machine; if not, a pool runs them
     prefix: str = "learner"  # of the learners' names; each standby has its own
+    ranks: LocalRanks = LocalRanks()
 
 
 class Supervisor(ProcessGroup):
     """Owns all processes of a run on this machine, and the sockets on which they listen."""
 
     def __init__(self, plan: Plan, show: Callable[[m.Status], None], say: Callable[[str], None]) -> None:
-        names = ["coordinator", "synchronizer", *(f"{plan.prefix}-{i}" for i in range(plan.spec.learners * plan.local))]
-        super().__init__(plan.run_dir, names, plan.token, say, plan.tls, show)
-        self.plan = plan
+        own = plan.ranks.names(f"{plan.prefix}-{i}" for i in range(plan.spec.learners * plan.local))
+        super().__init__(plan.run_dir, ["coordinator", "synchronizer", *own], plan.token, say, plan.tls, show)
+        self.plan, self.ranks = plan, plan.ranks
         self.secret = secrets.token_hex(16)  # see `protocol.TRUSTED_ROLES`
         self.follow_token = access.follow_token(plan.token, plan.spec)
         self.sockets: dict[str, socket.socket] = {}
@@ -124,13 +126,13 @@ class Supervisor(ProcessGroup):
         if child.name == "synchronizer":
             trusted[access.TOKEN_VARIABLE] = self.follow_token
             env |= {"OMP_NUM_THREADS": "1", "PLESIO_KEEP_SNAPSHOTS": str(self.plan.keep_snapshots)}
-            return ProcessSpec(
-                name=child.name, target="plesio.training.synchronizer.process:main", env=env, secrets=trusted,
-                sockets=sockets,
-            )  # fmt: skip
+            target = "plesio.training.synchronizer.process:main"
+            return self.ranks.adapt(ProcessSpec(name=child.name, target=target, env=env, secrets=trusted, sockets=sockets))
+        if child.member == "synchronizer":
+            return self.fragment_process(child, env)
         if child.name == REGIONAL:
             return self.regional_process(env)
-        return self.learner_process(child, spec.script, spec.argv, env, self.plan.slowdowns.get(child.name, 1.0))
+        return self.learner_process(child, spec.script, spec.argv, env, self.plan.slowdowns.get(child.member, 1.0))
 
     def on_all_done(self) -> None:
         if self.finished.is_set() or self.ending:

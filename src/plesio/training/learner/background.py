@@ -6,9 +6,12 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any
+from concurrent.futures import Future
+from typing import Any, TypeVar
 
 from plesio.errors import PlesioError
+
+T = TypeVar("T")
 
 
 class EventLoopThread:
@@ -25,6 +28,7 @@ class EventLoopThread:
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self) -> None:
         self._thread.start()
@@ -33,6 +37,19 @@ class EventLoopThread:
         """Let the thread call a function, after the functions that it got earlier. Does nothing if the thread has ended."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *args)
+
+    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        """Let the thread run a coroutine. Other threads call this."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
+        """Run a coroutine in the background. Only the thread itself calls this."""
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+
+    def discard(self) -> None:
+        """Call this instead of `start`. All later calls then do nothing."""
+        self._loop.close()
 
     def wait(self) -> None:
         """Wait until the thread has called all functions that it got so far."""

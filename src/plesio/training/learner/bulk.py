@@ -62,7 +62,7 @@ class BulkTransfer:
     def send(self, id: str, message: msgspec.Struct, payload: bytes, detour: Detour | None = None) -> None:
         """Send a message, and resend it on each new connection until it is acknowledged. id: different for each message.
 
-        `detour`: is used for the first attempt only.
+        `detour`: is used for the first attempt only, unless there is no payload.
         """
         self._detours |= {} if detour is None else {id: detour}
         self.unacknowledged[id] = OutgoingMessage(id, m.encode(message), payload)
@@ -121,7 +121,8 @@ class BulkTransfer:
 
     async def _send(self, channel: wire.Channel, outgoing: OutgoingMessage, have: PartialMessage) -> None:
         began_s, before_bytes = time.monotonic(), channel.bytes_sent
-        if outgoing.id in self._detours and (short := await self._detours.pop(outgoing.id)()) is not None:
+        detour = self._detours.pop(outgoing.id, None) if outgoing.payload else self._detours.get(outgoing.id)
+        if detour is not None and (short := await detour()) is not None:
             outgoing = OutgoingMessage(outgoing.id, m.encode(short), b"")
         for part, piece in outgoing.parts(have):
             await channel.send_bulk(m.encode(part), piece)

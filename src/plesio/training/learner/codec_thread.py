@@ -33,6 +33,13 @@ DIVERGED = (
 FAST_BYTES_PER_S = 20e6  # over a link faster than this, a state file arrives earlier if it is not compressed
 
 
+def decode_version(made: m.VersionMade, payload: bytes | memoryview, layout: Layout) -> Any:
+    """Return the tensors in a version's payload; None if the version has none."""
+    if made.kind == "state":
+        return unpack_state(decompress(payload))
+    return None if made.kind in ("same", "gap") else Update.from_bytes(payload).decode(layout)
+
+
 class NewestParameters:
     """An event that brings a version's parameters to the main thread. While it waits, a newer version replaces them."""
 
@@ -164,11 +171,7 @@ class CodecThread:
 
     def _decode(self, made: m.VersionMade, payload: memoryview | None) -> None:
         began_s = time.monotonic()
-        value: Any = None
-        if made.kind == "state":
-            value = unpack_state(decompress(payload or b""))
-        elif made.kind in ("gradient", "delta", "params", "values"):
-            value = Update.from_bytes(payload or b"").decode(self.layout)
+        value = decode_version(made, payload or b"", self.layout)
         self.spans.add(Kind.DECODE, began_s, time.monotonic() - began_s, made.version.number)
         if made.kind != "params":
             self.events.put((made, value))

@@ -20,6 +20,7 @@ from plesio.training.core.push_log import PATIENCE
 from plesio.training.core.units import UnitId
 from plesio.training.learner.meter import to_number
 from plesio.training.learner.participant import Participant, Settings
+from plesio.training.learner.replica import Replica
 from plesio.training.regions.messages import ShareWork
 from plesio.training.strategies.base import Strategy
 from plesio.training.tracing import Kind
@@ -47,8 +48,12 @@ class LearnerEngine:
         optimizers: list[torch.optim.Optimizer],
         evaluate: Callable[..., float] | None,
     ) -> None:
-        self.settings = settings
-        self.participant = Participant(settings, models, optimizers, evaluate)
+        self._use(Participant(settings, Replica(models, optimizers, evaluate)))
+
+    def _use(self, participant: Participant) -> None:
+        self.settings = participant.settings
+        self.participant = participant
+        self.data_part = 0, 1  # (index, count): in a group, the part of each batch that this rank gets
         self.arrivals = self.participant.arrivals
         self.push_log = self.participant.push_log
         self.replica = self.participant.replica
@@ -280,7 +285,8 @@ class LearnerEngine:
     def _push_delta_when_due(self) -> None:
         strategy = self.arrivals.strategy()
         self._wait(lambda: self.push_log.must_wait(strategy))
-        if self.replica.kind != "local" or not self.arrivals.is_due(self.meter.step_s, self.meter.exchange_steps):
+        due = self.replica.kind == "local" and self.arrivals.is_due(self.meter.step_s, self.meter.exchange_steps)
+        if not self.participant.decide("push", due):
             return
         self._wait(self.push_log.is_full)
         if not self.arrivals.run_over and self.push_log.unsent.steps:
@@ -313,7 +319,7 @@ class LearnerEngine:
             return True
         own = self.push_log.unsent.steps + sum(work.steps for work in self.push_log.in_flight.values())
         tokens = (self.arrivals.steps + spec.learners * own) * self.meter.tokens / max(1, self.meter.steps)
-        return spec.until_tokens is not None and tokens >= spec.until_tokens
+        return spec.until_tokens is not None and self.participant.decide("ending", tokens >= spec.until_tokens)
 
     def _push_rest(self) -> bool:
         """Push the unsent changes, because no further steps follow for now. Returns whether there were any.
@@ -342,7 +348,7 @@ class LearnerEngine:
         self.finished = True
         until_s = time.monotonic() + FINAL_S
         while self.push_log.base is None or self.push_log.base < final:
-            if self.push_log.base is None or time.monotonic() > until_s:
+            if self.push_log.base is None or self.participant.decide("time is up", time.monotonic() > until_s):
                 advice = "so this model is an earlier one; load model.safetensors from the run's folder instead"
                 print(f"plesio: the final version did not arrive, {advice}", file=sys.stderr)
                 break

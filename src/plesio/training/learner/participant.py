@@ -13,8 +13,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import torch
-
 from plesio.errors import InternalError, ModelMismatch, UserError
 from plesio.records import WHOLE, Dataset, Fragment, Version
 from plesio.training import protocol as m
@@ -41,19 +39,13 @@ RESIDUAL = "the encoding error of earlier pushes"
 class Participant:
     """The owner of the learner's replica, push log, leased units, codec thread and connection."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        models: list[torch.nn.Module],
-        optimizers: list[torch.optim.Optimizer],
-        evaluate: Callable[..., float] | None,
-    ) -> None:
-        self.settings = settings
-        self.replica = Replica(models, optimizers, evaluate)
+    def __init__(self, settings: Settings, replica: Replica, events: Any = None, connect: Any = None) -> None:
+        """`events` and `connect` replace the queue and the class of the connection; see groups/member.py."""
+        self.settings, self.replica = settings, replica
         self.layout = self.replica.layout
         self.meter = Meter()
         self.spans = SpanRecorder(joining=True)  # timed spans of the main thread
-        self.events: queue.SimpleQueue[tuple[Any, Any]] = queue.SimpleQueue()
+        self.events: queue.SimpleQueue[tuple[Any, Any]] = events or queue.SimpleQueue()
         self.push_log = PushLog(run="", name=settings.name)
         self.arrivals = Arrivals(self.push_log)
         self.units = LeasedUnits()
@@ -64,7 +56,7 @@ class Participant:
         self.leaving = False
         self.may_exit = False  # whether the coordinator has allowed this learner to leave
         self.rejoins = 0
-        self.connection = LearnerConnection(
+        self.connection: LearnerConnection = (connect or LearnerConnection)(
             settings.coordinator, settings.token, self._identity(), self._on_event, self._metrics, settings.tls, self.meter
         )  # fmt: skip
         self.codec_thread = CodecThread(self.connection, self.events, self.layout)
@@ -79,6 +71,10 @@ class Participant:
         self.connection.start()
         self.arrivals.created = digest(self.replica.copy_state()())
         self.wait_for_base()
+
+    def decide(self, question: str, value: bool) -> bool:
+        """Return a value that depends on time. In a group, all ranks get the value of rank 0."""
+        return value
 
     def stop(self) -> None:
         self.spans.flush()
@@ -152,8 +148,10 @@ class Participant:
 
     def handle_until(self, done: Callable[[], bool], until_s: float = math.inf) -> None:
         """Handle messages until `done` returns true, the run is over, or time.monotonic() reaches `until_s`."""
-        while not done() and not self.arrivals.run_over and (left_s := until_s - time.monotonic()) > 0:
-            self.handle_next(None if left_s == math.inf else left_s)
+        while not done() and not self.arrivals.run_over:
+            if (left_s := until_s - time.monotonic()) < math.inf and self.decide("time is up", left_s <= 0):
+                return
+            self.handle_next(None if left_s == math.inf else max(0.0, left_s))
 
     def handle_next(self, timeout_s: float | None = None) -> None:
         """Handle the next message. Wait for it up to `timeout_s` seconds; None: no limit. Raises errors of other threads."""

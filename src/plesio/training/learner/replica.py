@@ -16,7 +16,7 @@ from plesio.errors import UserError
 from plesio.records import WHOLE, Fragment
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.strategies.base import Kind
-from plesio.training.tensors import buffers
+from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.flat import Layout, Range, pack_state
 from plesio.training.tensors.models import config_files, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
@@ -31,6 +31,7 @@ class Replica:
     The next delta to push is anchor - parameters: like a gradient, it points away from the better model.
     `residual`: the part of that delta that comes from encoding errors of earlier pushes; None if there were none.
     `mix`: see Strategy. `pull`: see Strategy.pull; with it, the model keeps its distance from the anchor.
+    `fragment`: whether the model is one rank's part of a larger one.
     """
 
     def __init__(
@@ -38,18 +39,20 @@ class Replica:
         models: list[torch.nn.Module],
         optimizers: list[torch.optim.Optimizer],
         evaluate: Callable[..., float] | None,
+        fragment: bool = False,
     ) -> None:
         self.models = models
         self.evaluate = evaluate
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
-        self.buffers = tensors.kept
+        self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers = buffers.copy(self.buffers)
         self._marks: dict[str, float] | None = None  # the result of `buffers.marks` at the last `load`
         described = buffers.describe(self.buffers)
-        self.layout = Layout.of(tensors.trained, described, tensors.aliases, tensors.untrained, tensors.sparse)
+        places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
+        self.layout = Layout.of(tensors.trained, described, tensors.aliases, tensors.untrained, tensors.sparse, places)
         self.parameters: list[Tensor] = list(tensors.trained.values())
         frozen = {
-            id(t): name[len(buffers.FROZEN) :] for name, t in self.buffers.items() if name.startswith(buffers.FROZEN)
+            id(t): name[len(buffers.FROZEN) :] for name, t in tensors.kept.items() if name.startswith(buffers.FROZEN)
         }
         self.optimizers = UserOptimizers(optimizers, self.layout, self.parameters, frozen)
         self.kind: Kind | None = None  # 'replicated', 'served' or 'local'; see Strategy.kind
@@ -58,8 +61,12 @@ class Replica:
         self.anchor = torch.empty_like(self._scratch)
         self.residual: Tensor | None = None
         self.mix = self.pull = 0.0
+        self.overwritten: set[Tensor] = set()  # the parameters that `written` changes
         self._gradients = 0  # how many were pushed to a parameter server
         self._unsent: Tensor | None = None  # (n,): after `show_base`, the changes that `hide_base` will restore
+
+    def written(self) -> None:
+        """Called after plesio has changed the model's parameters. The ranks of a group call it equally often."""
 
     def set_kind(self, kind: Kind) -> bool:
         """Prepare for rounds of this kind. Returns whether this changes what the learner pushes (gradients or deltas)."""
@@ -85,11 +92,11 @@ class Replica:
         """
         whole, self._gradients = self._gradients % WHOLE_CHECK == 1, self._gradients + 1
         for index, parameter in enumerate(self.parameters):
-            own, base = parameter.detach(), self.layout.view(self.base, index)
+            own, base = shards.local(parameter).detach(), self.layout.view(self.base, index)
             if index in self.layout.sparse and not whole:
                 used = gradient.rows[index].indices if index in gradient.rows else torch.zeros(0, dtype=torch.int64)
                 own, base = own[used], base[used]
-            if not torch.equal(own.cpu(), base):
+            if parameter not in self.overwritten and not torch.equal(own.cpu(), base):
                 raise UserError(
                     f"the script changes {self.layout.names[index]!r} outside of its optimizer, for example with clamp_, "
                     "max_norm or a moving average, but a parameter server gets only gradients; use another strategy"
@@ -173,7 +180,7 @@ class Replica:
             flat = self.layout.gather(self.parameters, torch.empty_like(self._scratch))
         optimizer = self.optimizers.export()
         kept = buffers.copy(self.buffers)
-        if buffers.marks(self.buffers) != self._marks:  # if equal, the synchronizer already has the frozen parameters
+        if self.layout.places or buffers.marks(self.buffers) != self._marks:  # else the synchronizer has them already
             kept |= {name: buffer.detach().clone() for name, buffer in buffers.frozen(self.buffers).items()}
         extra = {buffers.PREFIX + name: buffer for name, buffer in kept.items()} | config_files(self.models)
         return lambda: pack_state(self.layout, flat, optimizer, extra)
@@ -192,7 +199,7 @@ class Replica:
             self._rebase(in_flight, self.layout.ranges())
             return
         self.optimizers.load(tensors)
-        self.layout.scatter(flat, self.parameters)
+        self._write(flat)
         self.anchor.copy_(flat)
         self.residual = self._unsent = None
 
@@ -221,6 +228,7 @@ class Replica:
             buffers.write(values, self.base_buffers)
         if kind == "gradient":
             self.optimizers.apply(value.gradients(self.layout), step)
+            self.written()
             return
         for new, base in value.beside(self.base):
             base.add_(new) if kind == "delta" else base.copy_(new)
@@ -230,7 +238,8 @@ class Replica:
         self.layout.scatter(self.base, self.parameters, value.ranges)
         write_rows(value.rows, self.layout, self.base)
         for index, (indices, rows) in value.rows.items():
-            self.parameters[index].detach()[indices] = rows.to(self.parameters[index].device)
+            shards.local(self.parameters[index]).detach()[indices] = rows.to(self.parameters[index].device)
+        self.written()
 
     def unmerged_work(self, in_flight: Iterable[bytes]) -> Tensor:
         """Return the learner's own changes that the base lacks, as a delta, (n,)."""
@@ -247,7 +256,7 @@ class Replica:
     def discard_steps(self) -> None:
         """Undo the steps since the last push, but keep the encoding errors of earlier pushes."""
         if self.kind == "local":
-            self.layout.scatter(self.anchor if self.residual is None else self.anchor - self.residual, self.parameters)
+            self._write(self.anchor if self.residual is None else self.anchor - self.residual)
         self.optimizers.recorded = None
 
     @property
@@ -261,13 +270,13 @@ class Replica:
             local = self.layout.gather(self.parameters, self._scratch)
             self._unsent = local - self.anchor
             self.anchor.copy_(self.base)
-            self.layout.scatter(self.base, self.parameters)
+            self._write(self.base)
 
     def hide_base(self) -> None:
         """Undo `show_base`: add the unsent changes to the model again, because training goes on."""
         if self._unsent is not None:
             local = self.layout.gather(self.parameters, self._scratch)
-            self.layout.scatter(local.add_(self._unsent), self.parameters)
+            self._write(local.add_(self._unsent))
             self._unsent = None
 
     def drop_gradients(self) -> None:
@@ -282,7 +291,7 @@ class Replica:
     def finish(self) -> None:
         """At the end of the run, copy the newest version that has arrived (the base) into the model."""
         if self.kind == "local":
-            self.layout.scatter(self.base, self.parameters)
+            self._write(self.base)
         self.reset_buffers()
         self.optimizers.paused = False
 
@@ -291,7 +300,7 @@ class Replica:
         assert self.evaluate is not None
         local = self.layout.gather(self.parameters, self._scratch).clone() if self.kind == "local" else None
         if local is not None:
-            self.layout.scatter(self.base, self.parameters)
+            self._write(self.base)
         training = [module for model in self.models for module in model.modules() if module.training]
         for model in self.models:
             model.eval()
@@ -300,7 +309,7 @@ class Replica:
         for module in training:
             module.training = True
         if local is not None:
-            self.layout.scatter(local, self.parameters)
+            self._write(local)
         return loss
 
     def _rebase(
@@ -322,4 +331,8 @@ class Replica:
             shift.add_to(self.anchor, 1.0, (start, stop))
             local.add_(anchor if old is None else anchor.lerp_(old, mix))
         if not (self.pull and trains):
-            self.layout.scatter(self._scratch, self.parameters, ranges)
+            self._write(self._scratch, ranges)
+
+    def _write(self, flat: Tensor, ranges: tuple[Range, ...] | None = None) -> None:
+        self.layout.scatter(flat, self.parameters, ranges)
+        self.written()

@@ -28,6 +28,7 @@ from plesio.training.tensors.optimizers import (
     to_tensor,
 )
 from plesio.training.tensors.served import rule_of, unserved
+from plesio.training.tensors.shards import like, local, local_gradient
 from plesio.training.tensors.updates import Values, gradient_values
 
 SCALING = ("grad_scale", "found_inf")  # attributes that torch's GradScaler sets on an optimizer during its step
@@ -197,7 +198,7 @@ class UserOptimizers:
     def _record(self, optimizer: Optimizer) -> None:
         """Store the gradients and the settings of this optimizer's step."""
         own = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        gradients = [p.grad if id(p) in own else None for p in self.parameters]
+        gradients = [local_gradient(p) if id(p) in own else None for p in self.parameters]
         scale = getattr(optimizer, SCALING[0], None)
         values = gradient_values(self.layout, self.parameters, gradients, None if scale is None else float(scale))
         unused = tuple(i for i, gradient in enumerate(gradients) if gradient is None)
@@ -235,7 +236,7 @@ class UserOptimizers:
         Torch counts changes, but not those made through `parameter.data`. So the first steps also compare the values.
         """
         values = self.parameters if self._recorded_steps <= 2 * len(self.steppers) else ()
-        return sum(p._version for p in self.parameters) + sum(float(p.detach().double().norm()) for p in values)
+        return sum(p._version for p in self.parameters) + sum(float(local(p).detach().double().norm()) for p in values)
 
     def _refusal(self, optimizer: Optimizer, reason: str) -> str:
         return (
@@ -281,7 +282,7 @@ class UserOptimizers:
         for group, settings in zip(optimizer.param_groups, wanted, strict=True):
             for parameter in group["params"]:
                 gradient = gradients.get(id(parameter))
-                parameter.grad = None if gradient is None else gradient.to(parameter.device)
+                parameter.grad = None if gradient is None else like(parameter, gradient)
             own = settings_of(group)
             for key, value in settings.items():
                 if key in own and own[key] != value:

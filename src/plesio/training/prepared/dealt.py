@@ -203,9 +203,14 @@ class DealtLoader(PreparedLoader):
 
         def draw() -> Any:
             unit = units.pop() if units else self._script.engine.unit_in_advance(dataset, self._until)
-            return None if unit is None else ((unit, self._script.rejoins), self._samples_of(unit))
+            return None if unit is None else ((unit, self._script.rejoins), self._own_part(self._samples_of(unit)))
 
         return draw
+
+    def _own_part(self, samples: Any) -> Any:
+        """Return this rank's samples of a batch. If the parts would be unequal, each rank gets all, so the mean is exact."""
+        index, count = self._script.engine.data_part
+        return samples[index::count] if count > 1 and isinstance(samples, list) and not len(samples) % count else samples
 
     def _load(self, draw: Any) -> Iterator[Any]:
         """Yield the batches that `draw` returns, as the user's DataLoader would load them."""

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from plesio.training.prepared.batches import tokens_in
+from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.order import BatchOrder, is_endless, load
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import mix
@@ -120,7 +120,8 @@ class PreparedLoader:
     def _count(self, samples: int, batch: Any) -> None:
         self._got = self._got[0] + 1, self._got[1] + samples
         self._script.begin_batch()
-        self._script.count(tokens_in(batch) or samples)
+        parts = max(1, samples // size_of(batch)) if self._script.engine.data_part[1] > 1 else 1
+        self._script.count(parts * tokens_in(batch) or samples)
 
 
 class SplitLoader(PreparedLoader):

@@ -14,11 +14,11 @@ import msgspec
 from plesio.errors import WireError
 from plesio.records import Version
 from plesio.training import protocol
-from plesio.training.regions import calls
 from plesio.training.regions import messages as m
-from plesio.training.regions.calls import Buffer, CallLink
 from plesio.training.regions.topology import CHUNK_BYTES
 from plesio.training.synchronizer.snapshots import digest
+from plesio.wire import calls
+from plesio.wire.calls import Buffer, CallLink
 from plesio.wire.tls import Tls
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 60.0
@@ -97,7 +97,8 @@ class RegionClient:
         pause_s, told = FIRST_PAUSE_S, False
         while True:
             try:
-                link = self.links[site.name] = await calls.connect(*site.address(self.root_host), self.token, self.tls)
+                address = site.address(self.root_host)
+                link = self.links[site.name] = await calls.connect(*address, self.token, self.tls, m.CALLS)
             except WireError as error:
                 if pause_s > 2.0 and not told:
                     told, advice = True, "so this learner sends to the run's synchronizer; check its --listen and --tls"

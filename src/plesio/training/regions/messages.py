@@ -7,7 +7,8 @@ from typing import Annotated
 import msgspec
 
 from plesio.records import Version
-from plesio.wire.typed import MessageTables, WireMessage
+from plesio.wire.calls import CallProtocol
+from plesio.wire.typed import WireMessage
 
 ROLE = "regional"
 EVERYWHERE = ("0.0.0.0", "::")  # noqa: S104
@@ -107,15 +108,5 @@ class ShareWork(WireMessage, frozen=True):
 
 
 SiteRequest = RegisterSite | Echo | ReachSite | StorePush | SumChunk | FetchChunk | ShareWork
-
-
-class CallFrame(msgspec.Struct, frozen=True, array_like=True):
-    """A request, or the reply to the request with this number. Number 0 is a heartbeat."""
-
-    number: int
-    request: SiteRequest | None = None
-    error: str = ""
-
-
-_tables = MessageTables({"any": CallFrame}, {})
-encode, decode = _tables.encode, _tables.decode
+CALLS = CallProtocol(ROLE, SiteRequest)
+encode = CALLS.tables.encode

@@ -18,12 +18,13 @@ import torch
 
 from plesio.errors import WireError
 from plesio.processes.launcher import inherited_socket
-from plesio.training.regions import calls, sums
 from plesio.training.regions import messages as m
-from plesio.training.regions.calls import Buffer, CallLink
+from plesio.training.regions import sums
 from plesio.training.tensors.flat import Layout
+from plesio.wire import calls
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
+from plesio.wire.calls import Buffer, CallLink
 from plesio.wire.frames import Limits
 from plesio.wire.reconnect import ReconnectPauses
 from plesio.wire.tls import Tls, from_environment
@@ -64,7 +65,7 @@ class RegionalSynchronizer:
             await asyncio.sleep(pauses.next_s())
 
     async def _stay_registered(self, root: tuple[str, int], host: str, port: int) -> None:
-        link = self.root = await calls.connect(*root, self.token, self.tls, self._handle)
+        link = self.root = await calls.connect(*root, self.token, self.tls, m.CALLS, self._handle)
         try:
             if host in m.EVERYWHERE and not ip_address(link.channel.peer).is_loopback:
                 host = _address_towards(link.channel.peer)
@@ -80,7 +81,7 @@ class RegionalSynchronizer:
         if channel.role != m.ROLE or self.tensors is None or len(self.links) >= MAX_PEERS:
             raise WireError("this regional synchronizer is not ready, or the connection is not for it")
         channel.accept_frames(Limits(calls.BODY_BYTES, 16 * self.tensors[0].layout.numel + calls.BODY_BYTES))
-        self.links[channel] = CallLink(channel, self._handle)
+        self.links[channel] = CallLink(channel, m.CALLS, self._handle)
 
     def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
         if (link := self.links.pop(channel, None)) in self.learners:
@@ -152,7 +153,7 @@ class RegionalSynchronizer:
                 raise WireError(f"this regional synchronizer is connected to {MAX_PEERS} others already")
             assert self.root is not None
             address = site.address(self.root.channel.peer)
-            self._peers[site] = asyncio.create_task(calls.connect(*address, self.token, self.tls))
+            self._peers[site] = asyncio.create_task(calls.connect(*address, self.token, self.tls, m.CALLS))
         return await asyncio.shield(self._peers[site])
 
 

@@ -17,12 +17,13 @@ from plesio.records import Version
 from plesio.training.core import stimuli as s
 from plesio.training.core.link_settings import BITS
 from plesio.training.core.versions import Versions
-from plesio.training.regions import calls, sums, topology
 from plesio.training.regions import messages as m
-from plesio.training.regions.calls import Buffer, CallLink
+from plesio.training.regions import sums, topology
 from plesio.training.regions.topology import CHUNK_BYTES, ROOT, SiteLink
 from plesio.training.tensors.flat import Layout, Range
+from plesio.wire import calls
 from plesio.wire import channel as wire
+from plesio.wire.calls import Buffer, CallLink
 from plesio.wire.frames import Limits
 
 MAX_SITES, FAILURES = 128, 3
@@ -60,7 +61,7 @@ class Regions:
         if len(self.links) >= MAX_SITES:
             raise WireError(f"the run has {MAX_SITES} regional synchronizers, and accepts no more")
         channel.accept_frames(Limits(calls.BODY_BYTES, ECHO_BYTES))
-        self.links[channel] = CallLink(channel, self._handle, payloads=0)
+        self.links[channel] = CallLink(channel, m.CALLS, self._handle, payloads=0)
 
     def closed(self, channel: wire.Channel) -> None:
         link = self.links.pop(channel, None)

@@ -83,15 +83,16 @@ class OuterState:
     def dump(self) -> bytes:
         return b"".join(self.snapshot_parts())
 
-    def snapshot_parts(self) -> Parts:
-        """Return the newest version as a state file, with the outer optimizer's state, but without frozen parameters."""
+    def snapshot_parts(self, frozen: bool = False) -> Parts:
+        """Return the newest version as a state file, with the outer optimizer's state. `frozen`: with frozen parameters."""
         assert self.layout is not None and self.outer_optimizer is not None
+        kept = self.buffers if frozen else buffers.copy(self.buffers)
         extra = {
             **({} if self.shadow is self.theta else {"shadow": self.shadow}),
             "momentum": self.outer_optimizer.momentum,
             **self.outer_optimizer.history,
             "largest_delta": torch.tensor(self._largest_delta),
-            **{buffers.PREFIX + name: buffer for name, buffer in buffers.copy(self.buffers).items()},
+            **{buffers.PREFIX + name: buffer for name, buffer in kept.items()},
             **self.files,
         }
         return state_parts(self.layout, self.theta, self._optimizer_state() | extra)

@@ -78,6 +78,7 @@ class Synchronizer:
         self.run_dir = run_dir
         self.token = token
         self.tls = tls
+        self.role_tokens: dict[str, str] = {}
         self.learners = LearnerGenerations()
         self.versions = Versions(incarnation, self.learners.generation)
         self.work, self.sends = SpanRecorder(), SpanRecorder()
@@ -101,12 +102,16 @@ class Synchronizer:
         """The merged model and the outer optimizer's state. `self.receiver` keeps them, to check pushes."""
         return self.receiver.outer
 
+    @property
+    def parameter_bytes(self) -> int:
+        return self.outer.parameter_bytes
+
     async def run(self, listener: socket.socket, coordinator: tuple[str, int], secret: str, follow_token: str) -> None:
         """Serve learners and followers on `listener`, and obey the coordinator at this address, until `stopping` is set."""
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_frame,
             on_close=self._on_close, on_refused=lambda peer, reason: self._tell(s.refused(str(peer), reason)), tls=self.tls,
-            role_tokens={FOLLOWER: follow_token}, epoch=self.epoch,
+            role_tokens={FOLLOWER: follow_token, **self.role_tokens}, epoch=self.epoch,
         )  # fmt: skip
         self.address = m.SynchronizerListening(*listener.getsockname()[:2])
         connection = keep_connected(
@@ -157,7 +162,7 @@ class Synchronizer:
         self.subscribers.tell_sites(self.regions.of_region, *learners)
 
     def _on_subscribe(self, channel: wire.Channel, message: m.SubscribeVersions) -> None:
-        self.subscribers.add(channel, message, self.outer.parameter_bytes)
+        self.subscribers.add(channel, message, self.parameter_bytes)
         self._tell_sites(message.name)
         if message.name in self.versions.waiting:
             self.orders.put_nowait(SendState())  # queued, so that a merge under way is finished first
@@ -213,7 +218,7 @@ class Synchronizer:
         elif isinstance(order, e.CloseRound):
             await self._close_round(order)
         elif isinstance(order, e.TakeSnapshot):
-            await self.writer.take(self.outer, self._in_thread)
+            await self.writer.take(self.outer.snapshot_parts, self._in_thread)
         elif isinstance(order, SendState):
             await self._send_state()
         elif isinstance(order, TakeUpload):
@@ -240,32 +245,42 @@ class Synchronizer:
                 self.publisher.commit(order.version, order.snapshot, order.digests.get(order.snapshot, ""))
             return
         self.subscribers.start_lineage()
-        self.receiver.outer = OuterState(order.spec.downlink, frozen)
+        await self._begin_lineage(order.spec.downlink, frozen)
         version = Version(order.lineage, order.version.number if order.version is not None else 0)
         name = order.snapshot or snapshot_name(version)
         if not order.snapshot and not (self.run_dir / name).exists():
             return  # the run has no version yet
         if name.endswith(f"-{version.number}.safetensors"):  # after WentBack, newer snapshots are committed ones
             snapshots.clean(self.run_dir, name)
-        used, data = await self._in_thread(snapshots.read_or_earlier, self.run_dir, name, order.digests)
+        used, code = await self._load_snapshot(name, order.digests)
         if used != name:
             self.versions.unusable = [s.SnapshotUnusable(name, used)]
             self._tell(*self.versions.unusable)
-        await self._in_thread(self.outer.load, data)
-        code = "" if version.number else await self._in_thread(digest, data)
-        self._loaded(version, code)
+        self._loaded(version, "" if version.number else code)
         if not order.snapshot:  # a former synchronizer has written and sent version 0, but could not report it
             self._tell(self.versions.written(version, name, code, 0.0))
         else:
             self.publisher.commit(version, used, order.digests.get(used, ""))
         await self._send_state()
 
+    async def _begin_lineage(self, downlink: str, frozen: bytes) -> None:
+        self.receiver.outer = OuterState(downlink, frozen)
+
+    async def _load_snapshot(self, name: str, digests: dict[str, str]) -> tuple[str, str]:
+        """Load this snapshot, or an earlier one if it is damaged. Return its name and digest."""
+        used, data = await self._in_thread(snapshots.read_or_earlier, self.run_dir, name, digests)
+        await self._in_thread(self.outer.load, data)
+        return used, digests.get(used) or await self._in_thread(digest, data)
+
     def _loaded(self, version: Version, code: str) -> None:
         for name in self.versions.loaded(version, code) & self.subscribers.connected.keys():
             self.subscribers.connected[name].channel.abort()
 
     async def _send_state(self) -> None:
-        await self.subscribers.send_state(lambda: self._in_thread(self._packed_state), self.outer.parameter_bytes)
+        await self.subscribers.send_state(self._offered_state, self.parameter_bytes)
+
+    async def _offered_state(self) -> Any:
+        return await self._in_thread(self._packed_state)
 
     def _packed_state(self) -> bytes:
         """Return the newest version as a compressed state file, for a learner that joins.
@@ -287,7 +302,7 @@ class Synchronizer:
             regional = await rounds.regional_sums(order, held, self.regions, self.outer)
         except (WireError, CodecError) as error:
             self._tell(s.refused("the sum of a region", f"{error}; the pushes of this round are lost"))
-            await self.writer.take(self.outer, self._in_thread)
+            await self.writer.take(self.outer.snapshot_parts, self._in_thread)
             await self.writer.wait()
             self._tell(self.versions.give_up())
             return
@@ -295,7 +310,7 @@ class Synchronizer:
         self.work.add(Kind.MERGE, began_s, time.monotonic() - began_s, order.version.number)
         self._tell(merged)
         stored = await rounds.publish(made, payload, self.subscribers, self.regions, self._in_thread)
-        self.subscribers.offer(made, payload, self.outer.parameter_bytes, stored)
+        self.subscribers.offer(made, payload, self.parameter_bytes, stored)
         self.followers.offer(made, payload)
         await self._send_state()
 
@@ -345,7 +360,7 @@ class Synchronizer:
         self._tell(m.Metrics("synchronizer", 0, up_bytes=sent, down_bytes=received, timings=timings))
 
 
-def main() -> None:
+def main(kind: type[Synchronizer] = Synchronizer) -> None:
     """Run the synchronizer. It reads PLESIO_* environment variables, and inherits the listening socket from its parent."""
     torch.set_num_threads(1)
     host, _, port = os.environ["PLESIO_COORDINATOR"].rpartition(":")
@@ -355,7 +370,7 @@ def main() -> None:
 
     async def serve() -> None:
         token, incarnation = os.environ.pop("PLESIO_TOKEN"), os.environ["PLESIO_INCARNATION"]
-        synchronizer = Synchronizer(run_dir, token, incarnation, keep, from_environment(serves=True))
+        synchronizer = kind(run_dir, token, incarnation, keep, from_environment(serves=True))
         synchronizer.writer.folder = folder_at(run_dir, keep)
         synchronizer.epoch = synchronizer.writer.folder.wait_for_lease()  # a standby's synchronizer waits here
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)

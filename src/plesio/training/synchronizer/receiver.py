@@ -54,6 +54,7 @@ class Receiver:
         self.on_upload = on_upload
         self.outer = OuterState("none")  # contains no model until the first one is loaded
         self.on_reached: Callable[[str, tuple[str, ...]], None] = lambda learner, names: None
+        self.on_push: Callable[[wire.Channel, m.Push, memoryview], None] = lambda channel, *push: self.hold(*push)
         self.sites: Container[str] = ()
         self._buffers = BufferPool()
         self._assemblers: dict[str, tuple[int, Assembler]] = {}  # by learner: (generation, assembler)
@@ -82,7 +83,7 @@ class Receiver:
             self.on_reached(self.learners.subscriber(channel)[0], message.names)
         elif isinstance(message, m.Push) and payload is not None:
             self.learners.check(channel, message.contribution.contributor, message.contribution.generation)
-            self.hold(message, payload)
+            self.on_push(channel, message, payload)
         elif isinstance(message, m.StateUpload) and payload is not None:
             self.learners.check(channel, message.name, message.generation)
             expected, news = self.versions.expects_upload(message.name, message.generation, message.version)

@@ -10,7 +10,7 @@ from plesio.errors import CodecError
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import HeldPush, VersionMade, Versions
-from plesio.training.regions import calls, sums
+from plesio.training.regions import sums
 from plesio.training.regions.messages import StoredVersion
 from plesio.training.regions.root import Regions, Stored
 from plesio.training.synchronizer.outer_state import OuterState, largest_in
@@ -20,6 +20,7 @@ from plesio.training.synchronizer.subscribers import Subscribers
 from plesio.training.tensors.flat import Range
 from plesio.training.tensors.optimizers import merge_steps
 from plesio.training.tensors.updates import Update
+from plesio.wire import calls
 
 InThread = Callable[..., Awaitable[Any]]  # calls a function on the synchronizer's tensor thread
 
@@ -55,13 +56,18 @@ async def merge(
     try:
         kind, payload = await in_thread(outer.merge, order, updates, rules, strategy, regional)
     except CodecError as error:
-        names = ", ".join(dict.fromkeys(name for name, *_ in order.pushes))
-        advice = "the snapshots are intact; lower the learning rate, then continue with `plesio resume`"
-        raise CodecError(f"the pushes of {names} were refused: {error}; {advice}") from error
+        raise refusal(order, error) from error
     buffers = outer.merge_buffers(order.factors, [push.data.buffers for push in held])
     step = merge_steps(rules, order.factors) if strategy.kind == "replicated" else b""
     made, merged = versions.finish_round(order, kind, payload, buffers, time.monotonic() - began_s, step)
     return made, payload, merged
+
+
+def refusal(order: e.CloseRound, error: Exception) -> CodecError:
+    """Return the error that ends the run, because a round could not be merged."""
+    names = ", ".join(dict.fromkeys(name for name, *_ in order.pushes))
+    advice = "the snapshots are intact; lower the learning rate, then continue with `plesio resume`"
+    return CodecError(f"the pushes of {names} were refused: {error}; {advice}")
 
 
 async def publish(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -23,6 +23,7 @@ from plesio.training.tracing import Kind, SpanRecorder
 
 LAST = "last-"  # prefix for the files of the last version, if the run's result is an earlier one
 PENDING = 2  # how many snapshots may wait for the disk
+FileParts = Callable[[], Iterable[bytes | memoryview]]
 
 
 class SnapshotWriter:
@@ -49,18 +50,22 @@ class SnapshotWriter:
         while len(self._pending) > pending:
             await asyncio.shield(next(iter(self._pending.values())))
 
-    async def take(self, outer: OuterState, in_thread: InThread) -> None:
-        """Begin a snapshot of the newest version. The coordinator gets the report when the snapshot is durable."""
+    async def take(self, parts: FileParts, in_thread: InThread) -> None:
+        """Begin a snapshot of the newest version, unless there is one. `parts`: returns the file, on the tensor thread."""
         due = self.versions.snapshot_due()
         if isinstance(due, s.SnapshotWritten):
             self.tell(due)
         elif due is not None and due not in self._pending:
-            await self.wait(PENDING - 1)
-            began_s = time.monotonic()
-            await in_thread(lambda: snapshots.stage(self.folder.path, snapshot_name(due), outer.snapshot_parts()))
-            self.spans.add(Kind.SNAPSHOT, began_s, staged_s := time.monotonic() - began_s, due.number)
-            self._pending[due] = asyncio.create_task(self._finish(due, staged_s))
-            self._pending[due].add_done_callback(self._note_error)
+            await self.begin(due, parts, in_thread)
+
+    async def begin(self, version: Version, parts: FileParts, in_thread: InThread) -> None:
+        """Begin a snapshot. The coordinator gets the report when the snapshot is durable."""
+        await self.wait(PENDING - 1)
+        began_s = time.monotonic()
+        await in_thread(lambda: snapshots.stage(self.folder.path, snapshot_name(version), parts()))
+        self.spans.add(Kind.SNAPSHOT, began_s, staged_s := time.monotonic() - began_s, version.number)
+        self._pending[version] = asyncio.create_task(self._finish(version, staged_s))
+        self._pending[version].add_done_callback(self._note_error)
 
     async def _finish(self, version: Version, staged_s: float) -> None:
         try:

@@ -148,7 +148,28 @@ def read_or_earlier(folder: Path, name: str, digests: dict[str, str]) -> tuple[s
     for one in fallbacks(name, digests):
         if (data := read(folder, one, digests.get(one, ""))) is not None:
             return one, data
-    raise StoreError(f"{folder / name} is damaged or missing, and so are the snapshots before it; {RESTORE}")
+    raise _all_damaged(folder / name)
+
+
+def digest_of(folder: Path, name: str, code: str) -> str:
+    """Return a snapshot's digest without holding the file in memory; '' in the cases in which `read` returns None."""
+    if number_of(name) is None or not (folder / name).exists():
+        return ""
+    with (folder / name).open("rb") as file:
+        found = file_digest(file, sha256).hexdigest()[:DIGEST_LENGTH]
+    return found if code in ("", found) else ""
+
+
+def find_intact(folder: Path, name: str, digests: dict[str, str]) -> tuple[str, str]:
+    """Return (name, digest) of the snapshot that `read_or_earlier` would read."""
+    for one in fallbacks(name, digests):
+        if code := digest_of(folder, one, digests.get(one, "")):
+            return one, code
+    raise _all_damaged(folder / name)
+
+
+def _all_damaged(path: Path) -> StoreError:
+    return StoreError(f"{path} is damaged or missing, and so are the snapshots before it; {RESTORE}")
 
 
 def fallbacks(name: str, digests: dict[str, str]) -> list[str]:

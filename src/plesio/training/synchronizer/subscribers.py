@@ -22,6 +22,16 @@ from plesio.wire.resumable import OutgoingMessage, PartialMessage
 LARGE_BYTES = 32 << 20
 
 
+class InPieces(msgspec.Struct, frozen=True):
+    """Replaces the payload of a version that fragment synchronizers have; see VersionInPieces."""
+
+    key: tuple[str, int, int]
+    size_bytes: int
+
+    def __len__(self) -> int:
+        return self.size_bytes
+
+
 class Subscriber:
     """The connection to one learner, and the versions that wait to be sent on it. Used only on the event loop.
 
@@ -44,7 +54,7 @@ class Subscriber:
         self.region = ""
         self.reached: tuple[str, ...] = ()  # see SitesReached
 
-    def offer(self, made: m.VersionMade, payload: bytes | StoredVersion) -> None:
+    def offer(self, made: m.VersionMade, payload: bytes | StoredVersion | InPieces) -> None:
         """Queue a version. If its kind is 'params', it replaces queued 'params' versions whose transfer has not begun."""
         while made.kind == "params" and self.queue and self._replaceable(self.queue[-1][0]):
             made = made.replacing(self.queue.pop()[0])
@@ -81,10 +91,12 @@ class Subscriber:
                     await self._send(*self.sent[-1])
                     self.sends_now = False
 
-    async def _send(self, made: m.VersionMade, payload: bytes | StoredVersion) -> None:
+    async def _send(self, made: m.VersionMade, payload: bytes | StoredVersion | InPieces) -> None:
         began_s = time.monotonic()
         if isinstance(payload, StoredVersion):
             outgoing = OutgoingMessage(f"{self.id(made)}.stored", m.encode(m.VersionInRegion(made, payload)), b"")
+        elif isinstance(payload, InPieces):
+            outgoing = OutgoingMessage(self.id(made), m.encode(m.VersionInPieces(made, payload.key)), b"")
         else:
             outgoing = OutgoingMessage(self.id(made), m.encode(made), payload)
         for part, piece in outgoing.parts(self.have):
@@ -158,7 +170,7 @@ class Subscribers:
                     subscriber.channel.send(m.encode(m.RegionSites(sites)))
 
     def offer(
-        self, made: m.VersionMade, payload: bytes, parameter_bytes: int,
+        self, made: m.VersionMade, payload: bytes | InPieces, parameter_bytes: int,
         stored: Mapping[str, StoredVersion] = MappingProxyType({}),
     ) -> None:  # fmt: skip
         """Send a new version to every learner that does not wait for a state file. `stored`: see VersionInRegion."""
@@ -168,7 +180,7 @@ class Subscribers:
             else:
                 subscriber.queue.clear()
 
-    async def send_state(self, dump: Callable[[], Awaitable[bytes]], parameter_bytes: int) -> None:
+    async def send_state(self, dump: Callable[[], Awaitable[bytes | InPieces]], parameter_bytes: int) -> None:
         """Send the newest version as a state file to the learners that wait for it. `dump`: returns the file's bytes.
 
         A learner whose script has created the same state gets only the header.

@@ -17,6 +17,7 @@ from torch import Tensor
 from plesio.codecs import Codec, for_flat_parameters
 from plesio.errors import CodecError, UserError
 from plesio.records import WHOLE, Fragment
+from plesio.training.tensors.shards import Place, local
 from plesio.training.tensors.tensor_files import Parts, TensorFile, to_parts
 
 Range = tuple[int, int]  # the values from start to stop - 1 of a flat vector
@@ -35,7 +36,9 @@ class Layout:
         aliases: Mapping[str, str] = MappingProxyType({}),
         untrained: Sequence[str] = (),
         sparse: Sequence[str] = (),
+        places: Mapping[str, Place] = MappingProxyType({}),
     ) -> None:
+        self.places = dict(places)  # in one rank's fragment: where each parameter and buffer lies in the whole model
         self.untrained = list(untrained)  # see ModelTensors
         self.buffers = buffers  # the model's buffers, as `buffers.describe` returns them
         self.aliases = dict(aliases)  # further names of the same tensors; see ModelTensors
@@ -52,7 +55,7 @@ class Layout:
     @classmethod
     def of(
         cls, parameters: Mapping[str, Tensor], buffers: str = "", aliases: Mapping[str, str] = MappingProxyType({}),
-        untrained: Sequence[str] = (), sparse: Sequence[str] = (),
+        untrained: Sequence[str] = (), sparse: Sequence[str] = (), places: Mapping[str, Place] = MappingProxyType({}),
     ) -> Layout:  # fmt: skip
         """Return the layout of these parameters. `buffers`: see `buffers.describe`. The others: see ModelTensors.
 
@@ -64,8 +67,8 @@ class Layout:
         if len(dtypes) != 1:
             found = ", ".join(sorted(str(d) for d in dtypes))
             raise UserError(f"the model's parameters have several dtypes ({found}); convert them, e.g. model.float()")
-        shapes = [tuple(p.shape) for p in parameters.values()]
-        return cls(list(parameters), shapes, dtypes.pop(), buffers, aliases, untrained, sparse)
+        shapes = [tuple(local(p).shape) for p in parameters.values()]
+        return cls(list(parameters), shapes, dtypes.pop(), buffers, aliases, untrained, sparse, places)
 
     def signature(self) -> str:
         """Return a digest of the layout. Models with equal names, shapes and dtypes have equal digests."""
@@ -75,7 +78,7 @@ class Layout:
         """Return the layout as text, to be stored in a state file."""
         dtype = str(self.dtype).removeprefix("torch.")
         found = {"names": self.names, "shapes": self.shapes, "dtype": dtype, "buffers": self.buffers}
-        rare = {"untrained": self.untrained, "sparse": [self.names[index] for index in self.sparse]}
+        rare = {"untrained": self.untrained, "sparse": [self.names[index] for index in self.sparse], "places": self.places}
         return json.dumps({**found, "aliases": self.aliases} | {key: names for key, names in rare.items() if names})
 
     @classmethod
@@ -90,6 +93,7 @@ class Layout:
             raw["aliases"],
             raw.get("untrained", ()),
             raw.get("sparse", ()),
+            {name: Place(*map(tuple, place)) for name, place in raw.get("places", {}).items()},
         )
 
     def bound(self, codec: Codec) -> Codec:
@@ -167,6 +171,7 @@ class Layout:
                 torch._foreach_copy_(self._within(tensors, ranges), views)
 
     def _within(self, tensors: Sequence[Tensor], ranges: Sequence[Range] | None) -> list[Tensor]:
+        tensors = list(map(local, tensors)) if self.places else tensors
         if ranges is None:
             return list(tensors)
         return [tensors[i] if rows is None else tensors[i][rows] for span in ranges for i, rows in self.parts(span)]

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from plesio.errors import CannotSend, CodecError, UserError
+from plesio.training.tensors.shards import like, local
 from plesio.values import decode, encode
 
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")  # settings that do not change a step's result
@@ -87,7 +88,7 @@ def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequen
             for key, value in entries.items() if place is not None else ():
                 name = f"optim.{number}.{place}.{key}"
                 if isinstance(value, Tensor):
-                    found[name] = value.detach().clone()
+                    found[name] = local(value).detach().clone()
                     continue
                 try:
                     found[name + "#"] = to_tensor(value)
@@ -137,7 +138,7 @@ def load_state(
             state[parameter][key[:-1]] = _moved(from_tensor(value), parameter.device)
         else:  # torch's optimizers keep this counter on the CPU, except those that need it on the device
             on_host = key == "step" and id(parameter) not in on_device
-            state[parameter][key] = value.clone() if on_host else value.clone().to(parameter.device)
+            state[parameter][key] = value.clone() if on_host else like(parameter, value.clone())
 
 
 def to_tensor(value: Any) -> Tensor:

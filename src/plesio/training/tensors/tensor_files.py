@@ -54,6 +54,10 @@ class TensorFile:
         if start + sum(sizes.values()) != len(view) or any(len(self._data[name]) != size for name, size in sizes.items()):
             raise ValueError("its tensors do not have the sizes that its header names")
 
+    def view(self, name: str) -> memoryview:
+        """Return a tensor's bytes, without a copy."""
+        return self._data[name]
+
     def read(self, name: str, out: Tensor | None = None) -> Tensor:
         """Copy a tensor into new memory, or into `out`, which must be contiguous."""
         out = torch.empty(self.shapes[name], dtype=self._dtypes[name]) if out is None else out

@@ -21,6 +21,7 @@ from plesio import codecs
 from plesio.codecs.packets import Packet, header_bytes
 from plesio.errors import CodecError, UserError
 from plesio.training.tensors.flat import Layout, Range
+from plesio.training.tensors.shards import local
 
 MARK = b"\xff" * 4  # no packet begins with these bytes, because its first bytes are a small number
 _HEAD = struct.Struct("<4sI")
@@ -151,7 +152,7 @@ def gradient_values(
             )  # fmt: skip
         if gradient is not None and index in layout.sparse:
             rows[index] = Rows.of(gradient)
-        dense.append(parameter.new_zeros(()).expand(parameter.shape) if gradient is None else gradient)
+        dense.append(local(parameter).new_zeros(()).expand(layout.shapes[index]) if gradient is None else gradient)
     found = Values(torch.empty(layout.numel, dtype=layout.dtype), layout.ranges(dense=True), rows)
     layout.gather(dense, found.flat, found.ranges)
     for part in (*(x for (x,) in found.beside()), *(x.values for x in rows.values())) if scale is not None else ():

@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
+
+import msgspec
 
 from plesio.errors import PlesioError, WireError
-from plesio.training.regions import messages as m
 from plesio.wire import channel as wire
 from plesio.wire.tls import Tls
+from plesio.wire.typed import MessageTables
 
 SILENT_S = 10  # a peer is lost if it sends nothing for this long, not even a heartbeat
 STALLED_S = 60  # or if it answers none of the waiting requests for this long
@@ -22,8 +24,25 @@ BODY_BYTES = 1 << 20
 
 Buffer = bytes | memoryview
 Handler = Callable[["CallLink", Any, Buffer], Awaitable[Buffer]]
+OnNote = Callable[[Any, Buffer], None]
 T = TypeVar("T")
 R = TypeVar("R")
+
+
+class CallFrame(msgspec.Struct, Generic[T], frozen=True, array_like=True):
+    """A request, or the reply to the request with this number. Number 0 gets no reply: it is a heartbeat or a note."""
+
+    number: int
+    request: T | None = None
+    error: str = ""
+
+
+class CallProtocol:
+    """`role`: that of a process which connects. `requests`: their types. `patient`: whether a reply may take any time."""
+
+    def __init__(self, role: str, requests: Any, patient: bool = False) -> None:
+        self.role, self.patient = role, patient
+        self.tables = MessageTables({"any": CallFrame[requests]}, {})
 
 
 async def refuse(link: CallLink, request: Any, payload: Buffer) -> Buffer:
@@ -33,10 +52,15 @@ async def refuse(link: CallLink, request: Any, payload: Buffer) -> Buffer:
 class CallLink:
     """Takes over a channel. `handle`: answers the peer's requests; a PlesioError from it becomes the caller's WireError.
 
-    `payloads`: how many unanswered requests of the peer may have a payload.
+    `payloads`: how many unanswered requests of the peer may have a payload. `on_note`: gets the peer's notes; see `notify`.
     """
 
-    def __init__(self, channel: wire.Channel, handle: Handler = refuse, payloads: int = 8) -> None:
+    def __init__(
+        self, channel: wire.Channel, protocol: CallProtocol, handle: Handler = refuse, payloads: int = 8,
+        on_note: OnNote | None = None,
+    ) -> None:  # fmt: skip
+        self.protocol = protocol
+        self.on_note = on_note
         self.payloads = payloads
         self.channel = channel
         self.handle = handle
@@ -48,12 +72,12 @@ class CallLink:
         self._spawn(self._watch())
         self._spawn(self._until_closed())
 
-    async def call(self, request: m.SiteRequest, payload: Buffer = b"") -> Buffer:
+    async def call(self, request: Any, payload: Buffer = b"") -> Buffer:
         """Return the payload of the reply. Raises WireError if the peer refuses the request, or is lost."""
         number = next(self._numbers)
         self._stalled_s = (self._stalled_s if self._waiting else 0.0) - 2 * len(payload) / SLOWEST_BYTES_PER_S
         self._waiting[number] = asyncio.get_running_loop().create_future()
-        self._spawn(self._send(m.CallFrame(number, request), payload))  # a cancelled caller must not cut a frame
+        self._spawn(self._send(CallFrame(number, request), payload))  # a cancelled caller must not cut a frame
         try:
             result = "its connection is closed" if self.closed.is_set() else await self._waiting[number]
         finally:
@@ -62,9 +86,15 @@ class CallLink:
             raise WireError(result)
         return result
 
+    def notify(self, note: Any, payload: Buffer) -> None:
+        """Send a request that gets no reply. Notes arrive in order."""
+        self._spawn(self._send(CallFrame(0, note), payload))
+
     def on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
-        frame = m.decode("any", body)
-        if frame.request is not None:
+        frame = self.protocol.tables.decode("any", body)
+        if frame.request is not None and not frame.number and self.on_note is not None:
+            self.on_note(frame.request, payload or b"")
+        elif frame.request is not None:
             self.payloads -= bool(payload)
             if len(self._tasks) > MAX_CALLS or self.payloads < 0:
                 raise WireError("a peer has too many unanswered requests")
@@ -77,17 +107,17 @@ class CallLink:
         self._tasks.add(task := asyncio.create_task(work))
         task.add_done_callback(self._tasks.discard)
 
-    async def _send(self, frame: m.CallFrame, payload: Buffer = b"") -> None:
+    async def _send(self, frame: CallFrame[Any], payload: Buffer = b"") -> None:
         with contextlib.suppress(WireError, OSError):  # `_until_closed` tells the callers
-            await self.channel.send_bulk(m.encode(frame), payload)
+            await self.channel.send_bulk(self.protocol.tables.encode(frame), payload)
 
-    async def _answer(self, frame: m.CallFrame, payload: Buffer) -> None:
+    async def _answer(self, frame: CallFrame[Any], payload: Buffer) -> None:
         try:
             result = await self.handle(self, frame.request, payload)
         except Exception as error:  # the caller must hear of any error, or it would wait
-            await self._send(m.CallFrame(frame.number, error=str(error) if isinstance(error, PlesioError) else repr(error)))
+            await self._send(CallFrame(frame.number, error=str(error) if isinstance(error, PlesioError) else repr(error)))
         else:
-            await self._send(m.CallFrame(frame.number), result)
+            await self._send(CallFrame(frame.number), result)
         self.payloads += bool(payload)
 
     async def _watch(self) -> None:
@@ -95,11 +125,11 @@ class CallLink:
         channel, silent_s = self.channel, 0
         with contextlib.suppress(WireError):
             while silent_s < SILENT_S and self._stalled_s < STALLED_S:
-                channel.send(m.encode(m.CallFrame(0)))
+                channel.send(self.protocol.tables.encode(CallFrame(0)))
                 received = channel.bytes_received
                 await asyncio.sleep(1.0)
                 silent_s = 0 if channel.bytes_received > received else silent_s + 1
-                self._stalled_s += bool(self._waiting)
+                self._stalled_s += bool(self._waiting) and not self.protocol.patient
         channel.abort()
 
     async def _until_closed(self) -> None:
@@ -112,14 +142,18 @@ class CallLink:
                     reply.set_result("its connection was lost, or it stopped answering")
 
 
-async def connect(host: str, port: int, token: str, tls: Tls | None, handle: Handler = refuse) -> CallLink:
-    """Connect to a synchronizer. Raises WireError."""
+async def connect(
+    host: str, port: int, token: str, tls: Tls | None, protocol: CallProtocol, handle: Handler = refuse, role: str = "",
+    on_note: OnNote | None = None,
+) -> CallLink:  # fmt: skip
+    """Connect to a server. `role`: replaces that of the protocol. Raises WireError."""
     early: list[tuple[Any, ...]] = []
+    role = role or protocol.role
     try:
-        channel = await wire.connect(host, port, token, m.ROLE, "bulk", lambda *x: early.append(x), lambda *_: None, tls)
+        channel = await wire.connect(host, port, token, role, "bulk", lambda *x: early.append(x), lambda *_: None, tls)
     except (OSError, PlesioError) as error:
         raise WireError(f"{host}:{port} cannot be reached: {error}") from error
-    link = CallLink(channel, handle)
+    link = CallLink(channel, protocol, handle, on_note=on_note)
     channel.on_message = link.on_frame
     for frame in early:
         link.on_frame(*frame)

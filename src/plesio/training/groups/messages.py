@@ -1,0 +1,188 @@
+"""The requests between ranks, fragment synchronizers and the run's synchronizer. A reply's result is its payload."""
+
+from __future__ import annotations
+
+import struct
+from ipaddress import ip_address
+from typing import Annotated
+
+import msgspec
+
+from plesio.errors import CodecError
+from plesio.training.core.effects import CloseRound
+from plesio.training.strategies.base import Kind, Strategy
+from plesio.wire.calls import Buffer, CallProtocol
+from plesio.wire.frames import Limits
+from plesio.wire.typed import WireMessage
+
+RANK, OWNER = "rank", "fragment"  # roles; a fragment synchronizer needs its own token, because it holds the model
+RANKS_VARIABLE, RANK_VARIABLE, HOST_VARIABLE = "PLESIO_RANKS", "PLESIO_RANK", "PLESIO_HOST"
+TOKEN_VARIABLE, TOKEN_FILE = "PLESIO_FRAGMENT_TOKEN", "synchronizer-token"
+AGREED_FILE = "fragments.json"  # in the run's folder: how the model is divided, until the run is resumed
+RESTART = 75  # the exit code of a rank that has lost another rank of its group
+MAX_RANKS = 64
+NO_PAYLOADS = Limits(payload_bytes=0)
+Rank = Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)]
+Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
+Key = tuple[str | int, ...]
+
+
+class Meet(WireMessage, frozen=True):
+    """Rank to the run's synchronizer: tell me where the other ranks of this learner are. The reply is a Meeting."""
+
+    learner: Annotated[str, msgspec.Meta(max_length=80)]
+    rank: Rank
+    port: Port
+    torch_port: Port
+
+
+class Meeting(msgspec.Struct, frozen=True):
+    """The address of each rank, and the secret of this group. If `missing` says what the group waits for, ask again."""
+
+    missing: str = ""
+    addresses: tuple[tuple[str, int], ...] = ()
+    torch_port: int = 0
+    secret: str = ""
+
+
+class Agree(WireMessage, frozen=True):
+    """Rank to the run's synchronizer: return the texts under this key. If there are none, keep these."""
+
+    key: Annotated[str, msgspec.Meta(pattern=r"\A(layouts|stages)\Z")]
+    texts: tuple[str, ...]
+
+
+class FindOwner(WireMessage, frozen=True):
+    """Rank to the run's synchronizer: return the address of this fragment's synchronizer."""
+
+    fragment: Rank
+
+
+class RegisterOwner(WireMessage, frozen=True):
+    """Fragment synchronizer to the run's synchronizer: I can hold this fragment."""
+
+    fragment: Rank
+    port: Port
+
+
+class StorePiece(WireMessage, frozen=True):
+    """Rank to its fragment's synchronizer: keep the payload, a piece of a push or a state file, until it is checked."""
+
+
+class FetchPiece(WireMessage, frozen=True):
+    """Rank to its fragment's synchronizer: return the piece of a version; see `piece_key`."""
+
+    key: tuple[str, int, int]
+
+
+class LoadFragment(WireMessage, frozen=True):
+    """To a fragment synchronizer: forget everything. Load the payload, a state file, if there is one."""
+
+    downlink: str
+
+
+class CheckPiece(WireMessage, frozen=True):
+    """To a fragment synchronizer: check the piece of a push, and hold it. The reply says why it is too large, if it is.
+
+    `held`: the pushes that are still needed.
+    """
+
+    digest: str
+    push: tuple[str, int, int]
+    kind: Kind
+    cuts: tuple[int, ...]
+    held: tuple[tuple[str, int, int], ...]
+
+
+class MergePieces(WireMessage, frozen=True):
+    """To a fragment synchronizer: make the next version. The reply is (kind, size in bytes).
+
+    `history`: the numbers of the versions that the run may still offer to learners.
+    """
+
+    order: CloseRound
+    strategy: Strategy
+    history: tuple[int, ...]
+
+
+class OfferState(WireMessage, frozen=True):
+    """To a fragment synchronizer: offer your state to the ranks under this key."""
+
+    key: tuple[str, int, int]
+
+
+class CheckUpload(WireMessage, frozen=True):
+    """To a fragment synchronizer: check that this piece is a state file with this layout."""
+
+    digest: str
+    layout: str
+
+
+class BeginSnapshot(WireMessage, frozen=True):
+    """To a fragment synchronizer: return the size of the file that EndSnapshot will return.
+
+    `uploaded`: the file is the checked upload. `loads`: load that upload, too.
+    """
+
+    uploaded: bool = False
+    loads: bool = False
+
+
+class EndSnapshot(WireMessage, frozen=True):
+    """To a fragment synchronizer: return the file."""
+
+
+class Deliver(WireMessage, frozen=True):
+    """Rank to rank, without a reply: put the payload into the mailbox. `tensors`: decode it first."""
+
+    key: Key
+    tensors: bool = False
+
+
+class SendPiece(WireMessage, frozen=True):
+    """Rank 0 to a rank: give your piece of this message to your fragment's synchronizer. The reply is (digest, size)."""
+
+    id: str
+
+
+class PrepareVersion(WireMessage, frozen=True):
+    """Rank 0 to a rank: download and decode your piece of a version. `made`: its VersionMade. `key`: see FetchPiece."""
+
+    ticket: int
+    made: bytes
+    key: tuple[str, int, int] | None
+
+
+class Ping(WireMessage, frozen=True):
+    """Rank to rank: answer, to show that you are alive. `leaves`: my process ends now. `stops`: end the group's scripts."""
+
+    leaves: bool = False
+    stops: bool = False
+
+
+REQUESTS = (
+    Meet | Agree | FindOwner | RegisterOwner | StorePiece | FetchPiece | LoadFragment | CheckPiece | MergePieces | OfferState
+    | CheckUpload | BeginSnapshot | EndSnapshot | Deliver | SendPiece | PrepareVersion | Ping
+)  # fmt: skip
+CALLS = CallProtocol(RANK, REQUESTS, patient=True)
+_HEAD = struct.Struct("<II")
+
+
+def pack_piece(data: Buffer, buffers: bytes = b"", rule: bytes = b"") -> bytes:
+    """Return one rank's part of a push or a version. `buffers`, `rule`: see protocol.Push."""
+    return b"".join([_HEAD.pack(len(buffers), len(rule)), buffers, rule, data])
+
+
+def unpack_piece(piece: Buffer) -> tuple[memoryview, bytes, bytes]:
+    """Return the arguments of `pack_piece`. Raises CodecError."""
+    view = memoryview(piece)
+    if len(view) < _HEAD.size:
+        raise CodecError("a piece of the model has no header")
+    buffers, rule = _HEAD.unpack_from(view)
+    view = view[_HEAD.size :]
+    return view[buffers + rule :], bytes(view[:buffers]), bytes(view[buffers : buffers + rule])
+
+
+def reachable(host: str, run_host: str) -> str:
+    """Return how to reach a process that the run's synchronizer sees at `host`. `run_host`: how to reach the run."""
+    return run_host if ip_address(host).is_loopback else host

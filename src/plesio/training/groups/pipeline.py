@@ -1,0 +1,157 @@
+"""Runs the stages of a model as a pipeline whose links may be slow. The links' threads encode, send and decode."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from plesio import codecs
+from plesio.errors import UserError
+from plesio.training.groups.activations import encode_tensors
+from plesio.training.groups.ranks import Ranks
+from plesio.training.groups.stages import LayerStage, as_input, as_tuple
+
+
+def share_by_speed(seconds: Sequence[float], count: int) -> list[int]:
+    """Return the replica for each of `count` micro-batches. `seconds`: how long each replica takes for one.
+
+    Each replica gets one if there are enough, so that its speed stays known.
+    """
+    given, found = [0] * len(seconds), []
+    for _ in range(count):
+        found.append(min(range(len(seconds)), key=lambda i: (given[i] > 0, (given[i] + 1) * seconds[i])))
+        given[found[-1]] += 1
+    return found
+
+
+class Pipeline:
+    """One rank's part in a pipeline; see `Run.pipeline`. All ranks must make the same calls with the same batches."""
+
+    def __init__(
+        self, ranks: Ranks | None, stage: LayerStage, loss_fn: Callable[[Any, Any], Tensor], link: str, micro_batches: int,
+        log: Callable[..., None],
+    ) -> None:  # fmt: skip
+        if not isinstance(stage, LayerStage) or micro_batches < 1:
+            raise UserError("run.pipeline(...) needs the result of run.stage(...), and at least one micro-batch")
+        self._ranks, self._stage, self._loss_fn, self._micro_batches, self._log = ranks, stage, loss_fn, micro_batches, log
+        self._codec = None if link == "none" else codecs.without_feedback(codecs.parse(link))
+        self._rank = ranks.rank if ranks is not None else 0
+        self._number = next(i for i, own in enumerate(stage.holders) if self._rank in own)
+        self._seconds = [1.0] * (ranks.size if ranks is not None else 1)  # by rank: the time for one micro-batch
+
+    def step(self, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the loss of a batch on all ranks, and add its gradients to the stage's. This replaces `loss.backward()`.
+
+        Under `torch.no_grad()`, only compute the loss. The loss of each micro-batch is weighted by its share of the samples.
+        """
+        if not (isinstance(inputs, Tensor) and isinstance(targets, Tensor) and len(inputs) == len(targets) > 0):
+            raise UserError("a pipeline's step needs two tensors, inputs and targets, that have one row for each sample")
+        count, trains = min(self._micro_batches, len(inputs)), torch.is_grad_enabled()
+        parts = targets.tensor_split(count)
+
+        def loss_of(micro: int, output: Any) -> Tensor:
+            return self._loss_fn(output, parts[micro].to(self._device)) * (len(parts[micro]) / len(inputs))
+
+        parameters = list(self._stage.parameters()) if trains and len(self._stage.holders[self._number]) > 1 else []
+        earlier = [parameter.grad for parameter in parameters]
+        for parameter in parameters:
+            parameter.grad = None
+        losses, busy_s = self._work(inputs.tensor_split(count), loss_of, trains)
+        self._add_replicas(parameters, earlier)
+        own = sum(float(x) for x in losses.values()), busy_s
+        found = self._ranks.gather("flush", own) if self._ranks is not None else [own]
+        if trains:
+            self._seconds = [
+                (old + new) / 2 if new and old != 1.0 else new or old
+                for old, (_, new) in zip(self._seconds, found, strict=True)
+            ]
+            self._log(loss=sum(loss for loss, _ in found))
+        return torch.tensor(sum(loss for loss, _ in found), dtype=torch.float64)
+
+    @torch.no_grad()
+    def predict(self, inputs: Tensor) -> Tensor:
+        """Return the model's output on all ranks. The last link does not compress it."""
+        parts = inputs.tensor_split(min(self._micro_batches, len(inputs)))
+        outputs, _ = self._work(parts, lambda micro, output: output, trains=False)
+        if (ranks := self._ranks) is not None:
+            key = ranks.next_key("outputs")
+            for micro, last in enumerate(self._route(-1, len(parts))):
+                for other in ranks.others if last == self._rank else ():
+                    ranks.send(other, (*key, micro), functools.partial(encode_tensors, [outputs[micro]]), tensors=True)
+                if last != self._rank:
+                    outputs[micro] = ranks.take([(last, (*key, micro))])[1][0].to(self._device)
+        return torch.cat([outputs[micro] for micro in range(len(parts))])
+
+    @property
+    def _device(self) -> torch.device:
+        return next((x.device for x in self._stage.parameters()), torch.device("cpu"))
+
+    def _route(self, number: int, count: int) -> list[int]:
+        """Return the rank that computes each micro-batch in this stage."""
+        holders = self._stage.holders[number]
+        return [holders[i] for i in share_by_speed([self._seconds[rank] for rank in holders], count)]
+
+    def _work(
+        self, inputs: Sequence[Tensor], finish: Callable[[int, Any], Tensor], trains: bool
+    ) -> tuple[dict[int, Tensor], float]:
+        """Compute this rank's micro-batches, gradients first. Return the results of `finish`, and the seconds for one."""
+        ranks, number, stages = self._ranks, self._number, len(self._stage.holders)
+        first, last = number == 0, number == stages - 1
+        before, own, after = (self._route((number + turn) % stages, len(inputs)) for turn in (-1, 0, 1))
+        key = ranks.next_key("pipeline") if ranks is not None else ()
+        todo = deque(micro for micro, rank in enumerate(own) if rank == self._rank)
+        count, busy_s, results = len(todo), 0.0, {}
+        under_way: dict[int, tuple[list[Tensor], tuple[Tensor, ...]]] = {}  # micro-batch -> (inputs, outputs)
+
+        def send(rank: int, kind: str, micro: int, tensors: Sequence[Tensor | None]) -> None:
+            assert ranks is not None
+            ranks.send(rank, (*key, kind, micro), functools.partial(encode_tensors, tensors, self._codec), tensors=True)
+
+        while todo or under_way:
+            # With slow links, twice as many micro-batches as stages must be under way to keep all stages busy.
+            may_begin = first and bool(todo) and len(under_way) < 2 * stages
+            wanted = [(after[micro], (*key, "gradient", micro)) for micro in under_way]
+            wanted += [] if first else [(before[micro], (*key, "activation", micro)) for micro in todo]
+            index, arrived = ranks.take(wanted, wait=not may_begin) if ranks is not None and wanted else (-1, None)
+            began_s, micro = time.perf_counter(), int(wanted[index][1][-1]) if index >= 0 else todo[0]
+            if micro in under_way:
+                received, outputs = under_way.pop(micro)
+                pairs = [
+                    (x, g.to(x.device)) for x, g in zip(outputs, arrived, strict=True) if g is not None and x.requires_grad
+                ]
+                torch.autograd.backward([x for x, _ in pairs], [gradient for _, gradient in pairs])
+            else:
+                todo.remove(micro)
+                received = [] if first else [x.to(self._device) for x in arrived]
+                output = self._stage(inputs[micro].to(self._device) if first else as_input(received))
+                if last:
+                    result = finish(micro, output)
+                    results[micro] = result.detach()
+                    torch.autograd.backward([result] if trains else [])
+                else:
+                    send(after[micro], "activation", micro, [x.detach() for x in as_tuple(output)])
+                    under_way |= {micro: (received, as_tuple(output))} if trains else {}
+            if trains and not first and micro not in under_way:
+                send(before[micro], "gradient", micro, [x.grad for x in received])
+            busy_s += time.perf_counter() - began_s
+        return results, busy_s / max(1, count)
+
+    def _add_replicas(self, parameters: list[Any], earlier: list[Tensor | None]) -> None:
+        """Give the replicas of this stage the sum of their gradients, without a codec, and add the `earlier` gradients."""
+        if (ranks := self._ranks) is None:
+            return
+        key, holders, own = ranks.next_key("replicas"), self._stage.holders[self._number], [x.grad for x in parameters]
+        if not parameters:
+            return
+        for other in (rank for rank in holders if rank != self._rank):
+            ranks.send(other, key, functools.partial(encode_tensors, own), tensors=True)
+        found = [own if rank == self._rank else ranks.take([(rank, key)])[1] for rank in holders]
+        for parameter, *terms in zip(parameters, earlier, *found, strict=True):
+            given = [x.to(parameter.device) for x in terms if x is not None]
+            parameter.grad = torch.stack(given).sum(0) if given else None

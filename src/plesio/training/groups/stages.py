@@ -1,0 +1,151 @@
+"""Cuts a sequence of layers into the stages of a pipeline, and builds only the stage of this rank."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import json
+import math
+import os
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from plesio.errors import UserError
+from plesio.training.groups.division import TIED
+from plesio.training.groups.ranks import Ranks
+from plesio.training.prepared.seeds import mix
+
+COPIES = 7  # of each parameter on a rank: itself, its gradient, two states of Adam, and plesio's three
+Layer = nn.Module | Callable[[], nn.Module]
+
+
+class LayerStage(nn.Sequential):
+    """The layers of one rank, under their names in the whole model. `holders`: the ranks of each stage."""
+
+    holders: list[list[int]]
+
+
+def best_cuts(seconds: Sequence[Sequence[float]], sizes: Sequence[int], room: Sequence[float]) -> list[int] | None:
+    """Return the first layer of each stage but the first, so that the slowest stage is as fast as possible.
+
+    `seconds[stage][layer]`: a layer's time on that stage's machine. `sizes`: the bytes that each layer's parameters need.
+    `room`: the bytes that each stage has. Each stage gets parameters. Returns None if that is impossible.
+    """
+    best: dict[int, tuple[float, list[int]]] = {0: (0.0, [])}  # by the number of layers that earlier stages have
+    for own, own_bytes in zip(seconds, room, strict=True):
+        found: dict[int, tuple[float, list[int]]] = {}
+        for start, (slowest_s, cuts) in best.items():
+            for stop in range(start + 1, len(sizes) + 1):
+                if 0 < sum(sizes[start:stop]) <= own_bytes:
+                    option = max(slowest_s, sum(own[start:stop])), [*cuts, stop]
+                    found[stop] = min(option, found.get(stop, option))
+        best = found
+    return best[len(sizes)][1][:-1] if len(sizes) in best else None
+
+
+def build(
+    ranks: Ranks | None, model: Any, example: Any, cuts: Sequence[int] | None, replicas: Sequence[int] | None
+) -> LayerStage:
+    """See `Run.stage`."""
+    if not isinstance(model, nn.Sequential | nn.ModuleList | list | tuple):
+        raise UserError(
+            f"run.stage(...) needs an nn.Sequential or a list of layers, but got a {type(model).__name__}; each layer must "
+            "take the output of the layer before it. For other models, use FSDP or torch's PipelineStage"
+        )
+    if isinstance(model, nn.Sequential) and (type(model).forward is not nn.Sequential.forward or model._parameters):
+        raise UserError(
+            f"{type(model).__name__} has a `forward` or parameters of its own; give run.stage(...) a list of layers"
+        )
+    named = list(model._modules.items()) if isinstance(model, nn.Module) else [(str(i), x) for i, x in enumerate(model)]
+    layers: list[Any] = [layer for _, layer in named]
+    holders, edges, rank = [[0]], [0, len(layers)], 0
+    if ranks is not None:
+        counts, rank = list(replicas or [1] * ranks.size), ranks.rank
+        if sum(counts) != ranks.size or min(counts) < 1:
+            raise UserError(
+                f"replicas={counts} must have a number for each stage, and these must add up to --ranks {ranks.size}"
+            )
+        holders = [list(range(end - n, end)) for n, end in zip(counts, itertools.accumulate(counts), strict=True)]
+        edges = [0, *(_choose(ranks, layers, example, holders) if cuts is None else cuts), len(layers)]
+        if len(edges) != len(holders) + 1 or any(a >= b for a, b in itertools.pairwise(edges)):
+            raise UserError(
+                f"cuts={cuts} must be {len(holders) - 1} ascending numbers of layers, from 1 to {len(layers) - 1}"
+            )
+        _refuse_tied(named, edges)
+    number = next(i for i, own in enumerate(holders) if rank in own)
+    stage = LayerStage(OrderedDict((named[i][0], _made(layers[i], i)) for i in range(edges[number], edges[number + 1])))
+    stage.holders = holders
+    return stage
+
+
+def _made(layer: Layer, index: int) -> nn.Module:
+    """Call a function that makes a layer. Its random numbers depend on the script's seed, but not on the cuts."""
+    if isinstance(layer, nn.Module):
+        return layer
+    with torch.random.fork_rng([]):
+        torch.default_generator.manual_seed(mix(torch.initial_seed(), index))
+        return layer()
+
+
+def _refuse_tied(named: list[tuple[str, Any]], edges: list[int]) -> None:
+    seen: dict[int, tuple[int, str]] = {}
+    for start, stop in itertools.pairwise(edges):
+        for prefix, layer in named[start:stop]:
+            for name, parameter in layer.named_parameters(prefix) if isinstance(layer, nn.Module) else ():
+                if (first := seen.setdefault(id(parameter), (start, name)))[0] != start:
+                    raise UserError(f"{first[1]!r} and {name!r} are the same parameter; {TIED}")
+
+
+def _choose(ranks: Ranks, layers: list[Layer], example: Any, holders: list[list[int]]) -> list[int]:
+    """Return the cuts of the run's first group. If this is that group, measure its machines."""
+    if not (agreed := ranks.agree("stages", [])):
+        free_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        found = ranks.gather("layers", (*_measure(layers, example), free_bytes))
+        seconds = [[1 / sum(1 / found[rank][0][i] for rank in own) for i in range(len(layers))] for own in holders]
+        cuts = best_cuts(seconds, found[0][1], [min(found[rank][2] for rank in own) for own in holders])
+        if cuts is None:
+            raise UserError(
+                f"these {len(layers)} layers cannot be cut into {len(holders)} stages that have parameters and fit their "
+                f"machines; together they need {sum(found[0][1]) / 1e9:.1f} GB; change --ranks, or give `cuts`"
+            )
+        agreed = ranks.agree("stages", [json.dumps(cuts)])
+        print(f"plesio: the pipeline's stages begin at the layers {[0, *json.loads(agreed[0])]}")
+    return json.loads(agreed[0])  # type: ignore[no-any-return]
+
+
+def _measure(layers: list[Layer], example: Any) -> tuple[list[float], list[int]]:
+    """Return each layer's seconds and bytes. Without an example, the number of its parameters stands for its time."""
+    seconds, sizes = [], []
+    with torch.random.fork_rng([]):
+        for index, given in enumerate(layers):
+            layer = copy.deepcopy(given) if isinstance(given, nn.Module) else _made(given, index)
+            sizes.append(COPIES * sum(x.nbytes for x in layer.parameters()))
+            best_s, inputs = math.inf if example is not None else sizes[-1] + 1.0, example
+            for _ in range(3 if example is not None else 0):
+                began_s, example = time.perf_counter(), layer(inputs)
+                outputs = [x for x in as_tuple(example) if x.requires_grad]
+                torch.autograd.backward(outputs, [torch.ones_like(x) for x in outputs])
+                best_s = min(best_s, time.perf_counter() - began_s)
+                example = as_input([x.detach() for x in as_tuple(example)])
+            seconds.append(best_s)
+    return seconds, sizes
+
+
+def as_tuple(output: Any) -> tuple[Tensor, ...]:
+    """Return the tensors that a layer has returned. Raises UserError for other values."""
+    found = tuple(output) if isinstance(output, tuple | list) else (output,)
+    if not all(isinstance(x, Tensor) for x in found):
+        raise UserError("a layer at a pipeline's cut must return a tensor or a tuple of tensors")
+    return found
+
+
+def as_input(tensors: Sequence[Tensor]) -> Any:
+    """Return the argument for the next layer, with tensors that collect gradients."""
+    found = tuple(x.requires_grad_(x.is_floating_point() and torch.is_grad_enabled()) for x in tensors)
+    copies = tuple(x.clone() if x.requires_grad else x for x in found)  # a layer may change its input in place
+    return copies[0] if len(copies) == 1 else copies

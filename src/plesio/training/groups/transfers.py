@@ -1,0 +1,199 @@
+"""Moves each rank's piece of a push or a version between the rank and its fragment's synchronizer.
+
+Only rank 0 is connected to the run. It sends a push's header after all ranks have stored their pieces. It passes a version
+on to the script only after all ranks have decoded theirs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from plesio.errors import WireError
+from plesio.records import Version
+from plesio.training import protocol
+from plesio.training.groups import messages as m
+from plesio.training.groups.ranks import Ranks
+from plesio.training.learner.background import EventLoopThread
+from plesio.training.learner.codec_thread import decode_version
+from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
+from plesio.training.synchronizer.snapshots import digest
+from plesio.training.tensors.flat import Layout
+from plesio.wire import calls
+from plesio.wire.calls import Buffer, CallLink
+
+RETRY_S = 0.2
+AHEAD = 4  # how many decoded versions may wait for the script
+
+
+class RankPieces:
+    """One rank's pieces. Owned by the event loop of `ranks`; the script's thread takes versions out of `prepared`."""
+
+    def __init__(self, ranks: Ranks, layout: Layout) -> None:
+        self.ranks, self.layout = ranks, layout
+        self.prepared: dict[int, tuple[protocol.VersionMade, Any]] = {}  # by ticket
+        self._outgoing: dict[str, bytes] = {}  # by the id of the message
+        self._dropped: deque[str] = deque(maxlen=256)
+        self._changed = asyncio.Event()
+        self._owner: CallLink | None = None
+        self._connecting = asyncio.Lock()
+        self._worker = EventLoopThread("plesio-pieces", ranks.fail)  # an executor would refuse work while Python exits
+        self._worker.start()
+
+    async def _in_thread(self, function: Callable[..., Any], *args: Any) -> Any:
+        async def call() -> Any:
+            return function(*args)
+
+        return await asyncio.wrap_future(self._worker.submit(call()))
+
+    def add(self, id: str, piece: bytes) -> None:
+        if protocol.is_upload(id):
+            self.drop([x for x in self._outgoing if protocol.is_upload(x) and x != id])
+        self._outgoing[id] = piece
+        self._changed.set()
+
+    def drop(self, ids: list[str] | None = None) -> None:
+        """Forget the pieces of these messages, or of all."""
+        for id in list(self._outgoing) if ids is None else ids:
+            self._outgoing.pop(id, None)
+            self._dropped.append(id)
+        self._changed.set()
+
+    async def answer(self, request: m.SendPiece | m.PrepareVersion) -> Buffer:
+        if isinstance(request, m.PrepareVersion):
+            made, value = protocol.decode("bulk", request.made), None
+            if request.key is not None:
+                data, buffers, step = m.unpack_piece(await self._call_owner(m.FetchPiece(request.key)))
+                made = msgspec.structs.replace(made, buffers=buffers, step=step)
+                value = await self._in_thread(decode_version, made, data, self.layout)
+            self.prepared[request.ticket] = made, value
+            return b""
+        while request.id not in self._outgoing:  # this rank may not have reached the push yet
+            if request.id in self._dropped:
+                return b""
+            self._changed.clear()
+            await self._changed.wait()
+        await self._call_owner(m.StorePiece(), piece := self._outgoing[request.id])
+        return msgspec.msgpack.encode((await self._in_thread(digest, piece), len(piece)))
+
+    async def _call_owner(self, request: Any, payload: Buffer = b"") -> Buffer:
+        ranks = self.ranks
+        async with self._connecting:
+            if self._owner is None or self._owner.closed.is_set():
+                host, port = msgspec.msgpack.decode(await ranks.ask_run(m.FindOwner(ranks.rank)))
+                self._owner = await calls.connect(
+                    m.reachable(host, ranks.run_address[0]), port, ranks.token, ranks.tls, m.CALLS
+                )
+            link = self._owner
+        try:
+            return await link.call(request, payload)
+        except WireError:
+            link.channel.abort()  # the fragment may have another synchronizer now
+            raise
+
+    async def ask_all(self, request: m.SendPiece | m.PrepareVersion) -> list[Buffer]:
+        """Let all ranks answer a request. Raises WireError after all have answered, if one has failed."""
+        asked = [self.answer(request), *(self.ranks.links[other].call(request) for other in self.ranks.others)]
+        replies = await asyncio.gather(*asked, return_exceptions=True)
+        for error in (reply for reply in replies if isinstance(reply, BaseException)):
+            if not isinstance(error, WireError):
+                self.ranks.fail(RuntimeError(f"a version cannot be decoded: {error!r}"))
+            raise WireError(str(error))
+        return replies  # type: ignore[return-value]
+
+
+class PreparedVersion(msgspec.Struct, frozen=True):
+    """An event: all ranks have the version with this ticket in `RankPieces.prepared`."""
+
+    ticket: int
+
+
+class GroupConnection(LearnerConnection):
+    """The connection of one rank. On all ranks but 0, it only keeps pieces, and sends nothing to the run."""
+
+    def __init__(self, pieces: RankPieces, *args: Any) -> None:
+        super().__init__(*args)
+        self.pieces, self.ranks = pieces, pieces.ranks
+        self._versions: deque[Any] = deque()  # the first one is being prepared
+        self._tickets = itertools.count(1)
+        if self.ranks.rank:
+            self._thread.discard()
+
+    def start(self) -> None:
+        if not self.ranks.rank:
+            super().start()
+
+    def stop(self) -> None:
+        if not self.ranks.rank:
+            super().stop()
+
+    def rejoin(self, identity: LearnerIdentity) -> None:
+        self.ranks.thread.call(self.pieces.drop)
+        super().rejoin(identity)
+
+    def acknowledge(self, seqs: list[int]) -> None:
+        self.ranks.thread.call(self.pieces.drop, [protocol.push_id(self.identity.generation, seq) for seq in seqs])
+        super().acknowledge(seqs)
+
+    def push(self, push: protocol.Push, data: bytes, fragment: int | None = None) -> None:
+        def header(digests: tuple[str, ...], size_bytes: int) -> protocol.Push:
+            whole = msgspec.structs.replace(
+                push.contribution, digest=digest("".join(digests).encode()), size_bytes=size_bytes
+            )
+            return protocol.Push(whole, pieces=digests)
+
+        id = protocol.push_id(push.contribution.generation, push.contribution.seq)
+        self._send_pieces(id, m.pack_piece(data, push.buffers, push.rule), header)
+
+    def upload(self, version: Version, data: bytes) -> None:
+        name, generation = self.identity.name, self.identity.generation
+        self._thread.call(lambda: self._bulk.acknowledge(list(filter(protocol.is_upload, self._bulk.unacknowledged))))
+        id = protocol.upload_id(generation, version)
+        self._send_pieces(id, data, lambda digests, _: protocol.StateUpload(name, generation, version, digests))
+
+    def _send_pieces(self, id: str, piece: bytes, header: Callable[[tuple[str, ...], int], msgspec.Struct]) -> None:
+        self.ranks.thread.call(self.pieces.add, id, piece)
+        self._thread.call(self._bulk.send, id, header((), 0), b"", functools.partial(self._store, id, header))
+
+    async def _store(self, id: str, header: Callable[[tuple[str, ...], int], msgspec.Struct]) -> msgspec.Struct:
+        """Return the header of a message after all its pieces are stored. Raises WireError if it must not be sent."""
+        replies = await self._ask_all(m.SendPiece(id))
+        if not all(replies):
+            raise WireError("the message is not needed any more")
+        digests, sizes = zip(*map(msgspec.msgpack.decode, replies), strict=True)
+        return header(digests, sum(sizes))
+
+    async def _ask_all(self, request: m.SendPiece | m.PrepareVersion) -> list[Buffer]:
+        """If a rank fails, connect to the run's synchronizer again. Then both sides repeat what the other one lacks."""
+        try:
+            return await asyncio.wrap_future(self.ranks.thread.submit(self.pieces.ask_all(request)))
+        except WireError:
+            await asyncio.sleep(RETRY_S)
+            self._bulk.reconnect()
+            raise
+
+    def _on_version(self, message: Any, payload: memoryview | None) -> None:
+        self._versions.append(message)
+        if len(self._versions) == 1:
+            self._thread.spawn(self._prepare_all())
+
+    async def _prepare_all(self) -> None:
+        while self._versions:
+            while len(self.pieces.prepared) >= AHEAD:
+                await asyncio.sleep(0.01)
+            message, ticket = self._versions[0], next(self._tickets)
+            made, key = (message.made, message.key) if isinstance(message, protocol.VersionInPieces) else (message, None)
+            try:
+                await self._ask_all(m.PrepareVersion(ticket, protocol.encode(made), key))
+            except WireError:
+                self.pieces.prepared.pop(ticket, None)
+                self._versions.clear()
+                return
+            super()._on_version(PreparedVersion(ticket), None)
+            self._versions.popleft()

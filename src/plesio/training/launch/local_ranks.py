@@ -1,0 +1,55 @@
+"""Which ranks and fragment synchronizers one command starts, in a run whose learners are groups."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from plesio.errors import UserError
+from plesio.processes.launcher import ProcessSpec
+from plesio.training.groups import messages as m
+
+
+class LocalRanks(msgspec.Struct, frozen=True):
+    """`size`: the ranks of each learner. `chosen`: those on this machine; () for all. `host`: where they listen.
+
+    `token`: that of the fragment synchronizers; without it, this machine starts none. The process of rank 2 of the learner
+    'a' is named 'a.2', that of rank 0 'a', and the synchronizer of their fragments 'synchronizer.2' and 'synchronizer.0'.
+    """
+
+    size: int = 1
+    chosen: tuple[int, ...] = ()
+    host: str = "127.0.0.1"
+    token: str = ""
+
+    def names(self, learners: Iterable[str]) -> list[str]:
+        """Return the processes for these learners. Raises UserError if a chosen rank does not exist."""
+        if any(not 0 <= rank < self.size for rank in self.chosen):
+            raise UserError(f"--rank must be from 0 to {self.size - 1}, because the run has --ranks {self.size}")
+        ranks = sorted(set(self.chosen)) or range(self.size)
+        owners = [f"synchronizer.{rank}" for rank in ranks if self.token and self.size > 1]
+        return owners + [f"{name}.{rank}" if rank else name for name in learners for rank in ranks]
+
+    def adapt(self, spec: ProcessSpec) -> ProcessSpec:
+        """Return how to start a script or a synchronizer in a run with groups."""
+        if self.size == 1:
+            return spec
+        member, _, rank = spec.name.partition(".")
+        env = spec.env | {m.RANKS_VARIABLE: str(self.size), m.RANK_VARIABLE: rank or "0", m.HOST_VARIABLE: self.host}
+        if spec.script:
+            setup = "plesio.training.groups.ranks:enter"
+            return msgspec.structs.replace(spec, env=env | {"PLESIO_NAME": member}, setup=setup)
+        target = spec.target if rank else "plesio.training.groups.synchronizer:main"
+        return msgspec.structs.replace(spec, env=env, target=target, secrets=spec.secrets | {m.TOKEN_VARIABLE: self.token})
+
+
+def take_waits(logs: Path) -> Iterator[str]:
+    """Yield and delete the lines in which ranks have said what they wait for."""
+    for path in sorted(logs.glob("*.log.waits")):
+        with contextlib.suppress(OSError):
+            text = path.read_text()
+            path.unlink()
+            yield from filter(None, [text])

@@ -1,0 +1,158 @@
+"""Learners that are groups of ranks, as real processes: they compute what one process computes, and any rank may die."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from chaos import run_verdict
+from chaos.processes import descendants, log_file
+from chaos.waiting import free_port, wait_for
+from plesio.training.reports.events import read_events
+from tests import background
+from tests.pages import WAIT_S
+
+SCRIPTS = Path(__file__).parents[1] / "scripts"
+SCRIPT = SCRIPTS / "grouped.py"
+slow = pytest.mark.slow
+
+
+def saved_model(folder: Path) -> dict[str, torch.Tensor]:
+    files = json.loads((folder / "runs/r/model.safetensors.index.json").read_text())["weight_map"]
+    return {name: load_file(folder / "runs/r" / file)[name] for name, file in files.items()}
+
+
+def events(folder: Path, kind: str) -> list[dict[str, Any]]:
+    return [event for event in read_events(folder / "runs/r") if event["type"] == kind]
+
+
+def run(folder: Path, words: str, code: int = 0) -> str:
+    with background.plesio(folder, words, "") as command:
+        (folder / "pid").write_text(str(command.process.pid))
+        assert command.process.wait(WAIT_S) == code, command.text()
+        return command.text()
+
+
+def assert_as_alone(folder: Path, script: str) -> None:
+    """The saved model, and the output of each rank's model, are those of one process without plesio."""
+    (alone := folder / "alone").mkdir()
+    subprocess.run([sys.executable, SCRIPT, *script.split()], cwd=alone, check=True, timeout=WAIT_S)
+    torch.testing.assert_close(saved_model(folder), dict(torch.load(alone / "alone.pt")), rtol=0, atol=1e-10)
+    for path in folder.glob("output-*"):
+        torch.testing.assert_close(torch.load(path), torch.load(alone / "output-0-0.pt"), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "strategy", "script", "alone"),
+    [
+        (3, "sync", "fsdp", "alone"),
+        (3, "'localsgd(every=4)'", "replicas", "alone"),
+        pytest.param(3, "async", "pipeline", "alone", marks=slow),
+        pytest.param(2, "'localsgd(every=4)'", "tp", "unclipped", marks=slow),
+        pytest.param(4, "sync", "fsdp-and-tp", "unclipped", marks=slow),
+        pytest.param(2, "sync", "torch-pipeline", "whole-batches", marks=slow),
+        pytest.param(2, "sync", "alone --additive", "alone --additive", marks=slow),
+    ],
+)
+def test_a_group_computes_what_one_process_computes(
+    tmp_path: Path, ranks: int, strategy: str, script: str, alone: str
+) -> None:
+    run(tmp_path, f"run --name r --learners 1 --ranks {ranks} --strategy {strategy} --codec none {SCRIPT} {script}")
+    assert len(list(tmp_path.glob("output-*"))) == (0 if script == "torch-pipeline" else ranks)
+    assert_as_alone(tmp_path, alone)
+
+
+@slow
+@pytest.mark.parametrize("form", ["fsdp", "pipeline"])
+def test_a_run_resumes_exactly_with_another_number_of_ranks(tmp_path: Path, form: str) -> None:
+    script = f"{SCRIPT} {form} --stop-at 7"
+    assert "the run is stopped" in run(tmp_path, f"run --name r --learners 1 --ranks 2 --strategy sync {script}")
+    run(tmp_path, "resume runs/r --ranks 3")
+    assert_as_alone(tmp_path, "alone")
+
+
+@pytest.mark.parametrize(
+    "options", ["", pytest.param("--strategy sync", marks=slow), pytest.param("--strategy async", marks=slow)]
+)
+def test_no_unit_is_lost_when_ranks_and_synchronizers_die(tmp_path: Path, options: str) -> None:
+    words = (
+        f"run --name r --learners 2 --ranks 2 {options} --every 4 {SCRIPT} pipeline --link int8 --epochs 1000 --pause 0.02"
+    )
+    with background.plesio(tmp_path, words, "") as command:
+
+        def goes_on() -> None:
+            """Wait until new pushes of both learners are merged."""
+            known = len(events(tmp_path, "RoundClosed"))
+            wait_for(
+                lambda: len({x[0] for closed in events(tmp_path, "RoundClosed")[known:] for x in closed["pushes"]}) == 2
+                or not command.running(), "both learners train", WAIT_S,
+            )  # fmt: skip
+            assert command.running(), command.text()
+
+        for name, fact in [
+            ("learner-1.1", "MemberEnded"), ("synchronizer.1", "RolledBack"), ("learner-0", "MemberEnded"),
+            ("synchronizer", "RolledBack"),
+        ]:  # fmt: skip
+            goes_on()
+            known = len(events(tmp_path, fact))
+            os.kill(next(x for x in descendants(command.process.pid) if log_file(x).stem == name), signal.SIGKILL)
+            wait_for(lambda fact=fact, known=known: len(events(tmp_path, fact)) > known, f"{name} is missed", WAIT_S)  # type: ignore[misc]
+        goes_on()
+        (tmp_path / "enough").touch()
+        command.expect_end(0)
+    summary, found = json.loads((tmp_path / "runs/r/summary.json").read_text()), read_events(tmp_path / "runs/r")
+    for event in (event for event in found if event["type"] == "DatasetDeclared"):
+        event["dataset"]["epochs"] = -(-summary["units"]["applied"] // 17)  # every epoch that was begun must be complete
+    assert run_verdict.ledger_problems(run_verdict.batches_of(found)) == []
+    assert (
+        summary["units"]["lost"] == summary["units"]["duplicated"] == 0
+        and summary["val_loss"] < summary["val_loss_start"]
+    )
+
+
+@slow
+def test_ranks_on_several_commands_wait_for_each_other_and_say_so(tmp_path: Path) -> None:
+    address, script = f"127.0.0.1:{free_port()}", f"--token-file token {SCRIPT} pipeline"
+    join = f"join {address} --name learner-0 --rank 1"
+    words = f"run --name r --learners 1 --ranks 2 --rank 0 --strategy sync --listen {address} {script}"
+    with background.plesio(tmp_path, words, "learner-0 waits for rank 1") as command:
+        assert "refused --synchronizer-token-file" in run(tmp_path, f"{join} --synchronizer-token-file token {script}", 2)
+        with background.plesio(tmp_path, f"{join} {script}", "waits for the synchronizer of rank 1"):
+            pass
+        run(tmp_path, f"{join} --synchronizer-token-file runs/r/synchronizer-token {script}")
+        command.expect_end(0)
+    assert_as_alone(tmp_path, "alone")
+
+
+@slow
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("pipeline --mistake tied", "are the same parameter; tied weights cannot be on both sides of a cut"),
+        ("torch-pipeline --mistake names", "different parameters under the name '0.weight'"),
+        ("alone --mistake copies", "gets different gradients there"),
+        ("fsdp --mistake raises", "learner-0.1: the script raised ZeroDivisionError: on purpose"),
+        ("pipeline --mistake ends", "the script of rank 1 has ended, but rank 0 goes on"),
+    ],
+)
+def test_a_wrong_script_ends_the_run_with_the_reason(tmp_path: Path, script: str, message: str) -> None:
+    assert message in run(tmp_path, f"run --name r --learners 1 --ranks 2 {SCRIPT} {script}", 2)
+
+
+@slow
+def test_transformers_loads_a_model_that_fsdp_has_trained(tmp_path: Path) -> None:
+    from transformers import AutoModelForCausalLM
+
+    run(tmp_path, f"run --name r --learners 2 --ranks 2 --every 4 --codec none {SCRIPTS / 'sharded_llama.py'}")
+    model, tokens = AutoModelForCausalLM.from_pretrained(tmp_path / "runs/r"), torch.arange(16)[None]
+    torch.testing.assert_close(model(tokens).logits, torch.load(tmp_path / "logits.pt"))
+    assert model(tokens, labels=tokens).loss < 1.0

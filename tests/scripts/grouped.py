@@ -1,0 +1,113 @@
+"""Trains a small model in float64, divided among the ranks as the first argument says. With 'alone', it is not divided."""
+
+import argparse
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.functional import mse_loss
+from torch.utils.data import DataLoader, TensorDataset
+
+import plesio
+
+parser = argparse.ArgumentParser()
+parser.add_argument("form")
+parser.add_argument("--epochs", type=int, default=2)
+parser.add_argument("--link", default="none")
+parser.add_argument("--pause", type=float, default=0.0)
+parser.add_argument("--stop-at", type=int, default=0, help="in this step, stop the run as Ctrl-C does")
+parser.add_argument("--mistake", default="")
+parser.add_argument("--additive", action="store_true")
+args = parser.parse_args()
+
+torch.set_default_dtype(torch.float64)
+torch.manual_seed(0)
+x = torch.randn(200, 6)
+y = (x[:, :1] * x[:, 1:2]).tanh()
+loader = DataLoader(TensorDataset(x, y), batch_size=12)  # the last batch is smaller
+model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 7), nn.LayerNorm(7), nn.Linear(7, 1))
+run, pipeline = plesio.join(), None
+
+
+class Sum(nn.ModuleDict):
+    def forward(self, x):
+        own = sum(part(x) for part in self.values())
+        if run.ranks == 1:
+            return own
+        dist.all_reduce(total := own.detach().clone(), group=run.group)
+        return own + (total - own.detach())
+
+
+if args.mistake == "tied":
+    model[4].bias = model[0].extra = nn.Parameter(torch.zeros(1))
+if args.additive:
+    parts = {"deep": model, "wide": nn.Linear(6, 1)}
+    model = Sum(parts if run.ranks == 1 else [list(parts.items())[run.rank]])
+elif args.form in ("fsdp", "fsdp-and-tp", "tp"):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+    shape = (2, 2) if args.form == "fsdp-and-tp" else (run.ranks,)
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("data", "tensor")[: len(shape)])
+    if "tp" in args.form:
+        parallelize_module(model, mesh[mesh.mesh_dim_names[-1]], {"0": ColwiseParallel(), "2": RowwiseParallel()})
+    if "fsdp" in args.form:
+        fully_shard(model[0], mesh=mesh["data"])
+        fully_shard(model, mesh=mesh["data"])
+elif args.form == "torch-pipeline":
+    from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+
+    loader = DataLoader(TensorDataset(x[:192], y[:192]), batch_size=12)
+    model = model[2:] if run.rank else model[:2]
+    if args.mistake == "names":
+        model = nn.Sequential(*model)
+    schedule = Schedule1F1B(PipelineStage(model, run.rank, 2, torch.device("cpu"), group=run.group), 4, mse_loss)
+elif args.form in ("pipeline", "replicas"):
+    model = run.stage(model, example=x[:3], replicas=[1, 2] if args.form == "replicas" else None)
+    pipeline = run.pipeline(model, mse_loss, link=args.link, micro_batches=5)
+elif args.form == "whole-batches":
+    loader = DataLoader(TensorDataset(x[:192], y[:192]), batch_size=12)
+
+
+def held_out(model):
+    return float(pipeline.step(x, y) if pipeline else mse_loss(model(x), y))
+
+
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+evaluate = None if args.form == "torch-pipeline" else held_out
+model, optimizer, loader = run.prepare(model, optimizer, loader, evaluate=evaluate)
+for _ in range(args.epochs):
+    if args.epochs > 100:  # the test says when to end; all ranks must see that in the same epoch
+        dist.broadcast(enough := torch.tensor(Path("enough").exists()), 0, group=run.group)
+        if enough:
+            break
+    for inputs, targets in loader:
+        if args.form == "torch-pipeline":
+            schedule.step(target=targets) if run.rank else schedule.step(inputs)
+        elif pipeline:
+            pipeline.step(inputs, targets)
+        else:
+            mse_loss(model(inputs + run.rank * (args.mistake == "copies")), targets).backward()
+        if args.form not in ("tp", "fsdp-and-tp", "unclipped"):
+            nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+        optimizer.step()
+        optimizer.zero_grad()
+        time.sleep(args.pause)
+        if run.step == 5 and run.rank == 1 and args.mistake in ("raises", "ends"):
+            raise ZeroDivisionError("on purpose") if args.mistake == "raises" else SystemExit(0)
+        if run.step == args.stop_at > 0 and run.first and not Path("stopped").exists():
+            Path("stopped").touch()
+            os.kill(int(Path("pid").read_text()), signal.SIGINT)
+            time.sleep(1.0)
+
+if args.form != "torch-pipeline":
+    with torch.no_grad():
+        output = pipeline.predict(x) if pipeline else model(x)
+    torch.save(output, f"output-{run.index}-{run.rank}.pt")
+if run.alone:
+    torch.save(model.state_dict(), "alone.pt")

@@ -1,0 +1,42 @@
+"""How a model is cut into stages, and how replicas share micro-batches."""
+
+from __future__ import annotations
+
+import itertools
+
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from plesio import codecs
+from plesio.training.groups.activations import decode_tensors, encode_tensors
+from plesio.training.groups.pipeline import share_by_speed
+from plesio.training.groups.stages import best_cuts
+
+
+@given(
+    layers=st.lists(st.tuples(st.integers(1, 50), st.integers(0, 9)), min_size=1, max_size=8),
+    machines=st.lists(st.tuples(st.sampled_from([1, 3]), st.integers(1, 40)), min_size=1, max_size=4),
+)
+def test_the_cuts_are_the_best_that_fit(layers: list[tuple[int, int]], machines: list[tuple[int, int]]) -> None:
+    seconds, sizes = [[slowness * x for x, _ in layers] for slowness, _ in machines], [size for _, size in layers]
+    room, possible = [x for _, x in machines], {}
+    for cuts in itertools.combinations(range(1, len(layers)), len(machines) - 1):
+        stages = [slice(*edges) for edges in itertools.pairwise([0, *cuts, len(layers)])]
+        if all(0 < sum(sizes[stage]) <= own for stage, own in zip(stages, room, strict=True)):
+            possible[cuts] = max(sum(own[stage]) for stage, own in zip(stages, seconds, strict=True))
+    found = best_cuts(seconds, sizes, room)
+    assert not possible if found is None else possible[tuple(found)] == min(possible.values())
+
+
+def test_replicas_get_micro_batches_by_their_speed_but_each_gets_one() -> None:
+    assert sorted(share_by_speed([1.0, 3.0], 8)) == [0] * 6 + [1] * 2
+    assert sorted(share_by_speed([1.0, 100.0], 8)) == [0] * 7 + [1]
+
+
+def test_a_link_compresses_only_floating_point_tensors() -> None:
+    activation, mask = torch.randn(4, 16, 256, generator=torch.Generator().manual_seed(0)), torch.arange(6) > 2
+    data = encode_tensors([activation, None, mask], codecs.parse("int8"))
+    first, second, third = decode_tensors(data)
+    assert len(data) < activation.nbytes / 3.5 and second is None and third is not None and torch.equal(third, mask)
+    torch.testing.assert_close(first, activation, rtol=0, atol=0.05)
