@@ -3,7 +3,7 @@
     plesio run --learners 1 --ranks 3 examples/stages.py
 
 Rank s sends h_s = f_s(h_{s-1}) forward, and dL/dh_{s-1} = J_s^T dL/dh_s back. Both travel as int8. The batch is cut into
-micro-batches, so that all ranks compute at the same time. The held-out loss falls from 1.4 to about 0.15.
+micro-batches, so that all ranks compute at the same time. The held-out loss falls from 1.5 to about 0.2.
 """
 
 import torch

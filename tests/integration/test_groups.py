@@ -120,6 +120,23 @@ def test_no_unit_is_lost_when_ranks_and_synchronizers_die(tmp_path: Path, option
 
 
 @slow
+def test_a_fragment_synchronizer_may_die_before_the_run_has_a_model(tmp_path: Path) -> None:
+    words = f"run --name r --learners 1 --ranks 2 --strategy sync {SCRIPT} pipeline --mistake late"
+    with background.plesio(tmp_path, words, "") as command:
+        wait_for((tmp_path / "waiting-1").exists, "the group has met", WAIT_S)
+        os.kill(next(x for x in descendants(command.process.pid) if log_file(x).stem == "synchronizer.1"), signal.SIGKILL)
+        (tmp_path / "go").touch()
+        command.expect_end(0)
+    assert_as_alone(tmp_path, "alone")
+
+
+@slow
+def test_copies_stay_equal_although_a_codec_rounds_them_differently(tmp_path: Path) -> None:
+    run(tmp_path, f"run --name r --learners 1 --ranks 2 --strategy sync --codec int4 {SCRIPT} tp")
+    assert torch.equal(torch.load(tmp_path / "output-0-0.pt"), torch.load(tmp_path / "output-0-1.pt"))
+
+
+@slow
 def test_ranks_on_several_commands_wait_for_each_other_and_say_so(tmp_path: Path) -> None:
     address, script = f"127.0.0.1:{free_port()}", f"--token-file token {SCRIPT} pipeline"
     join = f"join {address} --name learner-0 --rank 1"
@@ -140,6 +157,7 @@ def test_ranks_on_several_commands_wait_for_each_other_and_say_so(tmp_path: Path
         ("pipeline --mistake tied", "are the same parameter; tied weights cannot be on both sides of a cut"),
         ("torch-pipeline --mistake names", "different parameters under the name '0.weight'"),
         ("alone --mistake copies", "gets different gradients there"),
+        ("pipeline --mistake batches", "the ranks of this learner have got different batches"),
         ("fsdp --mistake raises", "learner-0.1: the script raised ZeroDivisionError: on purpose"),
         ("pipeline --mistake ends", "the script of rank 1 has ended, but rank 0 goes on"),
     ],

@@ -42,6 +42,10 @@ class Sum(nn.ModuleDict):
         return own + (total - own.detach())
 
 
+if args.mistake == "late":  # the test kills a process before the run has a model
+    Path(f"waiting-{run.rank}").touch()
+    while not Path("go").exists():
+        time.sleep(0.01)
 if args.mistake == "tied":
     model[4].bias = model[0].extra = nn.Parameter(torch.zeros(1))
 if args.additive:
@@ -90,7 +94,7 @@ for _ in range(args.epochs):
         if args.form == "torch-pipeline":
             schedule.step(target=targets) if run.rank else schedule.step(inputs)
         elif pipeline:
-            pipeline.step(inputs, targets)
+            pipeline.step(inputs, targets.roll(run.rank * (args.mistake == "batches")))
         else:
             mse_loss(model(inputs + run.rank * (args.mistake == "copies")), targets).backward()
         if args.form not in ("tp", "fsdp-and-tp", "unclipped"):

@@ -42,6 +42,7 @@ class PlesioStrategy(SingleDeviceStrategy):
     def __init__(self, run: Run | None = None, **kwargs: Any) -> None:
         super().__init__(**kwargs)
         self.run = run if run is not None else join()
+        self.run._refuse_group("Lightning")
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._set_rank()
         self._loaders: list[EpochLoader] = []

@@ -26,6 +26,7 @@ def attach(trainer: Trainer, run: Run | None = None) -> Run:
     the script has called it. Raises UserError if a setting of the trainer cannot work with several learners.
     """
     run = run if run is not None else join()
+    run._refuse_group("a Trainer")
     if run.alone:
         return run
     _check(trainer)

@@ -133,6 +133,8 @@ class Run(GroupMember):
         from plesio.training.prepared.seeds import separate
 
         models, optimizers, loaders = sort(objects, first=not self._prepared, alone=self.alone)
+        if any(hasattr(loader, "base_dataloader") for loader in loaders):
+            self._refuse_group("a loader of accelerate")
         if self.alone:
             if optimizers:  # a script that trains alone may train one model after the other
                 self._steps_alone = 0
@@ -267,11 +269,11 @@ class Run(GroupMember):
         `evaluate`: a function that returns a model's held-out loss. One learner sometimes calls it with the newest version.
         Raises UserError if the run trains another model.
         """
-        from plesio.training.prepared.seeds import separate_unused
+        from plesio.training.prepared.seeds import separate, separate_unused
 
         if self._settings is None:
             return Learner(self, None)
-        separate_unused()
+        separate_unused() if self.ranks == 1 else separate(self.index, 0)
         return Learner(self, self._join([model], [optimizer], evaluate))
 
     def _join(self, models: list[Any], optimizers: list[Any], evaluate: Callable[..., float] | None) -> LearnerEngine:
@@ -344,7 +346,7 @@ class Run(GroupMember):
     def _on_sigterm(self) -> None:
         """End the script at its next step, without losing work. Preemptible machines send SIGTERM before they stop."""
         if self._engine is None:
-            raise SystemExit(0) if self.ranks == 1 else os._exit(0)  # a rank would wait for its group
+            raise SystemExit(0) if self.ranks == 1 else os._exit(os.EX_TEMPFAIL)  # the group starts again
         self._engine.request_exit()
 
     def _count_step(self, tokens: int, loss: float | None) -> None:

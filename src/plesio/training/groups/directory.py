@@ -15,10 +15,10 @@ import msgspec
 from plesio.errors import WireError
 from plesio.training.groups import messages as m
 from plesio.training.synchronizer import snapshots
+from plesio.training.tensors.flat import Layout
 from plesio.wire import calls
 from plesio.wire import channel as wire
 from plesio.wire.calls import Buffer, CallLink
-from plesio.wire.frames import Limits
 
 MEET_S = 4.0  # after this many seconds, a rank hears what its group waits for
 MAX_LINKS = 1024
@@ -38,13 +38,14 @@ class Directory:
         self._waiting: dict[CallLink, m.Meet] = {}
         self._met: dict[CallLink, m.Meeting] = {}
         self._changed = asyncio.Event()
+        self._replies: dict[str, bytes] = {}  # `agreed`, encoded; all waiting replies share these bytes
         path = run_dir / m.AGREED_FILE
         self.agreed: dict[str, list[str]] = json.loads(path.read_text()) if path.exists() else {}
 
     def accept(self, channel: wire.Channel) -> None:
-        if len(self.links) >= MAX_LINKS:
+        if len(self.links) >= MAX_LINKS and channel.role != m.OWNER:
             raise WireError(f"the run has {MAX_LINKS} connections of ranks, and accepts no more")
-        channel.accept_frames(Limits() if channel.role == m.OWNER else m.NO_PAYLOADS)
+        channel.accept_frames(m.WHOLE_FRAGMENTS if channel.role == m.OWNER else m.NO_PAYLOADS)
         self.links[channel] = CallLink(channel, m.CALLS, self._answer)
 
     def closed(self, channel: wire.Channel) -> None:
@@ -92,14 +93,26 @@ class Directory:
                 return msgspec.msgpack.encode((owner.channel.peer, self._offers[owner].port))
             case m.Agree():
                 if request.texts and request.key not in self.agreed:
-                    self.agreed[request.key] = list(request.texts)
+                    self._check(request)
+                    self.agreed[request.key], self._replies = list(request.texts), {}
                     snapshots.write(self.run_dir, m.AGREED_FILE, json.dumps(self.agreed).encode())
                     self._changed.set()
-                return msgspec.msgpack.encode(self.agreed.get(request.key, []))
+                if request.key not in self._replies:
+                    self._replies[request.key] = msgspec.msgpack.encode(self.agreed.get(request.key, []))
+                return self._replies[request.key]
             case _:
                 await calls.refuse(link, request, payload)
         self._changed.set()
         return b""
+
+    def _check(self, request: m.Agree) -> None:
+        """Raise an error unless the texts are what their key says."""
+        if request.key == "stages":
+            valid = [len(msgspec.json.decode(text, type=list[int])) < self.ranks for text in request.texts] == [True]
+        else:
+            valid = [bool(Layout.from_json(text).places) for text in request.texts] == [True] * self.ranks
+        if not valid:
+            raise WireError(f"these are not the {request.key} of {self.ranks} ranks")
 
     async def _meet(self, link: CallLink, request: m.Meet) -> m.Meeting:
         def group() -> dict[int, CallLink]:

@@ -10,16 +10,21 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.utils import clip_grad
-from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from plesio.errors import UserError
 from plesio.training.groups.activations import encode_tensors
 from plesio.training.groups.ranks import Ranks
+from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.shards import local
 
 CHECKED_STEPS = 3  # the gradients of copies are compared in this many steps
+OTHER_BATCHES = (
+    "the ranks of this learner have got different batches, so inputs may be paired with wrong targets; load the data "
+    "with the same random numbers on all ranks, for example with a torch.Generator of its own"
+)
 TIED = "tied weights cannot be on both sides of a cut; give each side a parameter of its own, with its own first values"
 
 
@@ -31,7 +36,7 @@ class Division:
     """
 
     def __init__(
-        self, ranks: Ranks, layout: Layout, parameters: list[Tensor], models: list[nn.Module], optimizers: list[Optimizer]
+        self, ranks: Ranks, layout: Layout, parameters: list[Tensor], models: list[nn.Module], optimizers: UserOptimizers
     ) -> None:
         self.ranks, self.parameters = ranks, dict(zip(layout.names, parameters, strict=True))
         self.layouts = [Layout.from_json(text) for text in ranks.gather("layouts", layout.to_json())]
@@ -47,8 +52,8 @@ class Division:
         self.data_part = _data_part(modules, parameters if self._sharded else [])
         self._check_values(wholes, modules)
         self._steps = 0
-        for optimizer in optimizers:
-            optimizer.register_step_pre_hook(self._check_gradients)
+        for optimizer in optimizers.optimizers:
+            optimizer.register_step_pre_hook(lambda *_: None if optimizers.applying else self._check_gradients())
         names = [one.names for one in self.layouts]
         if any(own != names[0] for own in names):
             _clip_by_all_stages(
@@ -57,7 +62,7 @@ class Division:
 
     def _ranks_with(self, name: str, layout: Layout) -> list[int]:
         place = layout.places[name]
-        return [rank for rank, one in enumerate(self.layouts) if one.places.get(name) == place and math.prod(place.shape)]
+        return [rank for rank, one in enumerate(self.layouts) if one.places.get(name) == place and all(place.shape)]
 
     def _check_values(self, wholes: set[tuple[str, tuple[int, ...]]], modules: list[nn.Module]) -> None:
         tables = {id(module.weight) for module in modules if isinstance(module, nn.Embedding)}
@@ -70,11 +75,11 @@ class Division:
                     f"the ranks have different parameters under the name {name!r}; each rank must keep the names of the "
                     "whole model, as `run.stage` and slices of an nn.Sequential do, and all must use the same seed"
                 )
-            if id(self.parameters[name]) in tables and local(self.parameters[name]).unique().numel() > 2:
+            if id(self.parameters[name]) in tables and bool(local(self.parameters[name]).diff().any()):
                 for other in (key for theirs in found for key, x in theirs.items() if key not in own and x == own[name]):
                     raise UserError(f"{name!r} equals {other!r} on another rank; {TIED}")
 
-    def _check_gradients(self, *_: Any) -> None:
+    def _check_gradients(self) -> None:
         """A parameter on several ranks must get the same gradient there, because only one copy is saved."""
         self._steps += 1
         if self._steps > CHECKED_STEPS:
@@ -117,6 +122,17 @@ def _checksum(tensor: Tensor) -> list[float]:
     """Return the sum of the absolute values, and that of the first half."""
     values = (tensor.detach().coalesce().values() if tensor.is_sparse else tensor.detach()).reshape(-1)
     return [float(torch.linalg.vector_norm(x, 1)) if len(x) else 0.0 for x in (values, values[: len(values) // 2])]
+
+
+def batch_checksum(batch: Any) -> list[float]:
+    """Return numbers that depend on the values in a batch, and on their order."""
+    tensors = (x.detach().reshape(-1) for x in tree_leaves(batch) if isinstance(x, Tensor) and x.layout == torch.strided)
+    samples = (x[:: len(x) // 256 + 1].cpu().double().abs() for x in tensors)
+    return [float(x @ torch.arange(1.0, len(x) + 1, dtype=x.dtype)) for x in samples]
+
+
+def all_equal(checksums: Sequence[Sequence[float]]) -> bool:
+    return all(len(own) == len(checksums[0]) and _close(own, checksums[0]) for own in checksums)
 
 
 def _close(first: Sequence[float], second: Sequence[float]) -> bool:

@@ -58,7 +58,8 @@ class GroupMember:
         import torch.distributed as dist
 
         if not dist.is_initialized():
-            dist.init_process_group(**({"store": dist.HashStore(), "rank": 0, "world_size": 1} if self.ranks == 1 else {}))
+            alone: dict[str, Any] = {"store": dist.HashStore(), "rank": 0, "world_size": 1}  # type: ignore[attr-defined]
+            dist.init_process_group(**(alone if self.ranks == 1 else {}))
         return dist.group.WORLD
 
     def stage(

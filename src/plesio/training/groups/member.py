@@ -15,9 +15,10 @@ import torch
 from torch.optim import Optimizer
 
 from plesio.errors import ModelMismatch
+from plesio.processes import logs
 from plesio.processes.launcher import succeeded
 from plesio.training import protocol
-from plesio.training.groups.division import Division
+from plesio.training.groups.division import OTHER_BATCHES, Division, all_equal, batch_checksum
 from plesio.training.groups.ranks import Ranks
 from plesio.training.groups.transfers import GroupConnection, PreparedVersion, RankPieces
 from plesio.training.learner.connection import LearnerIdentity, Settings
@@ -25,6 +26,7 @@ from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.participant import Participant
 from plesio.training.learner.replica import Replica
 
+CHECKED_BATCHES = 8
 OTHER_CUT = (
     "this learner divides the model among its ranks in another way than the run's first learner; use the same script and "
     "options everywhere, or stop the run and resume it with the new division"
@@ -77,7 +79,7 @@ class GroupReplica(Replica):
 
     def __init__(self, ranks: Ranks, models: list[Any], optimizers: list[Optimizer], evaluate: Any) -> None:
         super().__init__(models, optimizers, evaluate, fragment=True)
-        self.division = Division(ranks, self.layout, self.parameters, models, optimizers)
+        self.division = Division(ranks, self.layout, self.parameters, models, self.optimizers)
         self.overwritten = self.division.overwritten
 
     def written(self) -> None:
@@ -123,6 +125,15 @@ class GroupEngine(LearnerEngine):
         replica = GroupReplica(ranks, models, optimizers, evaluate)
         self._use(GroupParticipant(settings, replica))
         self.ranks, ranks.on_stop, self.data_part = ranks, self.request_exit, replica.division.data_part
+
+        self._unchecked = CHECKED_BATCHES if self.data_part[1] == 1 else 0
+
+    def check_batch(self, batch: Any) -> None:
+        if self._unchecked:
+            equal = all_equal(self.ranks.gather("batch", batch_checksum(batch)))
+            self._unchecked = self._unchecked - 1 if equal else 0
+            if not equal and self.ranks.rank == 0:
+                logs.warn(OTHER_BATCHES)
 
     def leave(self) -> None:
         """If the script has failed, the other ranks cannot follow. The group's unsent work is then dealt again."""

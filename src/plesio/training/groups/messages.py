@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import struct
 from ipaddress import ip_address
 from typing import Annotated
@@ -19,9 +20,9 @@ RANK, OWNER = "rank", "fragment"  # roles; a fragment synchronizer needs its own
 RANKS_VARIABLE, RANK_VARIABLE, HOST_VARIABLE = "PLESIO_RANKS", "PLESIO_RANK", "PLESIO_HOST"
 TOKEN_VARIABLE, TOKEN_FILE = "PLESIO_FRAGMENT_TOKEN", "synchronizer-token"
 AGREED_FILE = "fragments.json"  # in the run's folder: how the model is divided, until the run is resumed
-RESTART = 75  # the exit code of a rank that has lost another rank of its group
+RESTART = os.EX_TEMPFAIL  # the exit code of a rank that has lost another rank of its group
 MAX_RANKS = 64
-NO_PAYLOADS = Limits(payload_bytes=0)
+NO_PAYLOADS, WHOLE_FRAGMENTS = Limits(payload_bytes=0), Limits(payload_bytes=256 << 30)
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)]
 Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 Key = tuple[str | int, ...]

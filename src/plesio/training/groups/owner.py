@@ -51,7 +51,7 @@ class MergedFragment:
     @property
     def largest_bytes(self) -> int:
         known = self.outer.parameter_bytes + sum(x.nbytes for x in self.outer.buffers.values())
-        return STATE_BYTES + STATE_FACTOR * known if known else Limits().payload_bytes
+        return STATE_BYTES + STATE_FACTOR * known if known else m.WHOLE_FRAGMENTS.payload_bytes
 
     def for_rank(self, reader: object, request: Any, payload: Buffer) -> Buffer:
         if isinstance(request, m.StorePiece):
@@ -157,6 +157,7 @@ class FragmentServer:
         while True:
             try:
                 link = await calls.connect(*root, own_token, self.tls, m.CALLS, self._for_run, m.OWNER)
+                link.channel.accept_frames(m.WHOLE_FRAGMENTS)
                 await link.call(m.RegisterOwner(self.number, listener.getsockname()[1]))
                 await link.closed.wait()
             except WireError as error:

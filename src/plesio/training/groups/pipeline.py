@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -14,8 +15,10 @@ from torch import Tensor
 from plesio import codecs
 from plesio.errors import UserError
 from plesio.training.groups.activations import encode_tensors
+from plesio.training.groups.division import OTHER_BATCHES, all_equal, batch_checksum
 from plesio.training.groups.ranks import Ranks
 from plesio.training.groups.stages import LayerStage, as_input, as_tuple
+from plesio.training.prepared.seeds import mix
 
 
 def share_by_speed(seconds: Sequence[float], count: int) -> list[int]:
@@ -43,7 +46,7 @@ class Pipeline:
         self._codec = None if link == "none" else codecs.without_feedback(codecs.parse(link))
         self._rank = ranks.rank if ranks is not None else 0
         self._number = next(i for i, own in enumerate(stage.holders) if self._rank in own)
-        self._seconds = [1.0] * (ranks.size if ranks is not None else 1)  # by rank: the time for one micro-batch
+        self._seconds = [0.0] * (ranks.size if ranks is not None else 1)  # by rank: the time for one micro-batch; 0: unknown
 
     def step(self, inputs: Tensor, targets: Tensor) -> Tensor:
         """Return the loss of a batch on all ranks, and add its gradients to the stage's. This replaces `loss.backward()`.
@@ -62,23 +65,25 @@ class Pipeline:
         earlier = [parameter.grad for parameter in parameters]
         for parameter in parameters:
             parameter.grad = None
-        losses, busy_s = self._work(inputs.tensor_split(count), loss_of, trains)
+        with self._own_random_numbers():
+            losses, busy_s = self._work(inputs.tensor_split(count), loss_of, trains)
         self._add_replicas(parameters, earlier)
-        own = sum(float(x) for x in losses.values()), busy_s
-        found = self._ranks.gather("flush", own) if self._ranks is not None else [own]
+        own = sum(float(x) for x in losses.values()), busy_s, batch_checksum((inputs, targets))
+        sums, seconds, checksums = zip(*(self._ranks.gather("flush", own) if self._ranks else [own]), strict=True)
+        if not all_equal(checksums):
+            raise UserError(OTHER_BATCHES)
         if trains:
-            self._seconds = [
-                (old + new) / 2 if new and old != 1.0 else new or old
-                for old, (_, new) in zip(self._seconds, found, strict=True)
-            ]
-            self._log(loss=sum(loss for loss, _ in found))
-        return torch.tensor(sum(loss for loss, _ in found), dtype=torch.float64)
+            pairs = zip(self._seconds, seconds, strict=True)
+            self._seconds = [(old + new) / 2 if old and new else old or new for old, new in pairs]
+            self._log(loss=sum(sums))
+        return torch.tensor(sum(sums), dtype=torch.float64)
 
     @torch.no_grad()
     def predict(self, inputs: Tensor) -> Tensor:
         """Return the model's output on all ranks. The last link does not compress it."""
         parts = inputs.tensor_split(min(self._micro_batches, len(inputs)))
-        outputs, _ = self._work(parts, lambda micro, output: output, trains=False)
+        with self._own_random_numbers():
+            outputs, _ = self._work(parts, lambda micro, output: output, trains=False)
         if (ranks := self._ranks) is not None:
             key = ranks.next_key("outputs")
             for micro, last in enumerate(self._route(-1, len(parts))):
@@ -88,6 +93,14 @@ class Pipeline:
                     outputs[micro] = ranks.take([(last, (*key, micro))])[1][0].to(self._device)
         return torch.cat([outputs[micro] for micro in range(len(parts))])
 
+    @contextmanager
+    def _own_random_numbers(self) -> Iterator[None]:
+        """Keep the script's random numbers equal on all ranks, although their layers draw different amounts."""
+        seed = mix(int(torch.randint(1 << 62, ())), self._rank)
+        with torch.random.fork_rng([]):
+            torch.default_generator.manual_seed(seed)
+            yield
+
     @property
     def _device(self) -> torch.device:
         return next((x.device for x in self._stage.parameters()), torch.device("cpu"))
@@ -95,7 +108,7 @@ class Pipeline:
     def _route(self, number: int, count: int) -> list[int]:
         """Return the rank that computes each micro-batch in this stage."""
         holders = self._stage.holders[number]
-        return [holders[i] for i in share_by_speed([self._seconds[rank] for rank in holders], count)]
+        return [holders[i] for i in share_by_speed([self._seconds[rank] or 1.0 for rank in holders], count)]
 
     def _work(
         self, inputs: Sequence[Tensor], finish: Callable[[int, Any], Tensor], trains: bool
@@ -118,7 +131,7 @@ class Pipeline:
             may_begin = first and bool(todo) and len(under_way) < 2 * stages
             wanted = [(after[micro], (*key, "gradient", micro)) for micro in under_way]
             wanted += [] if first else [(before[micro], (*key, "activation", micro)) for micro in todo]
-            index, arrived = ranks.take(wanted, wait=not may_begin) if ranks is not None and wanted else (-1, None)
+            index, arrived = ranks.take(wanted, wait=not may_begin) if ranks is not None and wanted else (-1, [])
             began_s, micro = time.perf_counter(), int(wanted[index][1][-1]) if index >= 0 else todo[0]
             if micro in under_way:
                 received, outputs = under_way.pop(micro)

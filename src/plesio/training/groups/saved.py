@@ -117,8 +117,9 @@ class SavedFragments:
     def model_files(self, prefix: str = "") -> Iterator[tuple[str, Parts]]:
         """Yield the files that users load, as transformers names them. `prefix`: for the names of the weights' files."""
         first = self.files[0]
-        yield from ((x.removeprefix(FILE), [bytes(first.view(x))]) for x in first.shapes if x.startswith(FILE))
-        sources, sizes = {}, {}
+        for name in (name for name in first.shapes if name.startswith(FILE)):
+            yield name.removeprefix(FILE), [first.view(name)]
+        sources, sizes = dict[str, str](), dict[str, int]()
         for layout in self.layouts:
             own = {name.removeprefix(buffers.FROZEN): name for name in layout.places}
             sources |= own | {alias: own[name] for alias, name in layout.aliases.items()}
@@ -130,7 +131,7 @@ class SavedFragments:
                 if shards[-1] and sum(sizes[names[x]] for x in shards[-1]) + sizes[source] > largest:
                     shards.append([])
                 shards[-1].append(name)
-            places, total_bytes = {}, 0
+            places, total_bytes = dict[str, str](), 0
             for number, shard in enumerate(shards, 1):
                 tensors = {name: self.whole(names[name]) for name in shard}
                 shard_file = f"{prefix}{file.removesuffix('.safetensors')}-{number:05d}-of-{len(shards):05d}.safetensors"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -99,7 +100,14 @@ class GroupSynchronizer(process.Synchronizer):
             self.directory.owners = []
             await self.writer.wait()
             self._tell(s.refused("a fragment synchronizer", "it is lost, so the run returns to its last snapshot"))
-            self._tell(self.versions.give_up())
+            self.versions.give_up()
+            self.versions.incarnation += secrets.token_hex(2)  # a lineage without a version can be given up twice
+            self._tell(s.SynchronizerUp(self.versions.incarnation, None))
+
+    async def _load(self, order: e.LoadState) -> None:
+        if order.version is None and not self.directory.owners and order.lineage == self.versions.lineage:
+            self.versions.lineage -= 1  # before the first commit, the coordinator does not roll back, but repeats its order
+        await super()._load(order)
 
     async def _take_push(self, channel: wire.Channel, message: protocol.Push) -> None:
         """Hold a push if all its pieces are valid. Otherwise, close the connection, so that the learner repeats the push."""

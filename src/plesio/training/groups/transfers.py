@@ -90,6 +90,7 @@ class RankPieces:
                 self._owner = await calls.connect(
                     m.reachable(host, ranks.run_address[0]), port, ranks.token, ranks.tls, m.CALLS
                 )
+                self._owner.channel.accept_frames(m.WHOLE_FRAGMENTS)
             link = self._owner
         try:
             return await link.call(request, payload)

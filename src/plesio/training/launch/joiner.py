@@ -118,6 +118,9 @@ class Joiner(ProcessGroup):
         elif self._run_stops():
             self.say(f"the run is being stopped on {host}; leaving it after sending finished work")
             await self.leave(GRACE_S)
+            if self.ranks.token and self.channel is not None:  # the last snapshot needs this machine's fragments
+                with contextlib.suppress(asyncio.TimeoutError):
+                    await asyncio.wait_for(self.channel.wait_closed(), GRACE_S)
             self.say(f"the run is stopped; continue it on {host} with `plesio resume`, then join again")
         else:
             with contextlib.suppress(asyncio.TimeoutError):
@@ -152,4 +155,7 @@ class Joiner(ProcessGroup):
     def on_all_done(self) -> None:
         if warning := self.ended_in_replay():  # a pool fails a run if all of its learners' commands fail
             self.give_up(UserError(warning))
-        self.over.set()
+        if not self.ranks.token or self.ranks.size == 1:
+            self.over.set()
+        elif not self.finished.is_set() and not self.ending:
+            self.say("the scripts have ended; this command stays, because it synchronizes a fragment of the model")

@@ -274,7 +274,8 @@ class ProcessGroup:
         if child.learner and child.name == child.member:
             reason = "left" if ended.code == 0 else "killed" if ended.code < 0 or regroups else "exited"
             self._report_end(s.ProcessEnded(child.name, child.incarnation, reason))
-        if child.learner and (ended.code == 0 or self.finished.is_set()):
+        at_end = (ended.code < 0 or regroups) and any(c.done and c.member == child.member for c in self.learners)
+        if child.learner and (ended.code == 0 or at_end or self.finished.is_set()):
             child.done, child.warnings = True, logs.take_warnings(self.run_dir / "logs" / f"{child.name}.log")
             for text in child.warnings:
                 if not any(text in other.warnings for other in self.learners if other is not child):

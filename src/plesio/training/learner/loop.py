@@ -70,6 +70,9 @@ class LearnerEngine:
         self.participant.came_late = self.push_log.base is not None and self.push_log.base.number > 0
         self.meter.phase, self.meter.left_s = "training", time.monotonic()
 
+    def check_batch(self, batch: Any) -> None:
+        """Called with each batch for training. In a group, the ranks compare their first batches."""
+
     def request_exit(self) -> None:
         """End the script at its next call of plesio. A signal handler may call this."""
         self.exit_requested = True

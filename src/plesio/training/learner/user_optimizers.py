@@ -191,6 +191,11 @@ class UserOptimizers:
         return lambda: self._loss
 
     @property
+    def applying(self) -> bool:
+        """Whether the step under way is one of `apply`, not one of the script."""
+        return self._applying
+
+    @property
     def collects(self) -> bool:
         """Whether the gradients of several optimizers' steps go into one push."""
         return self.served and len(self.steppers) > 1

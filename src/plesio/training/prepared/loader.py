@@ -120,6 +120,7 @@ class PreparedLoader:
     def _count(self, samples: int, batch: Any) -> None:
         self._got = self._got[0] + 1, self._got[1] + samples
         self._script.begin_batch()
+        self._script.engine.check_batch(batch)
         parts = max(1, samples // size_of(batch)) if self._script.engine.data_part[1] > 1 else 1
         self._script.count(parts * tokens_in(batch) or samples)
 

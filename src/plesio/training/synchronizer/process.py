@@ -126,7 +126,7 @@ class Synchronizer:
             self._tell_metrics()
             self.subscribers.close()
             await server.close()
-            self.tensors.shutdown(wait=True)
+            await asyncio.to_thread(self.tensors.shutdown)  # that thread may need the event loop
             self.writer.thread.shutdown(wait=True)
 
     def _on_channel(self, channel: wire.Channel) -> None:

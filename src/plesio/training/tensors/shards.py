@@ -48,7 +48,7 @@ def local_gradient(parameter: Any) -> Tensor | None:
     """Return this rank's part of the gradient. If the ranks have only terms of a sum, they add them up now."""
     gradient = parameter.grad
     if gradient is None or local(gradient) is gradient:
-        return gradient  # type: ignore[no-any-return]
+        return gradient
     return local(
         gradient if gradient.placements == parameter.placements else gradient.redistribute(placements=parameter.placements)
     )
