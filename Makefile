@@ -136,6 +136,7 @@ bench: setup
 	rm -f $(RESULTS)/equal_tokens.json && $(BIN)/python benchmarks/bench_equal_tokens.py
 	$(BIN)/python benchmarks/bench_unequal.py
 	$(BIN)/python benchmarks/bench_large_model.py
+	$(BIN)/python benchmarks/bench_large_model.py ranks
 	$(BIN)/python benchmarks/bench_churn.py
 	$(BIN)/python benchmarks/bench_rl.py
 	$(BIN)/python benchmarks/bench_follow.py

@@ -1,6 +1,7 @@
 """Two learners train a model of 100M parameters: how much memory does the synchronizer take, and does a commit stall them?
 
 A step changes the model's first rows and then sleeps, as if a GPU computed. Writes benchmarks/results/large_model.json.
+With the argument `ranks`, measures a learner of four ranks instead, and writes ranks_memory.json.
 """
 
 from __future__ import annotations
@@ -40,30 +41,52 @@ def learn() -> None:
         learner.step()
 
 
-def peak_mb(command: subprocess.Popen[bytes]) -> float:
-    """Return the largest resident memory that the command's synchronizer has had."""
-    peak = 0.0
+def learn_in_stages() -> None:
+    """The same model with AdamW, really trained as a pipeline."""
+    run = plesio.join()
+    stage = run.stage([lambda: torch.nn.Linear(WIDTH, WIDTH, bias=False)] * LAYERS)
+    pipeline, x = run.pipeline(stage, torch.nn.functional.mse_loss, micro_batches=2), torch.randn(2, WIDTH)
+    learner = run.learner(stage, optimizer := torch.optim.AdamW(stage.parameters(), 1e-5), lambda _: pipeline.step(x, x))
+    for _ in run.units(24, 1):
+        pipeline.step(x, x)
+        optimizer.step()
+        optimizer.zero_grad()
+        learner.step()
+
+
+def peaks_mb(words: list[str], folder: Path) -> dict[str, int]:
+    """Run plesio. Return the largest resident memory that each of its processes has had, by name."""
+    command, peaks = subprocess.Popen([sys.executable, "-m", "plesio", *words], cwd=folder), dict[str, int]()
     while command.poll() is None:
-        for pid in (pid for pid in descendants(command.pid) if log_file(pid).stem == "synchronizer"):
+        for pid in descendants(command.pid):
             with contextlib.suppress(OSError):
-                found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-                peak = max(peak, int(found[1]) * 1024 / 1e6 if found else 0.0)
+                found, name = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()), log_file(pid).stem
+                peaks[name] = max(peaks.get(name, 0), int(found[1]) * 1024 // 10**6 if found else 0)
         time.sleep(0.1)
     assert command.returncode == 0
-    return peak
+    return peaks
+
+
+def measure_ranks() -> None:
+    """Four ranks train that model. One process would need 16 bytes a parameter for weights, gradients and AdamW's state."""
+    words = ["run", "--learners", "1", "--ranks", "4", "--every", "8", "--start-rounds", "2", __file__, "stages"]
+    with tempfile.TemporaryDirectory(prefix="pl-") as folder:
+        peaks = {name: mb for name, mb in peaks_mb(words, Path(folder)).items() if name.startswith(("learner", "sync"))}
+    found = {"what": measure_ranks.__doc__, "limit_mb": 16 * PARAMETERS // 10**6, "peak_mb": peaks, **provenance()}
+    write_results(Path(__file__).parent / "results/ranks_memory.json", found)
 
 
 def measure(options: str, folder: Path) -> dict[str, Any]:
     """A commit lasts from the start of its snapshot until the journal has it. The run's first and last ones are left out."""
     words = ["run", "--name", "r", "--every", "32", "--keep-snapshots", "1", *options.split(), __file__, "learn"]
-    peak = peak_mb(subprocess.Popen([sys.executable, "-m", "plesio", *words], cwd=folder))
+    peak = peaks_mb(words, folder)["synchronizer"]
     lines = read_spans(folder / "runs/r")
     spans = [(name, x.unix_s + at / 1e6, us / 1e6, number) for x in lines for name, at, us, number in x.spans]
     ends_s = {x["version"][1]: x["unix_s"] for x in read_events(folder / "runs/r") if x["type"] == "VersionCommitted"}
     commits = [(at_s, ends_s[n], s) for name, at_s, s, n in spans if name == "snapshot" and 2 < n < max(ends_s) - 1]
     waits = [s for name, at_s, s, _ in spans if name == "wait" and any(a < at_s + s and at_s < b for a, b, _ in commits)]
     return {
-        "synchronizer_peak_mb": round(peak), "commits": len(commits),
+        "synchronizer_peak_mb": peak, "commits": len(commits),
         "commit_s": round(median(end_s - at_s for at_s, end_s, _ in commits), 2),
         "commit_delays_a_merge_s": round(median(seconds for *_, seconds in commits), 2),
         "longest_wait_of_a_learner_in_a_commit_s": round(max(waits, default=0.0), 4),
@@ -81,4 +104,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    learn() if sys.argv[1:] == ["learn"] else main()
+    {"": main, "ranks": measure_ranks, "learn": learn, "stages": learn_in_stages}["".join(sys.argv[1:])]()

@@ -66,7 +66,8 @@ def assert_as_alone(folder: Path, script: str) -> None:
 def test_a_group_computes_what_one_process_computes(
     tmp_path: Path, ranks: int, strategy: str, script: str, alone: str
 ) -> None:
-    run(tmp_path, f"run --name r --learners 1 --ranks {ranks} --strategy {strategy} --codec none {SCRIPT} {script}")
+    said = run(tmp_path, f"run --name r --learners 1 --ranks {ranks} --strategy {strategy} --codec none {SCRIPT} {script}")
+    assert "torch.save has saved only one rank's part" in said
     assert len(list(tmp_path.glob("output-*"))) == (0 if script == "torch-pipeline" else ranks)
     assert_as_alone(tmp_path, alone)
 

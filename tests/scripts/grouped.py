@@ -113,5 +113,5 @@ if args.form != "torch-pipeline":
     with torch.no_grad():
         output = pipeline.predict(x) if pipeline else model(x)
     torch.save(output, f"output-{run.index}-{run.rank}.pt")
-if run.alone:
+if run.first:
     torch.save(model.state_dict(), "alone.pt")

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+import plesio
 from plesio import codecs
+from plesio.errors import UserError
 from plesio.training.groups.activations import decode_tensors, encode_tensors
 from plesio.training.groups.pipeline import share_by_speed
 from plesio.training.groups.stages import best_cuts
@@ -40,3 +43,15 @@ def test_a_link_compresses_only_floating_point_tensors() -> None:
     first, second, third = decode_tensors(data)
     assert len(data) < activation.nbytes / 3.5 and second is None and third is not None and torch.equal(third, mask)
     torch.testing.assert_close(first, activation, rtol=0, atol=0.05)
+
+
+def test_micro_batches_give_the_gradient_of_a_batch_with_ignored_targets() -> None:
+    torch.manual_seed(0)
+    model, inputs = torch.nn.Sequential(torch.nn.Linear(3, 4).double()), torch.randn(8, 3).double()
+    targets, run = torch.tensor([-100, -100, 1, -100, 2, 3, 0, 1]), plesio.join()
+    loss = torch.nn.functional.cross_entropy(model(inputs), targets)
+    expected = torch.autograd.grad(loss, list(model.parameters()))
+    found = run.pipeline(run.stage(model), torch.nn.functional.cross_entropy, micro_batches=4).step(inputs, targets)
+    torch.testing.assert_close([found, *(x.grad for x in model.parameters())], [loss.detach(), *expected])
+    with pytest.raises(UserError, match="must return a mean"):
+        run.pipeline(run.stage(model), torch.nn.CrossEntropyLoss(reduction="sum")).step(inputs, targets)

@@ -13,6 +13,7 @@ from torch.nn.utils import clip_grad
 from torch.utils._pytree import tree_leaves
 
 from plesio.errors import UserError
+from plesio.processes import logs
 from plesio.training.groups.activations import encode_tensors
 from plesio.training.groups.ranks import Ranks
 from plesio.training.learner.user_optimizers import UserOptimizers
@@ -55,7 +56,9 @@ class Division:
         for optimizer in optimizers.optimizers:
             optimizer.register_step_pre_hook(lambda *_: None if optimizers.applying else self._check_gradients())
         names = [one.names for one in self.layouts]
-        if any(own != names[0] for own in names):
+        staged = any(own != names[0] for own in names)
+        _warn_of_saved_parts({x.data_ptr() for x in parameters if staged and local(x) is x})
+        if staged:
             _clip_by_all_stages(
                 ranks, [rank for rank, own in enumerate(names) if names.index(own) == rank], self._check_clipping
             )
@@ -150,6 +153,22 @@ def _data_part(modules: list[nn.Module], sharded: list[Tensor]) -> tuple[int, in
     meshes = [x.device_mesh for x in sharded if hasattr(x, "device_mesh")]
     mesh = max(meshes, key=lambda mesh: mesh.ndim, default=None)  # by torch's convention, its first dimension divides data
     return (0, 1) if mesh is None else (mesh.get_local_rank(0), mesh.size(0))
+
+
+def _warn_of_saved_parts(addresses: set[int]) -> None:
+    """Let `torch.save` warn once if it gets a DTensor, or a parameter at one of these addresses."""
+    save, warned = torch.save, list[bool]()
+
+    @functools.wraps(save)
+    def save_and_warn(obj: Any, *args: Any, **kwargs: Any) -> None:
+        tensors = (x for x in tree_leaves(obj.state_dict() if isinstance(obj, nn.Module) else obj) if isinstance(x, Tensor))
+        parts = (local(x) is not x or (x.layout == torch.strided and x.data_ptr() in addresses) for x in tensors)
+        if not warned and any(parts):
+            warned.append(True)
+            logs.warn("torch.save has saved only one rank's part of the model; the run's folder gets the whole model")
+        save(obj, *args, **kwargs)
+
+    torch.save = save_and_warn
 
 
 def _clip_by_all_stages(ranks: Ranks, stages: list[int], check: Any) -> None:

@@ -82,8 +82,8 @@ class GroupMember:
     ) -> Pipeline:
         """Return a pipeline over the ranks of this learner. `pipeline.step(inputs, targets)` replaces `loss.backward()`.
 
-        `loss_fn(output, targets)`: must return the mean over its samples. `link`: the codec of activations and their
-        gradients; 'none' is exact. `pipeline.predict(inputs)` returns the model's output.
+        `loss_fn(output, targets)`: must return a mean; targets of -100 do not count. `link`: the codec of activations and
+        their gradients; 'none' is exact. `pipeline.predict(inputs)` returns the model's output.
         """
         from plesio.training.groups.pipeline import Pipeline
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -10,12 +11,13 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from plesio import codecs
 from plesio.errors import UserError
+from plesio.processes import logs
 from plesio.training.groups.activations import encode_tensors
-from plesio.training.groups.division import OTHER_BATCHES, all_equal, batch_checksum
+from plesio.training.groups.division import CHECKED_STEPS, OTHER_BATCHES, all_equal, batch_checksum
 from plesio.training.groups.ranks import Ranks
 from plesio.training.groups.stages import LayerStage, as_input, as_tuple
 from plesio.training.prepared.seeds import mix
@@ -33,6 +35,40 @@ def share_by_speed(seconds: Sequence[float], count: int) -> list[int]:
     return found
 
 
+class MicroLosses:
+    """Weights the loss of each micro-batch by its share of the counted targets. `checks`: keep outputs for `check`."""
+
+    def __init__(self, loss_fn: Callable[[Any, Any], Tensor], targets: Tensor, count: int, checks: bool) -> None:
+        self.loss_fn, self.parts, self.checks = loss_fn, targets.tensor_split(count), checks
+        ignored = getattr(loss_fn, "ignore_index", -100)
+        counted = [int((x != ignored).sum()) if x.dtype == torch.int64 else len(x) for x in self.parts]
+        self.weights = [own / max(1, sum(counted)) for own in counted]
+        self._seen: dict[int, tuple[Tensor, float]] = {}  # micro-batch -> (output, weighted loss)
+
+    def __call__(self, micro: int, output: Any) -> Tensor:
+        if not self.weights[micro]:  # the mean of no targets would be NaN
+            return as_tuple(output)[0].sum() * 0.0
+        loss = self.loss_fn(output, self.parts[micro]) * self.weights[micro]
+        if self.checks and isinstance(output, Tensor):
+            self._seen[micro] = output.detach(), float(loss.detach())
+        return loss
+
+    @torch.no_grad()
+    def check(self) -> None:
+        """Raise UserError unless the weighted losses add up to the loss of the joined micro-batches."""
+        if len(self._seen) < 2:
+            return
+        outputs, losses = zip(*self._seen.values(), strict=True)
+        whole = float(self.loss_fn(torch.cat(outputs), torch.cat([self.parts[micro] for micro in self._seen])))
+        found = sum(losses) / sum(self.weights[micro] for micro in self._seen)
+        tolerance = 1e-4 if outputs[0].element_size() > 2 else 2e-2
+        if math.isfinite(whole) and not math.isclose(whole, found, rel_tol=tolerance, abs_tol=1e-6):
+            raise UserError(
+                f"the loss of a batch is {whole:.5g}, but the mean of its micro-batches is {found:.5g}; the loss function "
+                "must return a mean without class weights, and ignored targets must be -100; or set micro_batches=1"
+            )
+
+
 class Pipeline:
     """One rank's part in a pipeline; see `Run.pipeline`. All ranks must make the same calls with the same batches."""
 
@@ -44,6 +80,9 @@ class Pipeline:
             raise UserError("run.pipeline(...) needs the result of run.stage(...), and at least one micro-batch")
         self._ranks, self._stage, self._loss_fn, self._micro_batches, self._log = ranks, stage, loss_fn, micro_batches, log
         self._codec = None if link == "none" else codecs.without_feedback(codecs.parse(link))
+        self._steps = 0
+        if micro_batches > 1 and any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in stage.modules()):
+            logs.warn(f"BatchNorm sees each of the {micro_batches} micro-batches alone; use LayerNorm, or micro_batches=1")
         self._rank = ranks.rank if ranks is not None else 0
         self._number = next(i for i, own in enumerate(stage.holders) if self._rank in own)
         self._seconds = [0.0] * (ranks.size if ranks is not None else 1)  # by rank: the time for one micro-batch; 0: unknown
@@ -51,22 +90,20 @@ class Pipeline:
     def step(self, inputs: Tensor, targets: Tensor) -> Tensor:
         """Return the loss of a batch on all ranks, and add its gradients to the stage's. This replaces `loss.backward()`.
 
-        Under `torch.no_grad()`, only compute the loss. The loss of each micro-batch is weighted by its share of the samples.
+        Under `torch.no_grad()`, only compute the loss, without the codec.
         """
         if not (isinstance(inputs, Tensor) and isinstance(targets, Tensor) and len(inputs) == len(targets) > 0):
             raise UserError("a pipeline's step needs two tensors, inputs and targets, that have one row for each sample")
         count, trains = min(self._micro_batches, len(inputs)), torch.is_grad_enabled()
-        parts = targets.tensor_split(count)
-
-        def loss_of(micro: int, output: Any) -> Tensor:
-            return self._loss_fn(output, parts[micro].to(self._device)) * (len(parts[micro]) / len(inputs))
-
+        self._steps += trains
+        loss_of = MicroLosses(self._loss_fn, targets.to(self._device), count, trains and self._steps <= CHECKED_STEPS)
         parameters = list(self._stage.parameters()) if trains and len(self._stage.holders[self._number]) > 1 else []
         earlier = [parameter.grad for parameter in parameters]
         for parameter in parameters:
             parameter.grad = None
         with self._own_random_numbers():
             losses, busy_s = self._work(inputs.tensor_split(count), loss_of, trains)
+        loss_of.check()
         self._add_replicas(parameters, earlier)
         own = sum(float(x) for x in losses.values()), busy_s, batch_checksum((inputs, targets))
         sums, seconds, checksums = zip(*(self._ranks.gather("flush", own) if self._ranks else [own]), strict=True)
@@ -80,7 +117,7 @@ class Pipeline:
 
     @torch.no_grad()
     def predict(self, inputs: Tensor) -> Tensor:
-        """Return the model's output on all ranks. The last link does not compress it."""
+        """Return the model's output on all ranks. This does not use the codec."""
         parts = inputs.tensor_split(min(self._micro_batches, len(inputs)))
         with self._own_random_numbers():
             outputs, _ = self._work(parts, lambda micro, output: output, trains=False)
@@ -119,12 +156,12 @@ class Pipeline:
         before, own, after = (self._route((number + turn) % stages, len(inputs)) for turn in (-1, 0, 1))
         key = ranks.next_key("pipeline") if ranks is not None else ()
         todo = deque(micro for micro, rank in enumerate(own) if rank == self._rank)
-        count, busy_s, results = len(todo), 0.0, {}
+        count, busy_s, results, codec = len(todo), 0.0, {}, self._codec if trains else None
         under_way: dict[int, tuple[list[Tensor], tuple[Tensor, ...]]] = {}  # micro-batch -> (inputs, outputs)
 
         def send(rank: int, kind: str, micro: int, tensors: Sequence[Tensor | None]) -> None:
             assert ranks is not None
-            ranks.send(rank, (*key, kind, micro), functools.partial(encode_tensors, tensors, self._codec), tensors=True)
+            ranks.send(rank, (*key, kind, micro), functools.partial(encode_tensors, tensors, codec), tensors=True)
 
         while todo or under_way:
             # With slow links, twice as many micro-batches as stages must be under way to keep all stages busy.
