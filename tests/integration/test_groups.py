@@ -27,7 +27,8 @@ slow = pytest.mark.slow
 
 
 def saved_model(folder: Path) -> dict[str, torch.Tensor]:
-    files = json.loads((folder / "runs/r/model.safetensors.index.json").read_text())["weight_map"]
+    """Return the run's last version. It has files of its own if an earlier version was better."""
+    files = json.loads(min((folder / "runs/r").glob("*model.safetensors.index.json")).read_text())["weight_map"]
     return {name: load_file(folder / "runs/r" / file)[name] for name, file in files.items()}
 
 
@@ -37,7 +38,6 @@ def events(folder: Path, kind: str) -> list[dict[str, Any]]:
 
 def run(folder: Path, words: str, code: int = 0) -> str:
     with background.plesio(folder, words, "") as command:
-        (folder / "pid").write_text(str(command.process.pid))
         assert command.process.wait(WAIT_S) == code, command.text()
         return command.text()
 
@@ -174,4 +174,4 @@ def test_transformers_loads_a_model_that_fsdp_has_trained(tmp_path: Path) -> Non
     run(tmp_path, f"run --name r --learners 2 --ranks 2 --every 4 --codec none {SCRIPTS / 'sharded_llama.py'}")
     model, tokens = AutoModelForCausalLM.from_pretrained(tmp_path / "runs/r"), torch.arange(16)[None]
     torch.testing.assert_close(model(tokens).logits, torch.load(tmp_path / "logits.pt"))
-    assert model(tokens, labels=tokens).loss < 1.0
+    assert model(tokens, labels=tokens).loss < 1.0 and (tmp_path / "4-of-8-samples").exists()

@@ -13,6 +13,7 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, TensorDataset
 
 import plesio
+from chaos.processes import parent
 
 parser = argparse.ArgumentParser()
 parser.add_argument("form")
@@ -106,8 +107,9 @@ for _ in range(args.epochs):
             raise ZeroDivisionError("on purpose") if args.mistake == "raises" else SystemExit(0)
         if run.step == args.stop_at > 0 and run.first and not Path("stopped").exists():
             Path("stopped").touch()
-            os.kill(int(Path("pid").read_text()), signal.SIGINT)
-            time.sleep(1.0)
+            os.kill(parent(os.getppid()), signal.SIGINT)  # the command has started a process that forks the scripts
+            while not run._engine.exit_requested:
+                time.sleep(0.01)
 
 if args.form != "torch-pipeline":
     with torch.no_grad():

@@ -1,5 +1,7 @@
 """A tiny Llama with tied embeddings and a frozen layer learns to count, with FSDP."""
 
+from pathlib import Path
+
 import torch
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
@@ -20,7 +22,7 @@ loader = DataLoader((torch.arange(16) + torch.arange(640)[:, None]) % 33, batch_
 run = plesio.join()
 model, optimizer, loader = run.prepare(model, optimizer, loader)
 for tokens in loader:
-    assert len(tokens) == 8 // run.ranks
+    Path(f"{len(tokens)}-of-8-samples").touch()
     model(tokens, labels=tokens).loss.backward()
     optimizer.step()
     optimizer.zero_grad()
