@@ -47,6 +47,7 @@ class Engine:
 
     def __init__(self, dealer: Dealer, base: int) -> None:
         self.dealer = dealer
+        self.data_part, self.check_batch = (0, 1), lambda batch: None
         self.meter = SimpleNamespace(phase="", backwards=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=True)
         self.participant.units.seed = 5
