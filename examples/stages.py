@@ -1,48 +1,31 @@
-"""Layer-wise stages: f(x) = f_S(... f_2(f_1(x))), and each rank computes one f_s.
-
-    plesio run --learners 1 --ranks 3 examples/stages.py
-
-Rank s sends h_s = f_s(h_{s-1}) forward, and dL/dh_{s-1} = J_s^T dL/dh_s back. Both travel as int8. The batch is cut into
-micro-batches, so that all ranks compute at the same time. The held-out loss falls from 1.5 to about 0.2.
-"""
-
-import torch
-from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+"""Three stages of tasks: a task starts when its inputs are ready, and results go from worker to worker."""
 
 import plesio
 
-WIDTH = 128
+
+@plesio.task(retries=2)
+def read(part: int) -> list[str]:
+    """Return a quarter of the module names of the standard library."""
+    import sys
+
+    return sorted(sys.stdlib_module_names)[part::4]
 
 
-class Block(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layers = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, WIDTH))
-
-    def forward(self, h):
-        return h + self.layers(h)
+def count(words: list[str]) -> dict[str, int]:
+    counts: dict[str, int] = {}
+    for word in words:
+        counts[word[0]] = counts.get(word[0], 0) + 1
+    return counts
 
 
-torch.manual_seed(0)
-x = torch.randn(5000, 8)
-y = 2 * (x[:, 0] * x[:, 1] > 0) + (x[:, 2] > 0)
-loader = DataLoader(TensorDataset(x[1000:], y[1000:]), batch_size=64, shuffle=True)
+def merge(*counts: dict[str, int]) -> dict[str, int]:
+    return {
+        letter: sum(part.get(letter, 0) for part in counts) for letter in sorted({x for part in counts for x in part})
+    }
 
-run = plesio.join()
-layers = [lambda: nn.Linear(8, WIDTH), *[Block] * 6, lambda: nn.Linear(WIDTH, 4)]  # each rank makes only its own layers
-stage = run.stage(layers, example=x[:16])
-pipeline = run.pipeline(stage, nn.functional.cross_entropy, link="int8", micro_batches=4)
-optimizer = torch.optim.AdamW(stage.parameters(), lr=1e-3)
-stage, optimizer, loader = run.prepare(stage, optimizer, loader, evaluate=lambda _: pipeline.step(x[:1000], y[:1000]))
 
-for _ in range(2):
-    for inputs, labels in loader:
-        pipeline.step(inputs, labels)
-        nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
-
-right = pipeline.predict(x[:1000]).argmax(1) == y[:1000]  # all ranks must take part
-if run.first:
-    print(f"held-out accuracy: {right.float().mean():.2f}")
+if __name__ == "__main__":
+    with plesio.connect(workers=2) as client:
+        counted = [client.submit(count, client.submit(read, part)) for part in range(4)]
+        merged = client.submit(merge, *counted).result()
+    print(f"{sum(merged.values())} modules; most begin with {max(merged, key=merged.get)!r}")

@@ -68,7 +68,7 @@ def test_a_policy_learns_from_rollouts_of_bounded_age_although_a_worker_is_kille
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("example", "ranks", "loss"), [("stages.py", 3, 0.6), ("additive.py", 2, 0.5)])
+@pytest.mark.parametrize(("example", "ranks", "loss"), [("layer_stages.py", 3, 0.6), ("additive.py", 2, 0.5)])
 def test_a_divided_model_learns(tmp_path: Path, example: str, ranks: int, loss: float) -> None:
     command = [sys.executable, "-m", "plesio", "run", "--json", "--learners", "1", "--ranks", str(ranks), EXAMPLES / example]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
