@@ -42,7 +42,7 @@ STORE_HELP = (
 )
 StoreUrl = Annotated[Optional[str], typer.Option("--store", envvar="PLESIO_STORE", help=STORE_HELP)]
 Standby = Annotated[bool, typer.Option("--standby", help="With --store: take over when the leading machine fails.")]
-RANKS_HELP = "Processes of each learner, for a model that one process cannot hold. See docs/guides/large-models.md."
+RANKS_HELP = "How many processes each learner has; they divide the model. See docs/guides/large-models.md."
 RANK_HELP = "With --ranks: start only this rank here, and the others with `plesio join`. Repeat for more."
 OwnRanks = Annotated[Optional[list[int]], typer.Option("--rank", help=RANK_HELP)]
 FRAGMENT_HELP = "A copy of RUN/synchronizer-token: also synchronize the fragments of this machine's ranks here."
