@@ -68,7 +68,7 @@ class RegionalSynchronizer:
         link = self.root = await calls.connect(*root, self.token, self.tls, m.CALLS, self._handle)
         try:
             if host in m.EVERYWHERE and not ip_address(link.channel.peer).is_loopback:
-                host = _address_towards(link.channel.peer)
+                host = address_towards(link.channel.peer)
             text = await link.call(m.RegisterSite(m.Site(self.name, self.region, host, port)))
             layout = Layout.from_json(bytes(text).decode())
             if self.tensors is None or self.tensors[0].layout.signature() != layout.signature():
@@ -157,7 +157,7 @@ class RegionalSynchronizer:
         return await asyncio.shield(self._peers[site])
 
 
-def _address_towards(host: str) -> str:
+def address_towards(host: str) -> str:
     """Return this machine's address on the network that leads to `host`."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((host, 9))  # sends nothing

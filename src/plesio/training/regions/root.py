@@ -19,6 +19,7 @@ from plesio.training.core.link_settings import BITS
 from plesio.training.core.versions import Versions
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums, topology
+from plesio.training.regions.process import address_towards
 from plesio.training.regions.topology import CHUNK_BYTES, ROOT, SiteLink
 from plesio.training.tensors.flat import Layout, Range
 from plesio.wire import calls
@@ -191,8 +192,10 @@ class Regions:
             known.measured = known.measured._replace(bytes_per_s=2 * size / max(spent_s, 1e-6), round_trip_s=round_trip_s)
             sizes.append((known.link, size))
         measured = [known.measured for known in sites]
-        spent_s = await _echo_s(sizes) - max(x.round_trip_s for x in measured)
-        own = max(2 * sum(size for _, size in sizes) / max(spent_s, 1e-6), *(x.bytes_per_s for x in measured))
+        peers = [known.link.channel.peer for known in sites]  # a site on this machine does not use the machine's link
+        far = [i for i, peer in enumerate(peers) if address_towards(peer) != peer] or list(range(len(sites)))
+        spent_s = await _echo_s([sizes[i] for i in far]) - max(measured[i].round_trip_s for i in far)
+        own = max(2 * sum(sizes[i][1] for i in far) / max(spent_s, 1e-6), *(measured[i].bytes_per_s for i in far))
         self.topology = topology.choose(measured, own, size_bytes)
 
 
