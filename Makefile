@@ -135,6 +135,7 @@ bench: setup
 	$(BIN)/python benchmarks/bench_stability.py
 	rm -f $(RESULTS)/equal_tokens.json && $(BIN)/python benchmarks/bench_equal_tokens.py
 	$(BIN)/python benchmarks/bench_unequal.py
+	$(BIN)/python benchmarks/bench_unequal.py overlap
 	$(BIN)/python benchmarks/bench_large_model.py
 	$(BIN)/python benchmarks/bench_large_model.py ranks
 	$(BIN)/python benchmarks/bench_churn.py

@@ -1,7 +1,7 @@
 """Three paced learners of speeds 1:1:3 train a small GPT. How many tokens a second does each strategy commit, and how well?
 
 'Apart' is the sum of the same three scripts without plesio. All runs end at the same time after their first step.
-Writes benchmarks/results/unequal.json.
+Writes benchmarks/results/unequal.json. With the argument `overlap`, measures `async` with overlap into another file.
 """
 
 from __future__ import annotations
@@ -72,21 +72,24 @@ def measure(strategy: str) -> dict[str, float]:
         return {"tokens_per_s": tokens / median(seconds for _, seconds in ends), "loss": loss}
 
 
-def main() -> None:
+def main(strategies: tuple[str, ...] = STRATEGIES, file: str = "unequal.json") -> None:
     rounds = []
     for _ in range(ROUNDS):
-        rounds.append({strategy: measure(strategy) for strategy in ("apart", *STRATEGIES)})
+        rounds.append({strategy: measure(strategy) for strategy in ("apart", *strategies)})
         medians = {
             strategy: {
                 "of_apart": round(median(x[strategy]["tokens_per_s"] / x["apart"]["tokens_per_s"] for x in rounds), 3),
                 "loss": round(median(x[strategy]["loss"] for x in rounds), 3),
             }
-            for strategy in STRATEGIES
+            for strategy in strategies
         }
         print(medians, flush=True)
         found = {"what": __doc__, "medians": medians, "rounds": rounds, **provenance()}
-        write_results(Path(__file__).parent / "results/unequal.json", found)
+        write_results(Path(__file__).parent / "results" / file, found)
 
 
 if __name__ == "__main__":
-    learn(int(sys.argv[1])) if sys.argv[1:] else main()
+    if sys.argv[1:] == ["overlap"]:
+        main(("async(overlap=1,scaling=inverse)",), "unequal_overlap.json")
+    else:
+        learn(int(sys.argv[1])) if sys.argv[1:] else main()

@@ -132,6 +132,11 @@ def test_a_fragment_synchronizer_may_die_before_the_run_has_a_model(tmp_path: Pa
 
 
 @slow
+def test_a_script_that_does_not_divide_its_model_gets_a_warning(tmp_path: Path) -> None:
+    assert "all ranks do the same work" in run(tmp_path, f"run --name r --learners 1 --ranks 2 {SCRIPT} alone")
+
+
+@slow
 def test_copies_stay_equal_although_a_codec_rounds_them_differently(tmp_path: Path) -> None:
     run(tmp_path, f"run --name r --learners 1 --ranks 2 --strategy sync --codec int4 {SCRIPT} tp")
     assert torch.equal(torch.load(tmp_path / "output-0-0.pt"), torch.load(tmp_path / "output-0-1.pt"))

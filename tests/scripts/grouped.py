@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.functional import mse_loss
+from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
 import plesio
@@ -78,6 +79,17 @@ elif args.form in ("pipeline", "replicas"):
 elif args.form == "whole-batches":
     loader = DataLoader(TensorDataset(x[:192], y[:192]), batch_size=12)
 
+in_flight, most = [], [0]  # the stage's weights at each forward pass that waits for its backward pass
+
+
+def watch_forward(stage, inputs, output):
+    def on_backward(_):
+        assert torch.equal(in_flight.pop(0), parameters_to_vector(stage.parameters()))
+
+    in_flight.append(parameters_to_vector(stage.parameters()).detach())
+    most[0] = max(most[0], len(in_flight))
+    output.register_hook(on_backward)
+
 
 def held_out(model):
     return float(pipeline.step(x, y) if pipeline else mse_loss(model(x), y))
@@ -93,7 +105,11 @@ for _ in range(args.epochs):
             break
     for inputs, targets in loader:
         if args.form == "torch-pipeline":
+            watched = model.register_forward_hook(watch_forward) if run.step else None  # the first step infers shapes
             schedule.step(target=targets) if run.rank else schedule.step(inputs)
+            if watched is not None:
+                watched.remove()
+                assert not in_flight and most[0] == 2 - run.rank, "1F1B has at most one micro-batch in flight per stage"
         elif pipeline:
             pipeline.step(inputs, targets.roll(run.rank * (args.mistake == "batches")))
         else:

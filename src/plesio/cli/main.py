@@ -229,7 +229,7 @@ def join(
 
 @app.command()
 def strategies(as_json: AsJson = False) -> None:
-    """List the strategies of `plesio run --strategy`: what each is for, what it costs, and its settings.
+    """List the strategies of `plesio run --strategy`, each with its purpose, cost and settings.
 
     A cost of '1 model' is the model's parameters in the run's codec. Compose your own with 'strategy(every=16, ...)'.
     """

@@ -52,6 +52,8 @@ class Division:
         self._sharded = [module for module in modules if hasattr(module, "reshard")]  # FSDP's modules
         self.data_part = _data_part(modules, parameters if self._sharded else [])
         self._check_values(wholes, modules)
+        if ranks.rank == 0 and self.data_part[1] == 1 and all(len(x) == ranks.size for x in self._holders.values()):
+            logs.warn("the script does not divide its model, so all ranks do the same work; use FSDP or run.stage")
         self._steps = 0
         for optimizer in optimizers.optimizers:
             optimizer.register_step_pre_hook(lambda *_: None if optimizers.applying else self._check_gradients())

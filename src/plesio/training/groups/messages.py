@@ -71,7 +71,7 @@ class StorePiece(WireMessage, frozen=True):
 
 
 class FetchPiece(WireMessage, frozen=True):
-    """Rank to its fragment's synchronizer: return the piece of a version; see `piece_key`."""
+    """Rank to its fragment's synchronizer: return a version's piece. `key`: ('state' or 'change', lineage, number)."""
 
     key: tuple[str, int, int]
 

@@ -27,6 +27,8 @@ class LocalRanks(msgspec.Struct, frozen=True):
 
     def names(self, learners: Iterable[str]) -> list[str]:
         """Return the processes for these learners. Raises UserError if a chosen rank does not exist."""
+        if self.size == 1 and any(self.chosen):
+            raise UserError("--rank needs a run with several ranks; start the run with --ranks, or remove --rank")
         if any(not 0 <= rank < self.size for rank in self.chosen):
             raise UserError(f"--rank must be from 0 to {self.size - 1}, because the run has --ranks {self.size}")
         ranks = sorted(set(self.chosen)) or range(self.size)

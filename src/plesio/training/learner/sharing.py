@@ -68,7 +68,7 @@ class SharedClient:
         if tensor.merge != merge:
             raise UserError(f"{key!r} is shared with merge={tensor.merge!r} already; choose another name")
         if new:
-            tensor.sync()  # a restarted learner must know what it has written before
+            tensor.sync()  # a restarted learner needs its earlier writes
         return tensor
 
     def on_answer(self, answer: e.AnswerShared | e.PassOnShared) -> None:
@@ -129,7 +129,7 @@ class StrongTensor:
         self._client.access(self._key, _encode(self._key, value))
 
     def compare_and_set(self, version: int, value: Any) -> bool:
-        """Write a value only if nobody has written since `read` returned this version. Return whether it was written."""
+        """Write a value only if the tensor still has this version, which `read` returned. Return whether it was written."""
         if type(version) is not int:
             raise UserError(f"compare_and_set needs the version that read() has returned, not a {type(version).__name__}")
         return self._client.access(self._key, _encode(self._key, value), version).written

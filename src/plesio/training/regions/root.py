@@ -145,7 +145,7 @@ class Regions:
         return total
 
     def _blame(self, tree: m.Subtree) -> None:
-        """Avoid what has made a sum fail. Only in a star is it clear which regional synchronizer that was."""
+        """After a failed sum, change to a star. In a star, count the failure against its regional synchronizer."""
         if tree.below:
             self._star_until_s = time.monotonic() + MEASURE_S
             self._changed.set()

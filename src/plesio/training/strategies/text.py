@@ -57,7 +57,7 @@ def parse(text: str, every: Every = None, start_rounds: int | None = None) -> Sc
 
 
 def explain() -> list[dict[str, str]]:
-    """Describe each named strategy: its name, settings, what it does, its cost and its source."""
+    """Describe each named strategy: its name, settings, purpose, cost and source."""
     found = []
     for name in STRATEGIES:
         make = STRATEGIES.load(name)
