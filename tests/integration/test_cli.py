@@ -102,6 +102,11 @@ def test_the_command_names_the_learner_for_which_it_waits(tmp_path: Path) -> Non
     assert command.wait(60) == 0 and (tmp_path / "go").exists()
 
 
+def test_a_run_without_learners_is_refused_with_the_way_to_only_coordinate(tmp_path: Path) -> None:
+    said = plesio("run", "--learners", "0", "--listen", "0.0.0.0:7700", "train.py", cwd=tmp_path, code=2).stderr
+    assert "`run.first`" in said and "`plesio up --workers 0`" in said and not (tmp_path / "runs").exists()
+
+
 def test_learners_with_different_models_are_refused(tmp_path: Path) -> None:
     script = tmp_path / "differ.py"
     script.write_text(

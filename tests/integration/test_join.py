@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -132,3 +133,36 @@ def test_joining_ends_when_the_run_was_killed(run: Run) -> None:
     run.process.communicate(timeout=60)
     _, said = joined.communicate(timeout=60)
     assert joined.returncode == 1 and "has not answered" in said and "Traceback" not in said, said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", ["decoupled"], indirect=True)
+def test_a_joined_learner_trains_on_after_the_runs_folder_is_restored_from_a_backup(run: Run) -> None:
+    def resume() -> None:
+        words = ["resume", "--json", "--listen", f"127.0.0.1:{run.port}", "--token-file", str(run.token), "runs/r"]
+        run.process = subprocess.Popen(
+            [*PLESIO, *words], cwd=run.folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
+
+    wait_for(lambda: len(run.events("VersionCommitted")) > 1, "the run starts")
+    run.process.send_signal(signal.SIGINT)
+    run.process.communicate(timeout=120)
+    folder, backup = run.folder / "runs" / "r", run.folder / "backup"
+    shutil.copytree(folder, backup)
+    resume()
+    joined = run.join("other")
+    try:
+        wait_for(lambda: bool(run.pushes_of("other")), "the other learner pushes")
+        run.process.kill()
+        run.process.communicate(timeout=60)
+        folder.rename(run.folder / "lost")
+        backup.rename(folder)
+        resume()
+        wait_for(lambda: bool(run.pushes_of("other")) or joined.poll() is not None, "the other learner pushes again")
+        run.hold.unlink()
+        _, said = joined.communicate(timeout=120)
+    finally:
+        joined.kill()
+    assert joined.returncode == 0, said
+    units = run.end()["units"]
+    assert units["applied"] == UNITS and units["lost"] == units["duplicated"] == 0

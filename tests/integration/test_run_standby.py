@@ -10,6 +10,7 @@ import re
 import shutil
 import signal
 import socket
+import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -185,6 +186,25 @@ def test_a_successor_has_the_events_that_the_journal_has_deleted(
     asyncio.run(check())
     history = fold(read_events(tmp_path / "b"))
     assert (len(history.joins), history.coordinator_starts, history.left_out > 0) == (30, 2, thin_bytes == 2000)
+
+
+@pytest.mark.parametrize("skew_s", [0.0, 7200.0, -7200.0])
+def test_a_take_over_by_a_machine_with_a_wrong_clock_does_not_change_how_long_a_run_took(
+    postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skew_s: float
+) -> None:
+    true_s = time.time
+
+    async def lead(name: str, *skews_s: float) -> None:
+        monkeypatch.setattr(time, "time", lambda: true_s() + skews_s[0])
+        async with leading(postgres, tmp_path / name) as (leader, _):
+            monkeypatch.setattr(time, "time", lambda: true_s() + skews_s[-1])
+            leader.inbox.put_nowait(s.Join(name, "x", "model", 1))
+            await until(lambda: name in leader.state.durable.members and leader.events.written == leader.journal.seq)
+
+    asyncio.run(lead("a", -86400.0, 0.0))  # the clock of the first leader is set while it leads
+    asyncio.run(lead("b", skew_s))
+    history = fold(read_events(tmp_path / "b"))
+    assert history.jumped_s == pytest.approx(86400.0 + skew_s, abs=60) and 0 < history.wall_s < 3600
 
 
 def test_only_the_secret_in_the_database_makes_a_standby(postgres: Postgres, tmp_path: Path) -> None:

@@ -236,11 +236,11 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
             asyncio.run(_supervise(supervisor, copy))
     finally:
-        summary = _write_report(run_dir) if supervisor.reports else {}
+        unsaved = [*output.warnings[-1:], *(x for c in supervisor.learners for x in c.warnings if "run.first" in x)]
+        summary = _write_report(run_dir, *unsaved) if supervisor.reports else {}
     if copy is not None:
         remote.finish(copy)
     if summary:
-        unsaved = [*output.warnings[-1:], *(x for c in supervisor.learners for x in c.warnings if "run.first" in x)]
         say("\n        ".join([*_closing_lines(summary, run_dir, options.url), *(f"warning: {x}" for x in unsaved)]))
     if options.as_json:
         print_json(summary)
@@ -341,13 +341,13 @@ def read_slowdowns(text: str, learners: int) -> dict[str, float]:
     return slowdowns
 
 
-def _write_report(run_dir: Path) -> dict[str, Any]:
+def _write_report(run_dir: Path, *warnings: str) -> dict[str, Any]:
     """Write the report and return the summary. If this fails, only print why: an exception would hide the run's error."""
     from plesio.training.reports.report import write_results
 
     if not (run_dir / "events.jsonl").exists():
         return {}
-    summary, trouble = write_results(run_dir)
+    summary, trouble = write_results(run_dir, warnings)
     if trouble:
         say(trouble)
     return summary

@@ -63,6 +63,10 @@ SUMMARY_HELP = "Print summary.json on stdout and everything else on stderr."
 HOST_HELP = "Name or address of a machine that starts runs. Repeat for more. Default: this machine."
 NODE_HELP = "Any name for a machine that joins runs. Repeat for more. Default: one certificate for all of them."
 DIR_HELP = "Keep the run in this shared folder, or at a URL such as s3://bucket/run. Any machine can resume from it."
+ONLY_COORDINATES = (
+    ", because a learner of `plesio join` is never `run.first`, so no script would save its files. For a machine that only "
+    "coordinates, start a pool there with `plesio up --workers 0`, and use `plesio run --on`"
+)
 STANDBY_HELP = "Train for the run in --dir, and take it over if its machine fails. Needs --store and --token-file."
 REGION_HELP = "Start a synchronizer for this region. It adds up its learners' pushes, so they cross the slow link once."
 PARENT_HELP = "HOST:PORT of a run: join it as --region, instead of starting a new run. Needs its --token-file."
@@ -149,7 +153,7 @@ def run(
         launch.join_run(parent, token_file, found, tuple(context.args), learners, name, runs, tls, region, listen)
         return
     if not learners:
-        raise UserError("--learners must be at least 1; only a region, with --parent, can do without learners")
+        raise UserError("--learners must be at least 1" + ("" if on else ONLY_COORDINATES))
     page_listener = page.listen(web, web_listen)
     run_dir, url = runs / (name or time.strftime("%Y%m%d-%H%M%S")), ""
     if folder:

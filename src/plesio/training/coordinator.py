@@ -36,7 +36,7 @@ from plesio.training.core.state import RUN, DurableRun
 from plesio.training.core.transaction import RunState
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, RunLeader, lack_of_room
 from plesio.training.followers.access import LOOPBACK
-from plesio.training.identities import LearnerNames
+from plesio.training.identities import LearnerNames, answer_to_refused
 from plesio.training.remote import journal_copies
 from plesio.training.reports.eventlog import EventLog
 from plesio.training.reports.samples import SampleLog
@@ -113,7 +113,7 @@ class RunCoordinator:
             await self.leader.close()
 
     async def _lead(self, batches: list[Batch[Fact]], listener: socket.socket, secret: str, name: str) -> None:
-        await self.leader.begin(name, listener, self.token)
+        jump_s = await self.leader.begin(name, listener, self.token)
         self.events.open(batches, self.journal.seq, self.gather)
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)
@@ -121,6 +121,8 @@ class RunCoordinator:
         commit, ends = journal_copies.pending(self.run_dir, self.state.durable)
         if self.journal.store.shared:
             ends.append(s.AllowStandbys(self.leader.moved))
+        if abs(jump_s) > JUMP_S and not self.gather:  # the pause before a resume does not count anyway
+            ends.append(s.ClockSet(jump_s))
         await self._handle([*commit, s.TakeLead(self.journal.epoch), s.StartRun(self.spec, self.gather), *ends])
         (self.run_dir / journal_copies.PENDING).unlink(missing_ok=True)
         server = await serving.serve(
@@ -148,6 +150,7 @@ class RunCoordinator:
         self.unix_offset_s = unix_s - now_s
         if abs(jump_s) > JUMP_S:
             batch = [s.ClockSet(jump_s), *batch]
+            await self.leader.note_jump(jump_s)
         facts, effects = await self.driver.handle(batch, unix_s)
         if facts:
             self.events.add(self.journal.seq, unix_s, facts)
@@ -187,7 +190,10 @@ class RunCoordinator:
 
     def _status(self) -> m.Status:
         status = self.board.status(self.state, self.clock.now_s())
-        return msgspec.structs.replace(status, ranks=self.spec.ranks, parameters=self.state.durable.parameters)
+        return msgspec.structs.replace(
+            status, ranks=self.spec.ranks, parameters=self.state.durable.parameters,
+            synchronizer=self.board.synchronizer(self.clock.now_s(), connected="synchronizer" in self.peers),
+        )  # fmt: skip
 
     def _send_to(self, channel: wire.Channel, message: msgspec.Struct) -> None:
         try:
@@ -252,7 +258,7 @@ class RunCoordinator:
         except WireError as error:
             self._on_refused(f"{channel.role} {channel.peer}", str(error))
             if channel.role == "learner" and isinstance(message, (s.Join, s.ReportBase)):
-                self._send_to(channel, e.RefuseJoin(message.name, message.incarnation, str(error)))
+                self._send_to(channel, answer_to_refused(message, error, restarted=self.journal.epoch > 1))
                 channel.close()
             else:
                 channel.abort()
@@ -260,7 +266,7 @@ class RunCoordinator:
         if name and channel.kind != "beat":
             self._bind(channel, name)
         if isinstance(message, m.Metrics):
-            self.board.add_metrics(message)
+            self.board.add_metrics(message, self.clock.now_s())
             self.spans.append(message.name, message.generation, message.timings)
         elif isinstance(message, m.SynchronizerListening):
             self.synchronizer_at = m.SynchronizerAt(message.host, message.port)

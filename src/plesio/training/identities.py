@@ -9,10 +9,15 @@ from typing import Any
 
 from plesio.core.failure_detector import process_of
 from plesio.errors import WireError
+from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.coordinator import name_refusal
 from plesio.training.core.state import Member
 from plesio.wire.channel import Channel
+
+
+class UnknownGeneration(WireError):
+    """A learner names a generation that the run's journal lacks, as after a restored backup."""
 
 
 class LearnerNames:
@@ -43,7 +48,7 @@ class LearnerNames:
             ):
                 raise _name_taken(name)
         elif message.generation > (member.generation if member else forgotten) or (not member and not forgotten):
-            raise WireError(f"learner {name!r} has no generation {message.generation}; it must join first")
+            raise UnknownGeneration(f"learner {name!r} has no generation {message.generation}; it must join first")
         elif member is None:
             pass
         elif isinstance(message, (s.ReportBase, s.Beat)):
@@ -60,6 +65,15 @@ class LearnerNames:
 
     def disconnected(self, channel: Channel) -> None:
         self.names.pop(channel, None)
+
+
+def answer_to_refused(message: s.Join | s.ReportBase, error: WireError, restarted: bool) -> e.Effect:
+    """Return the answer to a learner that was not admitted. `restarted`: whether the run had a coordinator before."""
+    if not (isinstance(error, UnknownGeneration) and isinstance(message, s.ReportBase)):
+        return e.RefuseJoin(message.name, message.incarnation, str(error))
+    if restarted:
+        return e.Rejoin(message.name, message.generation, "the run has continued from an earlier state")
+    return e.RefuseJoin(message.name, message.incarnation, "another run has begun at this address; join it anew")
 
 
 def _name_taken(name: str) -> WireError:

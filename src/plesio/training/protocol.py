@@ -50,6 +50,7 @@ class Metrics(WireMessage, frozen=True):
     pause_s: float = 0.0  # for how long the script has not called plesio
     stack: Annotated[str, msgspec.Meta(max_length=STACK_LENGTH)] = ""  # where the script is, if the pause is too long
     link_bytes_per_s: float = 0.0  # how fast a learner's pushes reach its synchronizer; 0: not measured yet
+    pid: int = 0  # only of the synchronizer; its `phase` and `steps` are the `work` and `number` of SynchronizerStatus
 
 
 class SynchronizerListening(WireMessage, frozen=True):
@@ -140,6 +141,14 @@ class LearnerStatus(msgspec.Struct, frozen=True, array_like=True):
     stack: str = ""
 
 
+class SynchronizerStatus(msgspec.Struct, frozen=True, array_like=True):
+    """The synchronizer's oldest unfinished work, or 'starting', or 'silent'. `number` differs for each piece of work."""
+
+    work: str = ""
+    number: int = 0
+    pid: int = 0
+
+
 class Status(WireMessage, frozen=True):
     """Coordinator to launcher or viewer: the current state of the run."""
 
@@ -163,6 +172,7 @@ class Status(WireMessage, frozen=True):
     regions: tuple[str, ...] = ()  # the regions that have a synchronizer
     ranks: int = 1  # how many processes each learner has
     parameters: int = 0
+    synchronizer: SynchronizerStatus = SynchronizerStatus()
 
 
 class SubscribeVersions(WireMessage, frozen=True):

@@ -78,6 +78,15 @@ def test_a_learner_of_a_lost_machine_is_ended_and_another_one_saves(moved: bool,
     assert run.state.durable.first == (B if ends else A)
 
 
+def test_a_learner_whose_end_nobody_reports_is_not_counted_for_ever() -> None:
+    run = Pair("localsgd")
+    for seconds, ended in ((290, []), (20, [A])):
+        for _ in range(seconds):
+            run.now_s += 1.0
+            run.give(s.Beat(B, 1, "x"))
+        assert [fact.name for fact in run.of(f.MemberEnded)] == ended
+
+
 def test_a_learner_can_look_for_the_leader_after_the_end_of_its_script() -> None:
     program = (
         "import asyncio, atexit, concurrent.futures.thread; from plesio.wire.channel import connect\n"

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import signal
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -31,6 +32,21 @@ class FakeGroup(ProcessGroup):
     def receive(self, trouble: str) -> None:
         status = msgspec.structs.replace(STATUS, trouble=trouble)
         self._on_message(Channel.__new__(Channel), m.encode(status), None)
+
+
+def test_a_learner_counts_as_prepared_only_when_its_present_process_has_taken_part(tmp_path: Path) -> None:
+    group = FakeGroup(tmp_path, ["learner-0"], "token", print)
+    child, group.launcher, group.process = group.children["learner-0"], mock.AsyncMock(), mock.Mock()
+
+    def prepared_after(state: str, generation: int, steps: int) -> bool:
+        row = m.LearnerStatus(child.name, state, generation, 0.0, 0, 0.0, 0, 0.0, 0, 0, steps)
+        group._on_message(Channel.__new__(Channel), m.encode(msgspec.structs.replace(STATUS, learners=(row,))), None)
+        return child.prepared
+
+    assert not prepared_after("silent", 1, 0) and not prepared_after("gone", 1, 0), "a process from before the resume"
+    assert prepared_after("training", 2, 0) and prepared_after("gone", 2, 9)
+    asyncio.run(group.start(child))
+    assert not prepared_after("gone", 2, 9) and prepared_after("gone", 3, 9)
 
 
 def test_finished_tasks_are_forgotten(tmp_path: Path) -> None:

@@ -129,3 +129,9 @@ def test_the_live_table_warns_once_and_shows_logged_values(capsys: pytest.Captur
     table.keep(status)
     shown = capsys.readouterr().err
     assert shown.count("warning: mend this") == 1 and "accuracy 0.25" in shown
+
+
+def test_a_warning_about_the_first_learner_stays_in_later_reports(tmp_path: Path) -> None:
+    write_run(tmp_path, {"a": [4.0, 2.0]})
+    assert not write_results(tmp_path, ["`run.first` moved from <a> to b"] * 2)[1]
+    assert report(tmp_path)[1].count("Warning: `run.first` moved from <a> to b.") == 1

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -18,11 +20,13 @@ from plesio.training.coordinator import RunCoordinator
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
+from plesio.training.launch.waits import WaitReporter
 from plesio.training.reports.events import read_events
 from plesio.training.reports.history import fold
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.strategies.text import parse
+from plesio.training.synchronizer.process import Synchronizer
 
 
 def test_viewers_get_a_last_status_when_the_run_ends(tmp_path: Path) -> None:
@@ -65,3 +69,63 @@ def test_setting_the_clock_does_not_change_how_long_a_run_took(tmp_path: Path, j
     with mock.patch("plesio.training.coordinator.time") as clock:
         asyncio.run(main(clock))
     assert fold(read_events(tmp_path)).wall_s == pytest.approx(7.0, abs=0.01)
+
+
+@pytest.mark.parametrize("skew_s", [7200.0, -7200.0])
+def test_a_resume_on_a_machine_with_another_clock_does_not_change_how_long_a_run_took(skew_s: float) -> None:
+    events: list[dict[str, Any]] = [{"type": "RunStarted", "unix_s": 1e4, "spec": {"run": "r"}}]
+    events += [{"type": "Other", "unix_s": 1e4 + 5}, {"type": "CoordinatorStarted", "unix_s": 1e4 + skew_s, "by_user": True}]
+    assert fold([*events, {"type": "Other", "unix_s": 1e4 + skew_s + 2}]).wall_s == 7.0
+
+
+def test_a_synchronizer_whose_disk_or_event_loop_hangs_is_named_with_its_process(tmp_path: Path) -> None:
+    spec, clock = RunSpec(run="r", learners=1, schedule=parse("sync")), mock.Mock(now_s=lambda: now_s)
+    coordinator, reporter, now_s = RunCoordinator(tmp_path, spec, "", clock), WaitReporter(), 0.0
+    coordinator.state.durable.spec = spec
+    server, channel = Synchronizer(tmp_path, "token", "y"), mock.Mock(role="synchronizer", kind="control")
+    server.control = mock.Mock(send=lambda body: coordinator._on_message(channel, body, None))
+    called, answers = threading.Event(), threading.Event()
+
+    def save_staged(_: object) -> tuple[str, float]:
+        called.set()
+        answers.wait(60)
+        return "digest", 0.0
+
+    def printed(loop_runs: bool) -> list[str]:
+        nonlocal now_s
+        lines = []
+        for _ in range(15):
+            now_s += 1.0
+            if loop_runs:
+                server._tell_metrics()
+            lines += reporter.lines(now_s, (), (), m.decode("from", m.encode(coordinator._status())))
+        return lines
+
+    async def main() -> None:
+        advice = f" for 10 s; if it hangs, kill process {os.getpid()} on the run's machine, and plesio restarts it"
+        with mock.patch.object(server.writer.folder, "save_staged", save_staged):
+            await server.writer.begin(Version(1, 1), lambda: [b"x"], server._in_thread)
+            assert await asyncio.to_thread(called.wait, 60)
+        assert printed(loop_runs=True) == ["the synchronizer has been writing a snapshot" + advice]
+        answers.set()
+        await server.writer.wait()
+        assert printed(loop_runs=True) == [] and coordinator._status().synchronizer.work == ""
+        assert printed(loop_runs=False) == ["nothing was heard from the synchronizer" + advice]
+        async with server.publisher.changing:  # a deadlock
+            order = asyncio.create_task(server.carry_out(e.TakeSnapshot(Version(1, 1))))
+            await asyncio.sleep(0)
+            server._tell_metrics()
+            assert coordinator._status().synchronizer.work == "writing a snapshot"
+            order.cancel()
+        await coordinator.journal.store.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("epoch", "answer"), [(1, e.RefuseJoin), (2, e.Rejoin)])
+def test_an_unknown_learner_joins_a_restored_run_again_but_not_a_new_run(tmp_path: Path, epoch: int, answer: type) -> None:
+    coordinator = RunCoordinator(tmp_path, RunSpec(run="r", learners=1, schedule=parse("sync")), "", SystemClock())
+    coordinator.journal.epoch, channel = epoch, mock.Mock(role="learner", kind="control")
+    coordinator._on_message(channel, m.encode(s.ReportBase("guest", 1, Version(1, 9), "x")), None)
+    assert type(m.decode("from", channel.send.call_args.args[0])) is answer and not coordinator.peers
+    asyncio.run(coordinator.journal.store.close())

@@ -19,9 +19,9 @@ def learner(number: int, state: str = "training", **counters: Any) -> m.LearnerS
     return msgspec.structs.replace(row, **counters)
 
 
-def status(*learners: m.LearnerStatus, finished: str = "", round: int = 3) -> m.Status:
+def status(*learners: m.LearnerStatus, finished: str = "", round: int = 3, **more: Any) -> m.Status:
     version = Version(1, round)
-    return m.Status(version, version, "sync", 0, 0, None, (0, 0), 2, 2, (), learners, finished, 0)
+    return m.Status(version, version, "sync", 0, 0, None, (0, 0), 2, 2, (), learners, finished, 0, **more)
 
 
 class Waiting:
@@ -35,12 +35,12 @@ class Waiting:
         """Let time pass. Returns (seconds since the start of this call, line) for each printed line."""
         lines, began_s = [], self.now_s
         starting, running = given.pop("starting", ()), given.pop("running", BOTH)
+        prepared, age_s = given.pop("prepared", ()), given.pop("age_s", 0.0)
         known = status(*learners, **given) if learners or given else None
         while self.now_s < began_s + for_s:
             self.now_s += 0.5
-            lines += [
-                (self.now_s - began_s, line) for line in self.reporter.lines(self.now_s, starting, running, known)
-            ]
+            found = self.reporter.lines(self.now_s, starting, running, known, prepared, age_s)
+            lines += [(self.now_s - began_s, line) for line in found]
         return lines
 
 
@@ -97,3 +97,23 @@ def test_a_merge_that_takes_long_and_a_script_that_goes_on_are_named() -> None:
     assert late in [line for _, line in Waiting().printed(12.0, learner(0, "waiting"), learner(1, "silent"))]
     over = Waiting().printed(12.0, learner(0, "done"), finished="all scripts ended", running=["learner-0"])
     assert [line for _, line in over] == ["the run is over, but learner-0 still has work to do after the training loop"]
+
+
+def test_learners_that_have_left_are_not_said_to_be_unprepared() -> None:
+    gone = learner(0, "gone"), learner(1, "gone")
+    saving = Waiting().printed(10.0, *gone, prepared=BOTH, saving=True)
+    assert saving == [(5.5, "the training is over, and the run is writing its model")]
+    assert [line for _, line in Waiting().printed(10.0, *gone, prepared=BOTH[:1])] == [
+        "learner-0 is no longer in the run, but has not ended yet", "learner-1 has not called `run.prepare` yet"
+    ]  # fmt: skip
+
+
+def test_a_hung_coordinator_is_named_instead_of_the_learners_in_its_last_status() -> None:
+    lines = Waiting().printed(30.0, learner(0, steps=9), learner(1, steps=9), age_s=3.0)
+    assert lines == [(10.5, "nothing was heard from the run's coordinator for 10 s")]
+
+
+def test_a_synchronizer_that_is_always_busy_with_new_work_is_not_named() -> None:
+    run = Waiting()
+    for number in range(20):
+        assert run.printed(5.0, running=(), synchronizer=m.SynchronizerStatus("merging a round", number, 7)) == []

@@ -9,6 +9,8 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.state import DurableRun, Member
 from plesio.training.core.transaction import RunTransaction
 
+LOST_S = 300.0  # a learner that is silent for this long is ended, even if no other learner needs its units
+
 
 def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     """End a learner's generation, and take back the units that are leased to it. `reason`: see MemberEnded."""
@@ -44,13 +46,15 @@ def allow_standbys(tx: RunTransaction, stimulus: s.AllowStandbys) -> None:
 
 
 def end_lost_learners(tx: RunTransaction) -> None:
-    """End the silent learners of a lost leader or standby, whose command cannot report their end.
+    """End silent learners whose command cannot report their end, because their machine is lost or the journal is restored.
 
-    Otherwise one of them would remain the learner that saves for the run, and a run without units would never finish.
+    Those of a leader or standby end before LOST_S. Otherwise one of them would remain the learner that saves for the run,
+    and a run without units would never finish.
     """
-    for member in tx.durable.live_members if tx.volatile.standbys else ():
-        own = member.name.startswith("learner-") and member.name not in tx.volatile.hung
-        if own and tx.heartbeats(member.name).silent(tx.now_s):
+    for member in tx.durable.live_members:
+        beats = tx.heartbeats(member.name)
+        due = tx.now_s - beats.last_s >= LOST_S or (tx.volatile.standbys and member.name.startswith("learner-"))
+        if due and member.name not in tx.volatile.hung and beats.silent(tx.now_s):
             end_member(tx, member, "silent")
 
 

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import shutil
 import socket
+import time
 from hashlib import sha256
 from pathlib import Path
 
@@ -28,6 +29,7 @@ ROOM_VARIABLE = "PLESIO_ROOM_BYTES"  # how much free disk space a standby needs 
 NOTE = "leader"
 HISTORY = ("events.jsonl", "metrics.jsonl", "followers.jsonl")
 SAVE_S = 2.0  # a take-over loses the metrics of at most this time; it loses no event, because the journal has the facts
+ANSWER_S = 5.0  # the store's time is read again if the answer takes longer than this
 SHARE_S = 0.2  # how often the lease is copied to the lease file
 
 
@@ -39,6 +41,7 @@ class LeaderNote(msgspec.Struct, frozen=True):
     port: int
     secret: str
     token_digest: str
+    ahead_s: float | None = None  # by how much the leader's clock is ahead of the store's clock
 
 
 def token_digest(token: str, secret: str) -> str:
@@ -68,11 +71,15 @@ class RunLeader:
         self.logs = [StoredLog(journal.store, run_dir / name) for name in HISTORY if journal.store.shared]
         self.secret = secrets.token_hex(16)
         self.moved = False  # whether another command has led the run before this coordinator
+        self._note: LeaderNote | None = None
 
-    async def begin(self, name: str, listener: socket.socket, token: str) -> None:
-        """After the election, fetch the history and publish this leader's address. Raises Fenced."""
+    async def begin(self, name: str, listener: socket.socket, token: str) -> float:
+        """After the election, fetch the history and publish this leader's address. Raises Fenced.
+
+        Returns by how many seconds this machine's clock is ahead of the former leader's clock.
+        """
         if not self.journal.store.shared:
-            return
+            return 0.0
         if (former := await read_note(self.journal.store)) is not None:
             self.secret, self.moved = former.secret, former.name != name
             if self.moved and self.lease_file.epoch():  # this machine's synchronizer is outdated
@@ -84,7 +91,24 @@ class RunLeader:
         host, port = listener.getsockname()[:2]
         if host in LOOPBACK:
             host = await asyncio.to_thread(own_host, url_of(self.run_dir))
-        note = LeaderNote(name, host, port, self.secret, token_digest(token, self.secret))
+        ahead_s = await self._ahead_s()
+        await self._publish(LeaderNote(name, host, port, self.secret, token_digest(token, self.secret), ahead_s))
+        return 0.0 if former is None or former.ahead_s is None else ahead_s - former.ahead_s
+
+    async def note_jump(self, by_s: float) -> None:
+        """Record that this machine's clock was set, so that a successor does not count this jump again. Raises Fenced."""
+        if self._note is not None and self._note.ahead_s is not None:
+            await self._publish(msgspec.structs.replace(self._note, ahead_s=self._note.ahead_s + by_s))
+
+    async def _ahead_s(self) -> float:
+        while True:
+            asked_s = time.monotonic()
+            store_s = await self.journal.store.now_s()
+            if time.monotonic() - asked_s < ANSWER_S:
+                return time.time() - store_s
+
+    async def _publish(self, note: LeaderNote) -> None:
+        self._note = note
         await self.journal.store.put_note(self.journal.epoch, NOTE, msgspec.json.encode(note))
 
     async def keep(self) -> None:

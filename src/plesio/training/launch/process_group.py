@@ -67,6 +67,8 @@ class ManagedProcess(msgspec.Struct):
     restarts: RestartPolicy = msgspec.field(default_factory=RestartPolicy)
     started_s: float = 0.0
     done: bool = False
+    generation: int = 0  # the learner's generation before its present process started
+    prepared: bool = False  # whether the present process has taken part in the run
     warnings: list[str] = []  # of a learner whose script has ended
 
     @property
@@ -100,6 +102,7 @@ class ProcessGroup:
         self.coordinators: CoordinatorList | None = None
         self.ended: list[s.ProcessEnded] = []  # reports about ended processes, sent again after each reconnection
         self.status: m.Status | None = None
+        self.status_s = 0.0  # when `status` arrived
         self.finished = asyncio.Event()
         self.stop_requested = asyncio.Event()
         self.error: PlesioError | None = None
@@ -167,7 +170,8 @@ class ProcessGroup:
     async def start(self, child: ManagedProcess) -> None:
         """Start the process `child`. Its incarnation, a new random id, distinguishes it from earlier processes."""
         child.incarnation = secrets.token_hex(6)
-        child.started_s = time.monotonic()
+        child.started_s, child.prepared = time.monotonic(), False
+        child.generation = sum(x.generation for x in self.status.learners if x.name == child.name) if self.status else 0
         child.id = await self.launcher.start(self.process(child))
 
     def learner_process(
@@ -254,10 +258,9 @@ class ProcessGroup:
             if self.status is not None and any(c.id for c in self.children.values()) and not self.run_dir.is_dir():
                 raise self._deleted()
             waiting = [c for c in self.learners if not c.done and c.name == c.member]
-            starting, running = (
-                [c.name for c in waiting if bool(c.id) is has_process] for has_process in (False, True)
-            )
-            for line in reporter.lines(time.monotonic(), starting, running, self.status):
+            starting, running = ([c.name for c in waiting if bool(c.id) is has_process] for has_process in (False, True))
+            now_s, prepared = time.monotonic(), [c.name for c in waiting if c.prepared]
+            for line in reporter.lines(now_s, starting, running, self.status, prepared, now_s - self.status_s):
                 self.say(line)
             for line in set(take_waits(self.run_dir / "logs")) - said:
                 said.add(line)
@@ -372,7 +375,10 @@ class ProcessGroup:
         if isinstance(message, m.Status):
             if message.trouble and (self.status is None or self.status.trouble != message.trouble):
                 self.say(f"{message.trouble}; the run continues")
-            self.status = message
+            self.status, self.status_s = message, time.monotonic()
+            for x in message.learners:
+                if (child := self.children.get(x.name)) is not None and x.generation > child.generation:
+                    child.prepared |= x.steps > 0 or x.state not in ("joining", "silent", "gone")
             self.show(message)
             if message.finished:
                 self.finished.set()

@@ -16,6 +16,7 @@ from plesio.training.core import hangs
 
 AGAIN = 4.0  # print a line again when the wait is this many times as long as when it was last printed
 SLOW = 5.0  # report a step when it takes this many times as long as usual
+STALE_S = 2.0  # the coordinator sends two statuses a second, so an older status says nothing about the present
 HUNG = (hangs.HANGS, hangs.STALLS, hangs.PAUSES)
 STATES = {  # state in which a learner takes no steps -> (what to print, after how many seconds)
     "joining": ("{names} {have} joined, and {are} waiting for the run's model", 5.0),
@@ -49,13 +50,17 @@ class WaitReporter:
         self._stuck: dict[str, bool] = {}  # learners whose stack is printed; True: the run goes on without the learner
 
     def lines(
-        self, now_s: float, starting: Collection[str], running: Collection[str], status: m.Status | None
-    ) -> list[str]:
+        self, now_s: float, starting: Collection[str], running: Collection[str], status: m.Status | None,
+        prepared: Collection[str] = (), age_s: float = 0.0,
+    ) -> list[str]:  # fmt: skip
         """Return the lines to print now.
 
         `starting`: this machine's learners that have no process. `running`: its learners that have a process.
+        `prepared`: its learners whose present process has taken part in the run. `age_s`: the age of the status.
         """
-        reasons = list(_find(starting, running, status))
+        reasons = list(_find(starting, running, status, prepared))
+        if status is not None and not status.finished and age_s > STALE_S:
+            reasons = [Reason("", "coordinator", "nothing was heard from the run's coordinator for {for_s:.0f} s", 10.0)]
         if self.region and status is not None and status.version and self.region not in status.regions:
             known = f"the run has {', '.join(sorted(set(status.regions))) or 'none'}"
             text = f"region {self.region} has no synchronizer ({known}), so its learners send to the run directly"
@@ -93,7 +98,9 @@ def _fill(text: str, names: list[str], for_s: float) -> str:
     return text.format(names=listed, are="is" if one else "are", have="has" if one else "have", for_s=for_s)
 
 
-def _find(starting: Collection[str], running: Collection[str], status: m.Status | None) -> Iterator[Reason]:
+def _find(
+    starting: Collection[str], running: Collection[str], status: m.Status | None, prepared: Collection[str]
+) -> Iterator[Reason]:
     """Yield the reasons why the run may be waiting now."""
     for name in starting:
         yield Reason(name, "starting", "{names} {are} importing torch")
@@ -104,8 +111,13 @@ def _find(starting: Collection[str], running: Collection[str], status: m.Status 
         return
     if status is not None and status.saving:
         yield Reason("", "saving", "the training is over, and the run is writing its model")
-    for name in set(running) - {x.name for x in rows}:
-        yield Reason(name, "not prepared", "{names} {have} not called `run.prepare` yet")
+    if status is not None and status.synchronizer.work and not starting:
+        yield _busy_synchronizer(status.synchronizer)
+    for name in sorted(set(running) - {x.name for x in rows}):
+        if name not in prepared:
+            yield Reason(name, "not prepared", "{names} {have} not called `run.prepare` yet")
+        elif status is not None and not status.saving:
+            yield Reason(name, "left", "{names} {are} no longer in the run, but {have} not ended yet")
     idle = [x.epoch for x in rows if x.state == "idle"]
     for x in rows:
         if x.state in STATES:
@@ -118,6 +130,14 @@ def _find(starting: Collection[str], running: Collection[str], status: m.Status 
     if status is not None and {x.state for x in rows} - {"silent", *HUNG} == {"waiting"}:
         number = status.version.number if status.version is not None else 0
         yield Reason("", "merge", "all learners have been waiting for the next version for {for_s:.0f} s", 10.0, number)
+
+
+def _busy_synchronizer(x: m.SynchronizerStatus) -> Reason:
+    """Describe the wait. plesio does not restart the process, because it cannot tell a hang from a slow disk or storage."""
+    work = "".join(c for c in x.work if c.isalnum() or c == " ")
+    what = "nothing was heard from the synchronizer" if work == "silent" else f"the synchronizer has been {work}"
+    advice = f"; if it hangs, kill process {x.pid} on the run's machine, and plesio restarts it" if x.pid else ""
+    return Reason("", f"synchronizer {work}", what + " for {for_s:.0f} s" + advice, 10.0 if x.pid else 30.0, x.number)
 
 
 def _no_step(x: m.LearnerStatus) -> Reason:

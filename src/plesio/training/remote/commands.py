@@ -65,7 +65,7 @@ def log_lines(url: str, say: Say) -> list[str]:
 
 def fetch_history(url: str, say: Say) -> Path:
     """Return a new temporary folder with the files from which a report is made."""
-    with viewing(url, say, r"[\w.]+\.jsonl") as folder:
+    with viewing(url, say, r"[\w.]+\.jsonl|logs/warnings\.log") as folder:
         return Path(shutil.copytree(folder, tempfile.mkdtemp(prefix="plesio-report-"), dirs_exist_ok=True))
 
 

@@ -81,7 +81,7 @@ class RunHistory(msgspec.Struct, forbid_unknown_fields=True):
     setbacks: list[Event] = []
     incidents: list[Event] = []  # the newest incidents
     jumped_s: float = 0.0  # by how many seconds the machine's clock was changed during the run
-    paused_s: float = 0.0  # the time from each stop to the next `plesio resume`
+    paused_s: float = 0.0  # the time from each stop to the next `plesio resume`; negative if that machine's clock is behind
     live: set[str] = set()  # the learners that have joined, and have not ended
     resuming: bool = False  # whether the run was stopped in order and resumed, and its synchronizer is not back yet
     units: UnitCount = msgspec.field(default_factory=UnitCount)
@@ -128,7 +128,8 @@ def fold(events: Iterable[Event], history: RunHistory | None = None) -> RunHisto
         unix_s = event["unix_s"]
         history.started_unix_s = history.started_unix_s or unix_s
         if history.finished is None:
-            history.paused_s += max(0.0, unix_s - history.ended_unix_s) if event.get("by_user") and history.spec else 0.0
+            if event.get("by_user") and history.spec:
+                history.paused_s, history.ended_unix_s = history.paused_s + unix_s - history.ended_unix_s, unix_s
             history.ended_unix_s = max(history.ended_unix_s, unix_s)
         handler = _HANDLERS.get(event["type"])
         if handler is not None:

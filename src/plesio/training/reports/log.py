@@ -166,6 +166,6 @@ _DESCRIPTIONS: dict[str, Callable[[Event], str]] = {
     "OtherSamples": lambda e: f"warning: {other_samples(e['learners'])}",
     **dict.fromkeys(SETBACKS, lambda e: f"warning: {setback(e)}"),
     **dict.fromkeys(INCIDENTS, lambda e: f"warning: {incident(e)}"),
-    "ClockJumped": lambda e: f"the machine's clock was changed by {e['by_s']:+.0f} s",
+    "ClockJumped": lambda e: f"the coordinator's clock has changed by {e['by_s']:+.0f} s",
     "RunFinished": lambda e: f"the run finished at {_version(e['version'])}: {e['reason']}",
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from html import escape
 from pathlib import Path
 from typing import Any
@@ -11,26 +12,31 @@ from plesio.training.reports import chart_sections as charts
 from plesio.training.reports import follower_values, page
 from plesio.training.reports.charts import short
 from plesio.training.reports.events import Event, read_events, read_metrics
-from plesio.training.reports.files import replace
+from plesio.training.reports.files import append, replace
 from plesio.training.reports.history import RunHistory, fold
 from plesio.training.reports.log import data_warnings, plural
 from plesio.training.reports.summary import prediction_text, summarise
 from plesio.training.reports.trace import FILE as TRACE
 from plesio.training.reports.trace import Traced, write_trace
 
+WARNINGS = "logs/warnings.log"  # what the run's commands have found out about the script's files; a line for each warning
 MAX_ROWS = 200  # maximum number of rows in a table
 LOSSES = {"training loss": "train_loss", "held-out loss": "val_loss"}  # name of a loss -> its key in summary.json
 WORSE = 0.05  # a loss that rises by this share is reported
 
 
-def write_results(run_dir: Path) -> tuple[dict[str, Any], str]:
-    """Write summary.json, trace.json and report.html. Return (summary, error text). The text is '' if nothing failed."""
+def write_results(run_dir: Path, warnings: Sequence[str] = ()) -> tuple[dict[str, Any], str]:
+    """Write summary.json, trace.json and report.html. Return (summary, error text). The text is '' if nothing failed.
+
+    `warnings`: texts that the events do not contain. Later reports show them, too.
+    """
     events, metrics = read_events(run_dir), read_metrics(run_dir)
     history = fold(events)
     summary = summarise(history, metrics)
     try:
         replace(run_dir / "summary.json", json.dumps(summary, indent=2, allow_nan=False).encode() + b"\n")
-        content = render(history, metrics, summary, write_trace(run_dir, events), follower_values.section(run_dir))
+        traced, followers = write_trace(run_dir, events), follower_values.section(run_dir)
+        content = render(history, metrics, summary, traced, followers, _keep_warnings(run_dir / WARNINGS, warnings))
         replace(run_dir / "report.html", content.encode())
     except OSError as error:
         advice = f"free some space, then run `plesio report {run_dir}`"
@@ -38,12 +44,21 @@ def write_results(run_dir: Path) -> tuple[dict[str, Any], str]:
     return summary, ""
 
 
+def _keep_warnings(path: Path, new: Sequence[str]) -> list[str]:
+    """Add warnings to the file, and return all that it has. Raises OSError."""
+    if new:
+        path.parent.mkdir(exist_ok=True)
+        append(path, "".join(f"{text}\n" for text in new).encode())
+    return list(dict.fromkeys(path.read_text(errors="replace").splitlines())) if path.exists() else []
+
+
 def render(
-    history: RunHistory, metrics: list[Event], summary: dict[str, Any], traced: Traced | None, followers: str = ""
-) -> str:
+    history: RunHistory, metrics: list[Event], summary: dict[str, Any], traced: Traced | None, followers: str = "",
+    warnings: Sequence[str] = (),
+) -> str:  # fmt: skip
     """Return the content of report.html. `traced`: how many spans trace.json has; None if that file could not be written."""
     name = summary["run"] or "a run"
-    body = f"<h1>{escape(name)}</h1>" + _headline(summary) + _tiles(summary)
+    body = f"<h1>{escape(name)}</h1>" + _headline(summary, warnings) + _tiles(summary)
     sections = [
         charts.training_loss(history, summary), charts.held_out_loss(history, summary), followers,
         charts.logged_values(history, metrics), _learners(summary), charts.speed(history, metrics),
@@ -61,7 +76,7 @@ def duration(seconds: float) -> str:
     return f"{minutes} min {rest} s" if minutes < 120 else f"{minutes // 60} h {minutes % 60} min"
 
 
-def _headline(summary: dict[str, Any]) -> str:
+def _headline(summary: dict[str, Any], warnings: Sequence[str]) -> str:
     learners, tokens = plural(len(summary["learners"]), "learner"), short(summary["tokens"])
     work = f"{learners} trained one model on {tokens} tokens in {duration(summary['wall_s'])}."
     end = f"The run is finished: {summary['finished']}." if summary["finished"] else "The run is not finished."
@@ -74,7 +89,7 @@ def _headline(summary: dict[str, Any]) -> str:
         out += page.note(f"With `--strategy auto`, {text}.")
     for warning in data_warnings(summary["identical_learners"], summary["learners_with_other_samples"]):
         out += page.warning(f"{warning}.")
-    out += "".join(page.warning(f"Warning: {text}.") for text in (*summary["setbacks"], *summary["incidents"]))
+    out += "".join(page.warning(f"Warning: {text}.") for text in (*summary["setbacks"], *summary["incidents"], *warnings))
     if _got_worse(summary):
         advice = "try a smaller learning rate; if `--strategy sync` does better, tell the developers of plesio"
         out += page.warning(f"The model got worse than it was at the start of the run: {advice}.")

@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Iterable
 
+from plesio.core.failure_detector import SUSPICION_FLOOR_S
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.training import protocol as m
 from plesio.training.core import facts as f
@@ -33,10 +34,21 @@ class StatusBoard:
         self.closed_control_bytes = 0
         self.stopping = False  # whether the user is stopping the run
         self.trouble = ""  # why files in the run's folder are incomplete; '' if they are complete
+        self._synchronizer_s = 0.0  # when the synchronizer's newest counters arrived
 
-    def add_metrics(self, metrics: m.Metrics) -> None:
+    def add_metrics(self, metrics: m.Metrics, now_s: float = 0.0) -> None:
         """Keep the newest counters of a process."""
         self.latest[metrics.name] = metrics
+        if metrics.name == "synchronizer":
+            self._synchronizer_s = now_s
+
+    def synchronizer(self, now_s: float, connected: bool) -> m.SynchronizerStatus:
+        """Return what the synchronizer does. Its event loop sends counters once a second, unless that loop hangs."""
+        if (shown := self.latest.get("synchronizer")) is None or not connected:
+            return m.SynchronizerStatus("starting")
+        if now_s - self._synchronizer_s > SUSPICION_FLOOR_S:
+            return m.SynchronizerStatus("silent", 0, shown.pid)
+        return m.SynchronizerStatus(shown.phase, shown.steps, shown.pid)
 
     def add_facts(self, facts: list[Fact], unix_s: float) -> None:
         """Update the figures that come from facts: losses, faults, participants and times of pushes."""

@@ -208,8 +208,9 @@ class Synchronizer:
 
     async def carry_out(self, order: Any) -> None:
         """Carry out a slow order. Followers see the model only between two orders."""
-        async with self.publisher.changing:
-            await self._dispatch(order)
+        with self.writer.activities.carrying_out(order):
+            async with self.publisher.changing:
+                await self._dispatch(order)
         self.followers.wake()
 
     async def _dispatch(self, order: Any) -> None:
@@ -357,7 +358,9 @@ class Synchronizer:
         sent = self.closed_bytes[0] + sum(c.bytes_sent for c in self.channels)
         received = self.closed_bytes[1] + sum(c.bytes_received for c in self.channels)
         timings = report((self.work, self.sends))
-        self._tell(m.Metrics("synchronizer", 0, up_bytes=sent, down_bytes=received, timings=timings))
+        number, work = self.writer.activities.oldest()
+        metrics = m.Metrics("synchronizer", 0, up_bytes=sent, down_bytes=received, timings=timings)
+        self._tell(msgspec.structs.replace(metrics, phase=work, steps=number, pid=os.getpid()))
 
 
 def main(kind: type[Synchronizer] = Synchronizer) -> None:

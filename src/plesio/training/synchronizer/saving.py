@@ -17,6 +17,7 @@ from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.versions import Versions
 from plesio.training.synchronizer import snapshots
+from plesio.training.synchronizer.activities import Activities
 from plesio.training.synchronizer.outer_state import OuterState, snapshot_name
 from plesio.training.synchronizer.rounds import InThread
 from plesio.training.tracing import Kind, SpanRecorder
@@ -34,6 +35,7 @@ class SnapshotWriter:
     ) -> None:
         self.folder, self.versions, self.tell, self.spans = folder, versions, tell, spans
         self.thread = ThreadPoolExecutor(1, "disk")
+        self.activities = Activities()
         self._pending: dict[Version, asyncio.Task[None]] = {}
         self._errors: asyncio.Queue[BaseException] = asyncio.Queue()
 
@@ -70,7 +72,8 @@ class SnapshotWriter:
     async def _finish(self, version: Version, staged_s: float) -> None:
         try:
             report = s.SnapshotWritten(self.versions.incarnation, version, snapshot_name(version), "")
-            code, cost_s = await self.on_disk(self.folder.save_staged, report)
+            with self.activities.doing("writing a snapshot"):
+                code, cost_s = await self.on_disk(self.folder.save_staged, report)
             self.tell(self.versions.written(version, report.snapshot, code, staged_s + cost_s))
         finally:
             del self._pending[version]
