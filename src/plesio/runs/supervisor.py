@@ -29,7 +29,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.launch import run_lock
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
-from plesio.training.launch.waits import describe_hang
+from plesio.training.launch.waits import describe_hang, describe_synchronizer
 from plesio.wire.tls import load
 
 RETRIES = 1  # how often a learner's task is retried after its script has failed
@@ -47,6 +47,7 @@ class PoolSupervisor(Supervisor):
         self.client = client
         self.learner_tasks: list[Future] = []
         self.written_s = 0.0
+        self.work, self.work_s = m.SynchronizerStatus(), 0.0  # what the synchronizer does, and since when
 
     async def run(self) -> None:
         self.learner_tasks = await asyncio.to_thread(self._submit)
@@ -107,15 +108,18 @@ class PoolSupervisor(Supervisor):
 
     def _write_progress(self, status: m.Status) -> None:
         now_s = time.monotonic()
+        if status.synchronizer != self.work:
+            self.work, self.work_s = status.synchronizer, now_s
         if now_s - self.written_s < PROGRESS_S and not status.finished:
             return
         self.written_s = now_s
         losses = [x.loss for x in status.learners if x.loss == x.loss]
+        slow = {} if status.finished else describe_synchronizer(self.work, now_s - self.work_s)
         progress = {
             "tokens": status.tokens, "until": status.target, "units": list(status.units), "live": status.live,
             "loss": sum(losses) / len(losses) if losses else None,
             "held_out": status.losses[-1][1] if status.losses else None,
-            "hangs": {x.name: describe_hang(x) for x in status.learners if x.stack},
+            "hangs": {x.name: describe_hang(x) for x in status.learners if x.stack} | slow,
         }  # fmt: skip
         with contextlib.suppress(OSError):
             storage.write_whole(self.plan.run_dir / storage.PROGRESS, msgspec.json.encode(progress))

@@ -14,6 +14,8 @@ import pytest
 from plesio.cli.launch import _write_report
 from plesio.processes.launcher import ProcessSpec
 from plesio.records import Version
+from plesio.runs.storage import PROGRESS
+from plesio.runs.supervisor import PoolSupervisor
 from plesio.training import protocol as m
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch import faults
@@ -47,6 +49,19 @@ def test_a_learner_counts_as_prepared_only_when_its_present_process_has_taken_pa
     assert prepared_after("training", 2, 0) and prepared_after("gone", 2, 9)
     asyncio.run(group.start(child))
     assert not prepared_after("gone", 2, 9) and prepared_after("gone", 3, 9)
+
+
+def test_the_progress_of_a_run_on_a_pool_names_a_synchronizer_that_hangs(tmp_path: Path) -> None:
+    plan = Plan(spec=RunSpec(run="r", learners=1, schedule=Schedule.of(Sync())), run_dir=tmp_path, token="t", local=False)
+    group = PoolSupervisor(plan, mock.Mock(), mock.Mock())
+
+    def hangs_at(now_s: float, number: int) -> str:
+        with mock.patch("plesio.runs.supervisor.time", monotonic=lambda: now_s):
+            group.show(msgspec.structs.replace(STATUS, synchronizer=m.SynchronizerStatus("merging a round", number, 7)))
+        return "".join(msgspec.json.decode((tmp_path / PROGRESS).read_bytes())["hangs"].values())
+
+    assert hangs_at(100, 1) == hangs_at(120, 2) == ""
+    assert hangs_at(140, 2).startswith("the synchronizer has been merging a round for 20 s; if it hangs, kill process 7")
 
 
 def test_finished_tasks_are_forgotten(tmp_path: Path) -> None:

@@ -92,6 +92,12 @@ def describe_hang(x: m.LearnerStatus, with_stack: bool = True) -> str:
     return f"{x.name} has taken no step for {x.pause_s:.0f} s{effect}{where}"
 
 
+def describe_synchronizer(x: m.SynchronizerStatus, for_s: float) -> dict[str, str]:
+    """Return {'synchronizer': message} if this work has lasted too long; otherwise {}."""
+    reason = _busy_synchronizer(x)
+    return {"synchronizer": _fill(reason.text, [""], for_s)} if x.work and for_s >= reason.after_s else {}
+
+
 def _fill(text: str, names: list[str], for_s: float) -> str:
     one = len(names) == 1
     listed = names[0] if one else f"{', '.join(names[:-1])} and {names[-1]}"
