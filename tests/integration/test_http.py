@@ -563,7 +563,8 @@ def test_a_client_gets_its_result_after_the_http_process_and_the_coordinator_are
         for name in ("http", "coordinator"):
             killed = up.kill(name)
             wait_for(lambda name=name, killed=killed: up.pid_of(name) != killed, "the process is started again", WAIT_S)
-        assert up.get("/health") == {"status": "ok"} and waiting.poll() is None
+        wait_for(lambda: up.call("GET", "/health").json == {"status": "ok"}, "the pool answers again", WAIT_S)
+        assert waiting.poll() is None
         gate.touch()
         out, error = waiting.communicate(timeout=WAIT_S)
     finally:
@@ -600,21 +601,36 @@ def test_a_killed_pool_leaves_no_process_and_has_its_results_after_a_restart(
 
 
 def test_requests_get_503_while_the_pool_does_not_answer(up: Up) -> None:
+    assert up.get("/health") == {"status": "ok"}  # the HTTP process has connected to the pool
     coordinator = up.kill("coordinator", signal.SIGSTOP)
     try:
         requests = [
             ("GET", "/v1/counts"),
             ("POST", "/v1/tasks", {"fn": "work:echo", "args": [1]}),
             ("DELETE", "/v1/queues/x"),
+            ("GET", "/health"),
         ]
         with ThreadPoolExecutor() as threads:
             answers = list(threads.map(lambda request: up.call(*request), requests))
         for answer in answers:
             assert answer.status == 503 and answer.headers["Retry-After"] == "1" and answer.json["kind"] == "away"
-        assert up.get("/health") == {"status": "ok"}
     finally:
-        os.kill(coordinator, signal.SIGCONT)
-    assert up.result(up.submit("work:echo", 1)) == 1
+        with contextlib.suppress(ProcessLookupError):  # on a slow machine, the host has restarted it
+            os.kill(coordinator, signal.SIGCONT)
+    assert up.result(up.submit("work:echo", 1)) == 1 and up.get("/health") == {"status": "ok"}
+
+
+@pytest.mark.slow
+def test_a_coordinator_and_an_http_process_that_stay_stopped_are_restarted(tmp_path: Path) -> None:
+    with started(tmp_path) as up:
+        task = up.submit("work:echo", 1)
+        assert up.result(task) == 1
+        stopped = {name: up.kill(name, signal.SIGSTOP) for name in ("http", "coordinator")}
+        for name, pid in stopped.items():
+            wait_for(lambda name=name, pid=pid: up.pid_of(name) != pid, f"{name} is started again", WAIT_S)
+        wait_for(lambda: up.call("GET", "/health").status == 200, "the pool answers again", WAIT_S)
+        assert up.result(up.submit("work:echo", 2)) == 2
+        assert all(f"the {name} is stopped" in up.log.read_text() for name in ("coordinator", "HTTP process"))
 
 
 # -- options of `plesio up --http`

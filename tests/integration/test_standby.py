@@ -12,6 +12,7 @@ import sys
 import time
 import zlib
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -179,6 +180,37 @@ def test_a_pool_says_that_its_database_reads_but_does_not_commit(
             wait_for(lambda: "has not stored new tasks" in capsys.readouterr().err, "the client says that it waits")
         assert future.result(WAIT_S) == 6
         wait_for(lambda: "the database works again" in output(), "the host says that the wait is over")
+
+
+def test_calls_of_locks_and_counters_say_that_they_wait_for_the_pool_and_blame_no_holder(
+    postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("plesio.pool.client.lock_calls.NOTICE_S", 0.2)
+    monkeypatch.setattr("plesio.pool.client.lock_calls.SILENT_S", 0.2)
+    with host(tmp_path, "a", f"{postgres.url}?journal=calls", "joined the pool"), attach(tmp_path / "a") as client:
+        for call in (client.counter("n").add, client.lock("x").acquire):
+            with ThreadPoolExecutor() as threads, postgres.stalled():
+                capsys.readouterr()
+                future = threads.submit(call)
+                wait_for(lambda: "barrier waits, because the pool" in capsys.readouterr().err, "the client says so", WAIT_S)
+            assert future.result()
+        client.ask("waiting", timeout=WAIT_S)  # the pool answers the client's earlier queries first
+        assert "held by" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_leader_says_when_a_standby_comes_and_when_it_hangs(postgres: Postgres, tmp_path: Path) -> None:
+    url, address, output = f"{postgres.url}?journal=counted", f"127.0.0.1:{free_port()}", (tmp_path / "a.out").read_text
+    with host(tmp_path, "a", url, "this pool has no standby"), attach(tmp_path / "a") as client:
+        assert client.ask("load", timeout=WAIT_S)["standbys"] == 0
+        postgres.sql("UPDATE plesio_heads SET expires_s = expires_s + 3600 WHERE name = 'counted'")  # no take-over
+        with host(tmp_path, "b", url, "is a standby", "--standby", "--listen", address) as standby:
+            wait_for(lambda: f"standbys of this pool: {address}\n" in output(), "the leader names the standby", WAIT_S)
+            wait_for(lambda: client.ask("load", timeout=WAIT_S)["standbys"] == 1, "the metric counts it", WAIT_S)
+            for pid in (standby.pid, *Path(f"/proc/{standby.pid}/task/{standby.pid}/children").read_text().split()):
+                os.kill(int(pid), signal.SIGSTOP)
+            wait_for(lambda: "has no standby" in output().rpartition(address)[2], "the leader misses it", WAIT_S)
+            wait_for(lambda: client.ask("load", timeout=WAIT_S)["standbys"] == 0, "the metric misses it", WAIT_S)
 
 
 def test_a_server_that_only_reads_is_called_a_standby(

@@ -77,6 +77,9 @@ class MemoryStore:
     async def note_keys(self, prefix: str) -> list[str]:
         return sorted(key for key in self._notes if key.startswith(prefix))
 
+    async def standbys(self) -> list[str]:
+        return []
+
     async def risk(self) -> str:
         return ""
 

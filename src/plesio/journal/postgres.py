@@ -70,6 +70,11 @@ DELETE_NOTE = f"""{AS_LEADER}, deleted AS (DELETE FROM plesio_notes WHERE name I
 SELECT 1 FROM head"""
 GET_NOTE = "SELECT blob FROM plesio_notes WHERE name = %(name)s AND key = %(key)s"
 NOTE_KEYS = "SELECT key FROM plesio_notes WHERE name = %(name)s AND starts_with(key, %(prefix)s)"
+# A standby must not write. So it leaves its name in a statement, which the server shows to other sessions of the same user.
+STANDBY = "SELECT 1 -- standby of {journal}: "
+STANDBYS = """
+SELECT DISTINCT split_part(query, ': ', 2) FROM pg_stat_activity
+WHERE datname = current_database() AND starts_with(query, %(prefix)s) AND query_start > now() - interval '10 s'"""
 REPLICATION = "SELECT current_setting('synchronous_standby_names'), (SELECT count(*) FROM pg_stat_replication)"
 
 
@@ -83,6 +88,7 @@ class PostgresStore:
 
     def __init__(self, url: str, name: str) -> None:
         self.name = name
+        self._standby = STANDBY.format(journal=name.encode().hex())
         self._session = PostgresSession(url)
         self._renewals = PostgresSession(url)  # the transfer of a large blob must not delay a renewal
         self._own = Head()  # the last election and the last append that the database has acknowledged to this object
@@ -110,7 +116,11 @@ class PostgresStore:
             if not version:
                 await self._run(CREATE)
                 continue
-            new = old.elected(holder, ttl_s, clock_s if now_s is None else now_s)
+            try:
+                new = old.elected(holder, ttl_s, clock_s if now_s is None else now_s)
+            except Fenced:
+                await self._renewals.run(self._standby + holder.encode().hex())
+                raise
             displaces = ttl_s > 0 and old.holder != holder and old.expires_s > 0
             if displaces and time.monotonic() < self._session.troubled_s + GRACE_S:
                 raise Fenced(f"the database may have kept {old.holder!r} from renewing its lease; try again")
@@ -154,6 +164,9 @@ class PostgresStore:
 
     async def note_keys(self, prefix: str) -> list[str]:
         return sorted(key for (key,) in await self._run(NOTE_KEYS, prefix=prefix))
+
+    async def standbys(self) -> list[str]:
+        return sorted(bytes.fromhex(name).decode() for (name,) in await self._run(STANDBYS, prefix=self._standby))
 
     async def risk(self) -> str:
         ((synchronous, standbys),) = await self._session.run(REPLICATION)

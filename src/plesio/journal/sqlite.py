@@ -151,6 +151,9 @@ class SqliteStore:
         with self._explained():
             return sorted(key for (key,) in self._db.execute("SELECT key FROM notes") if key.startswith(prefix))
 
+    async def standbys(self) -> list[str]:
+        return []
+
     async def risk(self) -> str:
         return ""
 

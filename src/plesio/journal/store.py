@@ -91,6 +91,9 @@ class Store(Protocol):
     async def note_keys(self, prefix: str) -> list[str]:
         """Return the sorted keys of the notes that begin with `prefix`. Works without being the leader."""
 
+    async def standbys(self) -> list[str]:
+        """Return the sorted names of the coordinators that have just called `elect` in vain; [] unless `shared`."""
+
     async def risk(self) -> str:
         """Return a warning if the server's settings can lose blobs when its machine fails; otherwise ''."""
 

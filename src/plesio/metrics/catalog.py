@@ -12,6 +12,7 @@ PREFIX = "plesio_"
 METRICS = {  # a name that ends with _total is a counter; the others are gauges
     "pool_up": "1 if the pool answers. With 0, its other metrics are absent.",
     "pool_epoch": "Rises whenever a coordinator starts to lead the pool.",
+    "pool_standbys": "Standbys that are ready to take over. A lost one counts for about 10 more seconds.",
     "workers": "Workers that have a connected slot.",
     "slots": "Connected slots.",
     "slots_busy": "Connected slots that have a task.",
@@ -42,6 +43,7 @@ def of_pool(load: dict[str, Any] | None) -> Iterator[Reading]:
     if load is None:
         return
     yield "pool_epoch", {}, load["epoch"]
+    yield "pool_standbys", {}, load["standbys"]
     for name in ("workers", "slots", "slots_busy"):
         yield name, {}, load[name]
     for queue in load["queues"]:

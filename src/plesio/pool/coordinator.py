@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import secrets
 import socket
 import time
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
+
+from msgspec.structs import replace
 
 from plesio.clock import Clock, ContinuedClock
 from plesio.errors import WireError
@@ -32,7 +35,7 @@ from plesio.pool.core.transaction import Policies, PoolState
 from plesio.pool.outbox import Outbox
 from plesio.pool.queries import answer
 from plesio.pool.segments import Segments, shares_in
-from plesio.pool.standby import record_token
+from plesio.pool.standby import STANDBYS_S, record_token
 from plesio.pool.transfers.service import SegmentService
 from plesio.pool.transfers.stored import StoredShares
 from plesio.wire import channel as wire
@@ -116,6 +119,7 @@ class PoolCoordinator:
             if local is not None:
                 await server.listen_also(local)
             loops = [self._consume(), self.stored.delete_dropped(), self.journal.keep_lease()] if self.stored else []
+            loops += [self._count_standbys()] if self.shared else []
             try:
                 await run_until(self.stopping, self._tick(), self._sweep(), *loops)
             finally:
@@ -147,7 +151,15 @@ class PoolCoordinator:
         self.clock.continue_from(max(self.state.durable.latest_s, date_s))
         core.recover(self.state, self.clock.now_s())
         self.segments.recover(self.state.durable)
-        await self._handle([s.TakeLead(self.journal.epoch)])
+        # An empty journal is no backup. An embedded pool starts anew with each program, and keeps the short names.
+        skips_tasks = self.state.durable.facts > 0 and not self.embedded
+        numbers = s.StartNumbers(secrets.randbits(62) + 1, date_s or time.time(), skips_tasks)
+        await self._handle([s.TakeLead(self.journal.epoch), numbers])
+
+    async def _count_standbys(self) -> None:
+        while True:
+            self.state.volatile.standbys = len(await self.journal.store.standbys())
+            await asyncio.sleep(STANDBYS_S)
 
     async def _sweep(self) -> None:
         while True:
@@ -241,6 +253,8 @@ class PoolCoordinator:
             channel = self.peers["node"].get(effect.node)
         if channel is None or channel in self.muted:
             return
+        if isinstance(effect, e.CONFIRMATIONS):
+            effect = replace(effect, facts=self.state.durable.facts)
         if isinstance(effect, e.Disconnect):
             channel.abort()
         elif isinstance(effect, e.AcceptTasks) and not effect.soon:

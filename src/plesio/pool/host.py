@@ -1,6 +1,7 @@
 """The main process of a pool. `plesio up` runs it. `plesio.connect` starts it if no pool runs; such a pool is embedded.
 
-It is also the worker node of this machine. It starts the coordinator and the HTTP process, and restarts them if they end.
+It is also the worker node of this machine. It starts the coordinator and the HTTP process, and restarts them if they end,
+or if they stay stopped.
 The host of an embedded pool reads its settings from stdin, so that other users cannot see the token.
 """
 
@@ -32,12 +33,14 @@ from plesio.pool.placers.process import PlacerProcess
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.processes import logs
 from plesio.processes.forked import ForkedProcess
+from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.restarts import RestartPolicy, describe_exit
 from plesio.wire.polling import polling_event_loop
 from plesio.wire.tls import Tls, load
 
 ELECTION_S = 5.0  # how long a host with a journal in a database may need to find the leader
 STOP_S = 5.0  # how long a child process may take to end after SIGTERM, before it is killed
+FROZEN_S = 10.0  # a child process that cannot run is named after this time; a stopped one is killed after 3 times as long
 
 
 class PoolHost:
@@ -81,7 +84,23 @@ class PoolHost:
             self.tracker = ForkedProcess(lambda: self._track(terminal, local), logs_folder / "leader.log", RestartPolicy())
             name = f"host-{self.candidate.name.partition(' ')[0].replace(':', '-')}"
             node = msgspec.structs.replace(node, host=leader_host(settings.folder), name=name, pool="", own=False)
-        self.node = WorkerNode(node, self.tls, self._ended, self._close_listeners, self.say)
+        self.node = WorkerNode(node, self.tls, self._ended, self._close_listeners, self.say, self._kill_stopped)
+        children = {"the coordinator": self.coordinator, "the HTTP process": self.web, "the leader's tracker": self.tracker}
+        self._watches = [(name, child, FreezeWatch()) for name, child in children.items() if child is not None]
+        self._checked_s = 0.0
+
+    def _kill_stopped(self, now_s: float) -> None:
+        """Kill a child that stays stopped, so that `_ended` restarts it. One that waits for a busy disk may be healthy."""
+        if now_s - self._checked_s < FROZEN_S / 10:
+            return
+        self._checked_s = now_s
+        for name, child, watch in self._watches:
+            cause = watch.check(child.pid or None)
+            if watch.checks == 10:
+                plan = f"unless it continues, plesio restarts it in {2 * FROZEN_S:.0f} s"
+                self.say(f"{name} {cause}; {plan if cause == STOPPED else 'check that disk'}")
+            elif watch.checks >= 30 and cause == STOPPED:
+                os.kill(child.pid, signal.SIGKILL)
 
     def _track(self, terminal: int, local: str) -> None:
         def say(text: str) -> None:

@@ -172,6 +172,7 @@ def _load(state: PoolState, _: str) -> dict[str, Any]:
     slots = [row for row in _workers(state, "") if row["connected"] and not _is_reserved(row["tags"].items())]
     return {
         "epoch": state.durable.epoch,
+        "standbys": state.volatile.standbys,
         "queues": queues,
         "counts": _counts(state, ""),
         "workers": len({row["node"] for row in slots}),

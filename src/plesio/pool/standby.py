@@ -27,6 +27,7 @@ from plesio.wire.addresses import LeaderFile
 
 JOURNAL = "pool"  # the name of a pool's journal if its URL names none
 TOKEN_NOTE = "token"
+STANDBYS_S = 2.0  # how often a leader asks the database for its standbys
 SKEW_S = 10.0  # a host warns if its clock differs more from the clock of the database
 
 
@@ -94,7 +95,21 @@ async def track_leader(folder: Path, token: str, own: Candidate, local: str, say
             "database's clock, which the pool uses for delays and keys; synchronize the clocks"
         )
     tracking = _track(store, folder, token, own, local, say)
-    await run_until(asyncio.Event(), tracking, report_outages(folder, store, say), _report_disk(folder, say))
+    reports = report_outages(folder, store, say), _report_disk(folder, say), _report_standbys(store, own, say)
+    await run_until(asyncio.Event(), tracking, *reports)
+
+
+async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], None]) -> None:
+    said = ""
+    while True:
+        await asyncio.sleep(STANDBYS_S)
+        if (await store.head()).holder != own.name:
+            said = ""
+            continue
+        addresses = ", ".join(dict.fromkeys(name.partition(" ")[0] for name in await store.standbys()))
+        alone = "this pool has no standby; to survive the loss of this machine, run `plesio up --standby` on another one"
+        if said != (said := f"standbys of this pool: {addresses}" if addresses else alone):
+            say(said)
 
 
 async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-CAUSES = {b"T": "is stopped", b"D": "waits for a disk"}  # by the state in /proc/PID/stat
+STOPPED = "is stopped"
+CAUSES = {b"T": STOPPED, b"D": "waits for a disk"}  # by the state in /proc/PID/stat
 
 
 class FreezeWatch:

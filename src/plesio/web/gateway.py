@@ -65,6 +65,7 @@ class Gateway:
         self._kept_bytes = 0
         self._unconfirmed_bytes = 0
         self._refusals = Refusals()
+        self._probe: asyncio.Task[bool] | None = None
         self._reporting = self._loop.call_later(REPORT_S, self._report_repeated)
 
     def close(self) -> None:
@@ -88,6 +89,19 @@ class Gateway:
     async def ask(self, what: str, argument: str = "") -> Any:
         """Return the pool's answer to a query. See Client.ask."""
         return await self.call(self.client.ask, what, argument, ANSWER_S)
+
+    async def probe(self) -> None:
+        """Raise a Refusal with status 503 unless the pool answers. Callers share one query, because they need no token."""
+        if self._probe is None or self._probe.done():
+            self._probe = asyncio.create_task(self._answers())
+        if not await asyncio.shield(self._probe):
+            raise unavailable("the pool does not answer; it may be restarting, or waiting for its database")
+
+    async def _answers(self) -> bool:
+        with suppress(Refusal):
+            await self.ask("waiting")
+            return True
+        return False
 
     async def task(self, name: str) -> dict[str, Any]:
         """Return the pool's record of a task. Raises a Refusal with status 404 if the pool has none."""

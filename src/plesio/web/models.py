@@ -275,6 +275,6 @@ class Runs(BaseModel):
 
 
 class Health(BaseModel):
-    """The answer of `/health`, which shows that the HTTP process runs."""
+    """The answer of `/health`, which shows that the pool answers."""
 
     status: Literal["ok"]

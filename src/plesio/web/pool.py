@@ -1,4 +1,4 @@
-"""The routes of the pool itself: its workers, the number of its tasks, and the health of the HTTP process."""
+"""The routes of the pool itself: its workers, the number of its tasks, and its health."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ async def counts(request: Request) -> Counts:
     return Counts(**await gateway_of(request).ask("counts"))
 
 
-@router.get("/health", response_model=Health)
-async def health() -> Health:
-    """Answer while the HTTP process runs, whether or not the pool runs. The request needs no token."""
+@router.get("/health", response_model=Health, responses={503: documented()[503]})
+async def health(request: Request) -> Health:
+    """Check that the pool answers. It does not while it waits for its database. The request needs no token."""
+    await gateway_of(request).probe()
     return Health(status="ok")

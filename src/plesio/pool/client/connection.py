@@ -25,6 +25,7 @@ from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.requirements import QUERY, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
+from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context
@@ -41,6 +42,10 @@ CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks,
 CLOSED = (
     "this client is closed; read the results of futures and maps before its `with` block ends, and before close() or "
     "shutdown(); for new work, create a new client with plesio.connect()"
+)
+REWOUND = (
+    "the pool at {} has gone back to an earlier state, probably through a restored backup or a power cut. This client has "
+    "lost its locks, counters and events may have older values, and tasks and messages may be lost or repeated; check them"
 )
 
 
@@ -71,6 +76,7 @@ class PoolConnection:
         self._waiting = 0  # how many threads wait for `_received`
         self._read_s = 0.0  # when a thread other than the background thread last read the socket
         self._flushed_s = 0.0
+        self._term = self._seen = 0  # see ClientUp
         self._heard_s = 0.0  # when the pool last sent a message, or had no task to confirm
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="plesio-client", daemon=True)
@@ -241,6 +247,8 @@ class PoolConnection:
 
     def _handle(self, message: Any) -> None:
         self._heard_s = time.monotonic()
+        if isinstance(message, e.CONFIRMATIONS):
+            self._seen = max(self._seen, message.facts)
         message = self.large.receive(message)
         if self.submitter.receive(message) or self.consumer.receive(message) or self.locks.receive(message):
             return
@@ -263,13 +271,17 @@ class PoolConnection:
             return
         if answer is None:
             return
-        channel, number, messages = answer
+        channel, welcome, messages = answer
+        self._term, self._seen = welcome.term, 0
+        if welcome.rewound:
+            _say(f"warning: {REWOUND.format(self.address)}")
+            self.locks.interrupt(REWOUND.format(self.address))
         submissions = self.submitter.submissions
-        if submissions.number not in (0, number):
+        if submissions.number not in (0, welcome.client):
             submissions.forget()
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
             self._end_all(TaskFailed("lost", reason))
-        submissions.number = number
+        self.submitter.begin(welcome)
         with self._sending:
             if broken is not None:
                 broken.close()
@@ -286,7 +298,8 @@ class PoolConnection:
         return self._closed
 
     def _hello(self) -> s.ClientUp:
-        return s.ClientUp(self._session, self.consumer.messages.unsettled(), self.address.in_task, self._resubmit)
+        holds = self.consumer.messages.unsettled()
+        return s.ClientUp(self._session, holds, self.address.in_task, self._resubmit, self._term, self._seen)
 
     def wait_settled(self) -> None:
         """Wait until the pool has confirmed all acks and released locks. Give up after CLOSE_S."""

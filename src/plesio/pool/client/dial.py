@@ -37,7 +37,7 @@ class Address:
         return describe(self.host, self.port)
 
 
-Welcome = tuple[BlockingChannel, int, list[Any]]  # (channel, the client's number, other messages of the pool)
+Welcome = tuple[BlockingChannel, WelcomeClient, list[Any]]  # (channel, the pool's answer, its other messages)
 
 
 def dial(
@@ -69,19 +69,19 @@ def dial(
     return connect_and_serve(attempt, lambda welcome: welcome, on_failed, accepted=timeout_s is None)
 
 
-def _introduce(channel: BlockingChannel, hello: ClientUp) -> tuple[int, list[Any]]:
+def _introduce(channel: BlockingChannel, hello: ClientUp) -> tuple[WelcomeClient, list[Any]]:
     channel.send(m.encode(hello))
     until_s = time.monotonic() + WELCOME_S
     others: list[Any] = []
-    number = 0
-    while not number and time.monotonic() < until_s:
+    welcome = None
+    while welcome is None and time.monotonic() < until_s:
         for body in channel.wait(0.2):
             message = m.decode("from", body)
             if isinstance(message, WelcomeClient):
-                number = message.client
+                welcome = message
             else:
                 others.append(message)
-    if not number:
+    if welcome is None:
         channel.close()
         raise WireError(f"the pool accepted the connection, but did not answer within {WELCOME_S:g} s")
-    return number, others
+    return welcome, others

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import os
 import socket
 import sys
@@ -21,13 +22,15 @@ from plesio.pool.client.future import in_loop
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
-from plesio.pool.core.lock_table import BARRIER, HELD
+from plesio.pool.core.lock_table import BARRIER
 from plesio.pool.core.stimuli import Acquire
 from plesio.pool.protocol import Query, QueryReply
 
-NOTICE_S = 10.0  # after a wait of this length for a lock, the client prints who holds the lock
+NOTICE_S = 10.0  # after a request has waited this long, the client asks the pool why, and prints the answer
+SILENT_S = 5.0  # the client tells the user if the pool does not even answer this query in this time
 AGAIN_S = 60.0  # seconds between further notices
-HOLDERS = -2  # the number of the queries for these notices
+HOLDERS = -2  # the query about a request has this number, minus the request's number
+SILENT = "a call of a lock, counter, event or barrier waits, because the pool at {} does not answer; see its output"
 ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BUSY: TimeoutError}
 
 _numbers = itertools.count(1)
@@ -61,7 +64,9 @@ class LockRequests:
         self._requests = ClientLocks(session)
         self._lock = threading.Lock()  # guards `_requests` and `_wake`; its holder must not acquire another lock
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
-        self._unreported: dict[int, tuple[float, Acquire]] = {}  # by request number: when its notice is due, and the request
+        self._unreported: dict[int, tuple[float, LockRequest]] = {}  # by request number: (when its notice is due, request)
+        self._asked_s = math.inf  # when the client sent its oldest unanswered query; inf: none, or the user was told
+        self._interruption = ""  # why the next call must fail; see `interrupt`
 
     @property
     def is_awaited(self) -> bool:
@@ -72,7 +77,7 @@ class LockRequests:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""
         with self._lock:
             self._link.check()
-            request = self._watch(make(self._requests))
+            request = self._begin(make)
         try:
             self._link.send(request)
             self._link.wait_until(lambda: self._requests.arrived(request.number), timeout)
@@ -87,7 +92,7 @@ class LockRequests:
         loop, arrived = asyncio.get_running_loop(), asyncio.Event()
         with self._lock:
             self._link.check()
-            request = self._watch(make(self._requests))
+            request = self._begin(make)
             self._wake[request.number] = lambda: in_loop(loop, arrived.set)
         try:
             self._link.send(request)
@@ -101,9 +106,12 @@ class LockRequests:
             raise
         return self._end(request, timeout)
 
-    def _watch(self, request: LockRequest) -> LockRequest:
-        if isinstance(request, Acquire) and request.kind in HELD:
-            self._unreported[request.number] = time.monotonic() + NOTICE_S, request
+    def _begin(self, make: Callable[[ClientLocks], LockRequest]) -> LockRequest:
+        if self._interruption:
+            reason, self._interruption = self._interruption, ""
+            raise LeaseLost(reason)
+        request = make(self._requests)
+        self._unreported[request.number] = time.monotonic() + NOTICE_S, request
         return request
 
     def _left_barrier(self, request: LockRequest) -> bool:
@@ -145,6 +153,7 @@ class LockRequests:
             with self._lock:
                 release = self._requests.receive(message)
                 wake = self._wake.get(message.number)
+                self._unreported.pop(message.number, None)
             if wake is not None:
                 wake()
             if release is not None:
@@ -153,8 +162,10 @@ class LockRequests:
             with self._lock:
                 waits = self._requests.expire()
             self._send(waits)
-        elif isinstance(message, QueryReply) and message.number == HOLDERS:
-            if not message.error and (text := msgspec.json.decode(message.body)):
+        elif isinstance(message, QueryReply) and message.number < HOLDERS:
+            with self._lock:  # if the pool has granted the lock meanwhile, the answer names the caller itself
+                self._asked_s, is_open = math.inf, HOLDERS - message.number in self._unreported
+            if is_open and not message.error and (text := msgspec.json.decode(message.body)):
                 print(f"plesio: {text}", file=sys.stderr, flush=True)
         else:
             return False
@@ -166,11 +177,19 @@ class LockRequests:
             due = self._requests.due(now_s)
             late = {number: request for number, (at_s, request) in self._unreported.items() if at_s < now_s}
             self._unreported.update({number: (now_s + AGAIN_S, request) for number, request in late.items()})
-        self._send((*due, *{Query(HOLDERS, "holders", f"{request.kind} {request.name}") for request in late.values()}))
+            if late:
+                self._asked_s = min(self._asked_s, now_s)
+            if silent := bool(self._unreported) and now_s - self._asked_s > SILENT_S:
+                self._asked_s = math.inf
+        if silent:
+            print(f"plesio: {SILENT.format(self._link.address)}", file=sys.stderr, flush=True)
+        subjects = {f"{x.kind} {x.name}" if isinstance(x, Acquire) else "": number for number, x in late.items()}
+        self._send((*due, *(Query(HOLDERS - number, "holders", subject) for subject, number in subjects.items())))
 
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: an acknowledgement of replies, and all unanswered requests."""
         with self._lock:
+            self._asked_s = math.inf  # the queries were lost with the old connection
             return [*self._requests.resend()]
 
     def release_all(self, among: set[int] | None = None) -> None:
@@ -184,9 +203,18 @@ class LockRequests:
         with self._lock:
             return self._requests.is_releasing()
 
+    def interrupt(self, reason: str) -> None:
+        """Forget all locks. The open calls raise LeaseLost with this reason. If none is open, the next call does."""
+        with self._lock:
+            self._interruption = reason if self._requests.is_between_calls() else ""
+            self._forget(reason)
+
     def end_all(self, reason: str) -> None:
         """End all open requests with an error that states this reason, because the pool will not reply."""
         with self._lock:
-            self._requests.forget(reason)
-            for wake in self._wake.values():
-                wake()
+            self._forget(reason)
+
+    def _forget(self, reason: str) -> None:
+        self._requests.forget(reason)
+        for wake in self._wake.values():
+            wake()

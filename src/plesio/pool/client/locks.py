@@ -23,7 +23,7 @@ from plesio.pool.core.stimuli import Acquire
 class HeldLock:
     """A lock that a thread has acquired. `token`: a number, larger than that of any earlier acquisition in the pool.
 
-    If the pool's journal is restored from a backup, the tokens since that backup are given out again.
+    A token needs 64 bits. Tokens also grow after the pool is restored from a backup, unless a clock is wrong.
     """
 
     def __init__(self, lock: Lock, owner: str, number: int, token: int) -> None:

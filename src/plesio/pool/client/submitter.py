@@ -233,6 +233,11 @@ class TaskSubmitter:
         with self._lock:
             return self.submissions.take_due(time.monotonic())
 
+    def begin(self, welcome: e.WelcomeClient) -> None:
+        """Name new tasks as the pool's first message on a connection says."""
+        with self._lock:
+            self.submissions.begin(welcome.client, welcome.task_offset)
+
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: unconfirmed tasks, and a request for the results of accepted tasks."""
         with self._lock:

@@ -138,6 +138,10 @@ class ClientLocks:
         """Return the messages to send after a reconnection: an acknowledgement of replies, then all unanswered requests."""
         return [self._acknowledge(), *self._unanswered.values()] if self._newest else []
 
+    def is_between_calls(self) -> bool:
+        """Has the client made requests before, while no caller waits for the pool now?"""
+        return self._newest > 0 and self._awaited.issubset(self._outcomes)
+
     def forget(self, reason: str) -> None:
         """Forget all requests and locks, because the pool will not answer. Waiting callers get the error text `reason`."""
         for number in self._awaited.difference(self._outcomes):

@@ -28,11 +28,19 @@ class ClientSubmissions:
         self.unconfirmed = 0  # how many sent tasks the pool has neither accepted nor declined for good
         self.postponements = 0  # how often the pool has answered that a queue is full
         self._next = 1  # number of the next task
+        self._offset = 0  # see `begin`
         self._open: tuple[Recipe, int, list[bytes]] | None = None  # incomplete group: (recipe, first number, arguments)
         self._unsent: list[Group] = []  # complete groups that were never sent
         self._sent: dict[int, Group] = {}  # by number of the first task: sent groups that the pool may still accept
         self._postponed: dict[int, float] = {}  # by number of the first task: when to send a group again
         self._due_s = math.inf  # the earliest time in `_postponed`
+
+    def begin(self, number: int, offset: int) -> None:
+        """Take the number that the pool has assigned. If it is a new one, go on with the task numbers above `offset`."""
+        if number != self.number and offset not in (0, self._offset):
+            self._close()
+            self._offset, self._next = offset, offset + 1
+        self.number = number
 
     def add(self, recipe: Recipe, args: bytes, delay_s: float = 0.0, key: str = "", needs: tuple[int, ...] = ()) -> int:
         """Add a task and return its id.

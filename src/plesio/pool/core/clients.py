@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
-from plesio.pool.core import failures, lock_leases, messages
+from plesio.pool.core import failures, lock_leases, messages, restores
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, client_of, name_of
 from plesio.pool.core.retention import explain_missing
@@ -29,13 +29,16 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
         lock_leases.end_leases(tx, {forgotten: "the pool forgot this client to make room for newer ones"})
         tx.emit(f.ClientJoined(tx.durable.newest_client + 1, session, forgotten))
     client = tx.durable.clients[session]
+    if rewound := restores.lacks(tx.durable, stimulus.term, stimulus.seen):  # the client may have released these locks
+        lock_leases.end_leases(tx, {client.number: "the journal lacks facts that the client has seen"})
     tx.volatile.online.add(session)
     messages.client_up(tx, client, stimulus.holds)
     lock_leases.client_up(tx, session)
     tx.volatile.postponed.pop(session, None)
     if not stimulus.resubmits:
         tx.volatile.never_resubmit.add(session)
-    tx.order(e.WelcomeClient(session, client.number, client.known))
+    term = restores.current_term(tx.durable)
+    tx.order(e.WelcomeClient(session, client.number, client.known, term, tx.volatile.task_offset, rewound))
 
 
 def _client_to_forget(tx: PoolTransaction) -> int:

@@ -9,11 +9,18 @@ from plesio.pool.core.options import CodeOrigin
 
 
 class WelcomeClient(Effect, frozen=True):
-    """Tell a client its number. `known`: the number of the newest task that the pool has from this client; 0: none."""
+    """Tell a client its number. `known`: the number of the newest task that the pool has from this client; 0: none.
+
+    `term`: the id of this leadership. `task_offset`: a client with a new number gives its tasks the numbers above this one.
+    `rewound`: whether the journal lacks facts that the client has seen. See restores.py.
+    """
 
     session: str
     client: int
     known: int
+    term: int = 0
+    task_offset: int = 0
+    rewound: bool = False
 
 
 class AcceptTasks(Effect, frozen=True):
@@ -23,6 +30,7 @@ class AcceptTasks(Effect, frozen=True):
     first: int
     count: int
     soon: bool = False
+    facts: int = 0  # see CONFIRMATIONS
 
 
 class DeclineTasks(Effect, frozen=True):
@@ -109,6 +117,7 @@ class GrantLock(Effect, frozen=True):
     session: str
     number: int
     token: int
+    facts: int = 0  # see CONFIRMATIONS
 
 
 class SendReply(Effect, frozen=True):
@@ -118,6 +127,7 @@ class SendReply(Effect, frozen=True):
     number: int
     value: int
     ok: bool = True
+    facts: int = 0  # see CONFIRMATIONS
 
 
 class RejectRequest(Effect, frozen=True):
@@ -169,3 +179,5 @@ TO_CLIENT = (
     WelcomeClient, AcceptTasks, DeclineTasks, InviteRetry, SendResults, SendFailure, DeliverMessages, ConfirmSettled,
     GrantLock, SendReply, RejectRequest, ExpireLeases,
 )  # fmt: skip
+# When the coordinator sends one of these, it sets `facts` to the number of facts in its journal. See restores.py.
+CONFIRMATIONS = (AcceptTasks, GrantLock, SendReply)

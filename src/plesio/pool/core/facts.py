@@ -10,6 +10,13 @@ from plesio.pool.core.lock_table import LockHold
 from plesio.pool.core.options import QueueSettings, Recipe
 
 
+class NumbersStarted(Fact, frozen=True):
+    """The leadership with the random id `term` began. It grants only lock tokens above `token`. See restores.py."""
+
+    term: int
+    token: int
+
+
 class ClientJoined(Fact, frozen=True):
     """A new client connected and got the number `client`.
 
@@ -225,7 +232,7 @@ class RepliesAcknowledged(Fact, frozen=True):
 
 AnyFact = (
     LeaderElected | ClientJoined | TasksSubmitted | Published | TopicSet | TasksLeased | TasksDone | TasksReturned
-    | AttemptFailed | TaskDied | TaskYielded
+    | AttemptFailed | TaskDied | TaskYielded | NumbersStarted
     | LockAcquired | LockReleased | LocksLost | ValueSet | BarrierPassed | BarriersForgotten | RepliesAcknowledged
     | TasksCancelled | TaskRevived | TasksForgotten | SlotJoined | SlotEnded | QueueSet | QueueRemoved | PeerRefused
 )  # fmt: skip

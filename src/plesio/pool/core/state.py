@@ -17,6 +17,8 @@ from plesio.pool.core.lock_table import thaw as thaw_locks
 from plesio.pool.core.options import MESSAGE, QueueSettings, Recipe, task_id
 from plesio.pool.core.tasks import TaskRecord, TaskTable
 
+TERMS_KEPT = 1000  # a client that was away for more leaderships than this is told that the journal was rewound
+
 
 class ClientRecord(msgspec.Struct):
     """A client. `known`: the number of its newest task. `holes`: ranges (start, stop) of older numbers without a task."""
@@ -64,6 +66,7 @@ class DurablePool:
     def __init__(self) -> None:
         self.epoch = 0  # rises each time that a coordinator starts to lead the pool
         self.facts = 0  # how many facts were applied
+        self.terms: list[tuple[int, int]] = []  # the newest leaderships, oldest first: (random id, `facts` before it)
         self.latest_s = 0.0  # the latest time in any fact, on the pool's clock
         self.newest_client = 0  # number of the newest client
         self.clients: dict[str, ClientRecord] = {}  # by session id
@@ -93,6 +96,7 @@ class SavedPool(msgspec.Struct, array_like=True):
     tasks: list[tuple[Any, ...]]  # the fields of each TaskRecord, but instead of the recipe its index in `recipes`
     leases: dict[str, list[int]]  # slot or client -> ids of the tasks or messages that it has leased, oldest first
     locks: SavedLockTable = msgspec.field(default_factory=SavedLockTable)
+    terms: list[tuple[int, int]] = []
 
 
 def freeze(state: DurablePool) -> SavedPool:
@@ -111,7 +115,7 @@ def freeze(state: DurablePool) -> SavedPool:
     clients, slots = list(state.clients.values()), list(state.slots.values())
     return SavedPool(
         state.epoch, state.facts, state.latest_s, state.newest_client, clients, slots, queues, table.order, table.counts,
-        list(indexes), state.topics, state.newest_copy, tasks, leases, state.locks.freeze(),
+        list(indexes), state.topics, state.newest_copy, tasks, leases, state.locks.freeze(), state.terms,
     )  # fmt: skip
 
 
@@ -132,7 +136,7 @@ def thaw(saved: SavedPool) -> DurablePool:
     for id, recipe, args, order, queued_s, due_s, needs, key, at, *rest in saved.tasks:
         table.add(TaskRecord(id, recipes[recipe], args, order, queued_s, due_s, tuple(needs), key, states[at], *rest))
     table.leases.update({owner: {id: table.records[id] for id in ids} for owner, ids in saved.leases.items()})
-    state.locks = thaw_locks(saved.locks)
+    state.locks, state.terms = thaw_locks(saved.locks), saved.terms
     return state
 
 
@@ -146,6 +150,11 @@ def apply(state: DurablePool, fact: f.AnyFact) -> None:
 
 def _leader_elected(state: DurablePool, fact: LeaderElected) -> None:
     state.epoch = fact.epoch
+
+
+def _numbers_started(state: DurablePool, fact: f.NumbersStarted) -> None:
+    state.terms = [*state.terms, (fact.term, state.facts - 1)][-TERMS_KEPT:]
+    state.locks.token = fact.token
 
 
 def _client_joined(state: DurablePool, fact: f.ClientJoined) -> None:
@@ -294,6 +303,7 @@ def _barriers_forgotten(state: DurablePool, fact: f.BarriersForgotten) -> None:
 
 _APPLY: dict[type, Callable[[DurablePool, Any], object]] = {
     LeaderElected: _leader_elected,
+    f.NumbersStarted: _numbers_started,
     f.ClientJoined: _client_joined,
     f.TasksSubmitted: _tasks_submitted,
     f.Published: _published,

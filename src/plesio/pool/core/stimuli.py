@@ -10,6 +10,18 @@ from plesio.core.shared_messages import refused as refused
 from plesio.pool.core.options import QueueChange, Recipe
 
 
+class StartNumbers(Stimulus, frozen=True):
+    """A new leader has values that no backup contains; see restores.py.
+
+    `term`: a random id of this leadership, above 0. `date_s`: seconds since 1970.
+    `skips_tasks`: whether the task numbers of new clients begin in a random block, instead of at 1.
+    """
+
+    term: int
+    date_s: float
+    skips_tasks: bool
+
+
 class ClientUp(Stimulus, frozen=True):
     """A client connected.
 
@@ -17,12 +29,15 @@ class ClientUp(Stimulus, frozen=True):
     `holds`: ids of the messages that the client has received, except those whose ack or nack the pool has confirmed.
     `in_task`: whether a task of this pool uses the client. Such a client does not keep an embedded pool alive.
     `resubmits`: whether the client sends a group again after a full queue has declined it.
+    `term`: from the client's last `WelcomeClient`; 0: none. `seen`: the greatest `facts` in a message since then.
     """
 
     session: str
     holds: tuple[int, ...] = ()
     in_task: bool = False
     resubmits: bool = True
+    term: int = 0
+    seen: int = 0
 
 
 class ClientLost(Stimulus, frozen=True):
@@ -293,5 +308,5 @@ AnyStimulus = (
     TakeLead | ClientUp | ClientLost | Submit | AwaitTasks | AckResults | Cancel | Revive | SetQueue | RemoveQueue
     | NodeUp | NodeLost | SlotUp | SlotLost | SlotExited | Finished | Failed | DeclareConcurrent | ReturnTasks | SlotLeaves
     | TakeMessages | SettleMessages | Publish | SubscribeTopic | Acquire | Release | AccessValue | AckReplies | RenewLeases
-    | ReportProgress | Refused | Tick
+    | StartNumbers | ReportProgress | Refused | Tick
 )  # fmt: skip

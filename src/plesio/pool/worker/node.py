@@ -69,6 +69,7 @@ class WorkerNode:
     The node ends after a signal, or when `other_ended` says so.
     `other_ended`: called with the pid and exit code of a child that is not a slot; returns whether the node must end.
     `in_child`: called at the start of each slot's process. `say`: prints a message for the user.
+    `on_check`: called with the time at most every CHECK_S, to check the other children.
     """
 
     def __init__(
@@ -78,12 +79,14 @@ class WorkerNode:
         other_ended: Callable[[int, int], bool] | None = None,
         in_child: Callable[[], None] | None = None,
         say: Callable[[str], None] | None = None,
+        on_check: Callable[[float], None] = lambda now_s: None,
     ) -> None:
         self.settings = settings
         self.tls = tls
         self._where = describe(settings.host, settings.port)
         self.other_ended = other_ended
         self.in_child = in_child
+        self.on_check = on_check
         self.say = say or (lambda text: None)
         self.slots = [self._slot(str(i), settings.tags, settings.memory_bytes) for i in range(settings.slots)]
         if settings.own:
@@ -128,6 +131,7 @@ class WorkerNode:
                         slot.start()
                 if now_s - check_s >= CHECK_S:
                     check_s = now_s
+                    self.on_check(now_s)
                     for slot in self.slots:
                         if slot.alive:
                             slot.enforce_limits(now_s)
