@@ -120,9 +120,7 @@ class VolatilePool:
         self.lease_ends_s: dict[int, float] = {}  # client number -> when the lease on the client's locks ends
         self.replies: dict[str, ReplyLog] = {}  # session -> replies to requests that changed no durable state
         self.delivered: deque[int] = deque()  # ids of ended tasks whose clients no longer need the outcome
-        self.named_results = ResultSizes()  # of those tasks in `delivered` whose names a program knows
-        self.unnamed_results = ResultSizes()
-        self.delivered_large: set[int] = set()  # ids of tasks to forget as soon as no unfinished task needs their results
+        self.delivered_large: set[int] = set()  # ids of tasks with a large result that the client no longer needs
         self.task_offset = 0  # new clients give their tasks the numbers above this one; see restores.py
         self.standbys = 0  # only for queries; the coordinator sets it
         self.placements = 0  # how often the scheduler has chosen a slot
