@@ -26,7 +26,7 @@ from plesio.cli.watching import page
 from plesio.errors import UserError
 from plesio.journal import urls as stores
 from plesio.pool.worker.context import pool
-from plesio.training.core.spec import RunSpec
+from plesio.training.core.spec import RunSpec, decode_spec, encode_spec
 from plesio.training.failover import checks
 from plesio.training.failover.leader import LeaderNote
 from plesio.training.groups import messages as groups
@@ -120,7 +120,7 @@ def read_spec(run_dir: Path, url: str = "") -> RunSpec:
             return read_spec(folder)
     check_folder(run_dir, "a run's folder", SPEC_FILE)
     try:
-        return msgspec.json.decode((run_dir / SPEC_FILE).read_bytes(), type=RunSpec)
+        return decode_spec((run_dir / SPEC_FILE).read_bytes(), run_dir / SPEC_FILE)
     except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
         raise UserError(f"{run_dir / SPEC_FILE} cannot be read ({error}); {snapshots.RESTORE}") from error
 
@@ -194,7 +194,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         if copy is None:
             say("this run cannot have a standby, because only this machine has its snapshots; --dir names a shared folder")
     if copy is not None and new:
-        remote.create(copy, msgspec.json.encode(spec), bool(store))
+        remote.create(copy, encode_spec(spec), bool(store))
     with writing_to(run_dir, "make it writable" if resume else "choose another folder with --runs"):
         run_dir.mkdir(parents=True, exist_ok=True)
         stack.enter_context(run_lock.holding(run_dir, options.listen if address[1] else "", say, options.take_over))
@@ -204,7 +204,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
             asyncio.run(checks.check_resume(store, spec, run_dir, options.rewind, say))
         if store:
             stores.remember_store(run_dir, store, checks.journal_name(spec))
-        replace(run_dir / SPEC_FILE, msgspec.json.encode(spec))
+        replace(run_dir / SPEC_FILE, encode_spec(spec))
         (run_dir / groups.AGREED_FILE).unlink(missing_ok=True)
         if spec.ranks > 1:
             ranks = msgspec.structs.replace(ranks, token=tokens.read_or_create(run_dir / groups.TOKEN_FILE))
@@ -305,6 +305,8 @@ def join_run(
         raise UserError(
             f"--name {name!r} is not allowed: use letters, digits and dashes, and do not begin with 'learner'"
         )
+    if name.startswith("learner") and synchronizer_token_file is None:
+        raise UserError(f"a rank of {name} needs --synchronizer-token-file; copy {groups.TOKEN_FILE} from the run's folder")
     joining = Joining(
         coordinator=coordinator,
         token=tokens.read(token_file),

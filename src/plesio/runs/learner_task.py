@@ -23,7 +23,9 @@ from plesio.processes.launcher import MODULE
 from plesio.processes.restarts import RestartPolicy
 from plesio.runs import code
 from plesio.runs.storage import OWN_SLOT, REQUESTS
+from plesio.training.core import names
 from plesio.training.launch import gpus
+from plesio.training.launch.joiner import SECRET_FILE
 from plesio.wire import token_file as tokens
 
 YIELDS_S = 30.0  # when the pool needs a learner's slot, the learner gets this time to send its work and leave the run
@@ -55,6 +57,8 @@ def learner(membership: dict[str, object]) -> str:
     code_folder = code.unpack_once(member.digest, work_folder / "code", _fetch)
     token_file = folder / "token"
     tokens.write(token_file, slot.token)
+    (joined := folder / f"joined-{member.name}").mkdir(exist_ok=True)
+    tokens.write(joined / SECRET_FILE, names.proof(slot.token, slot.token, member.name))  # the task may change its worker
     local = running_pool(Path(slot.pool)) if slot.pool else None  # then `slot.host` may be the path of a Unix socket
     host = local.host if local is not None else reachable_host(slot.host)
     command = [

@@ -36,7 +36,7 @@ from plesio.training.core.state import RUN, DurableRun
 from plesio.training.core.transaction import RunState
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, RunLeader, lack_of_room
 from plesio.training.followers.access import LOOPBACK
-from plesio.training.identities import LearnerNames, answer_to_refused
+from plesio.training.identities import LearnerNames, NameProofs, answer_to_refused
 from plesio.training.remote import journal_copies
 from plesio.training.reports.eventlog import EventLog
 from plesio.training.reports.samples import SampleLog
@@ -92,6 +92,7 @@ class RunCoordinator:
         self.spans = SpanLog(run_dir)
         self.board = StatusBoard()
         self.bound = LearnerNames()
+        self.proofs = NameProofs(token)
         self.channels: set[wire.Channel] = set()
         self.peers: dict[str, wire.Channel] = {}  # key: the learner's name, or 'synchronizer'
         self.viewers: set[wire.Channel] = set()
@@ -114,6 +115,7 @@ class RunCoordinator:
 
     async def _lead(self, batches: list[Batch[Fact]], listener: socket.socket, secret: str, name: str) -> None:
         jump_s = await self.leader.begin(name, listener, self.token)
+        self.proofs.secrets = secret, self.leader.secret
         self.events.open(batches, self.journal.seq, self.gather)
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)
@@ -277,7 +279,9 @@ class RunCoordinator:
             self.viewers.add(channel)
             if self.journal.store.shared:
                 self._send_standbys(channel)
-            self._send_to(channel, self._status())
+            owners = self.state.durable.owners
+            absent = {name: owners[name] for name in message.names if name in owners and not self._is_connected(name)}
+            self._send_to(channel, msgspec.structs.replace(self._status(), owners=absent))
         elif isinstance(message, m.StandbyListening):
             self.standbys[channel] = (channel.peer if message.host in LOOPBACK else message.host, message.port)
             self._send_standbys(*self.viewers, *(other for other in self.channels if other.role == "learner"))
@@ -302,14 +306,16 @@ class RunCoordinator:
             return channel.role
         if channel.role != "learner":
             return ""
-        other = self.peers.get(message.name)
-        heartbeats = self.state.volatile.heartbeats.get(message.name)
-        alive = heartbeats is not None and not heartbeats.suspected(self.clock.now_s())
-        taken = alive and other is not None and other is not channel and channel.kind == "control"
-        durable = self.state.durable
-        return self.bound.admit(
-            channel, message, durable.members.get(message.name), taken, durable.forgotten_generation
-        )
+        name, durable = str(message.name), self.state.durable
+        taken = self._is_connected(name) and self.peers[name] is not channel and channel.kind == "control"
+        self.bound.admit(channel, message, durable.members.get(name), taken, durable.forgotten_generation)
+        self.proofs.check(channel, message, durable.owners)
+        return name
+
+    def _is_connected(self, learner: str) -> bool:
+        """Return whether a learner has a connection, and its heartbeats are on time."""
+        heartbeats = self.state.volatile.heartbeats.get(learner)
+        return learner in self.peers and heartbeats is not None and not heartbeats.suspected(self.clock.now_s())
 
     def _bind(self, channel: wire.Channel, name: str) -> None:
         """Use `channel` for all further messages to the peer called `name`, and close the peer's older channel."""
@@ -346,6 +352,7 @@ class RunCoordinator:
         if self.standbys.pop(channel, None) is not None:
             self._send_standbys(*self.viewers)
         self.bound.disconnected(channel)
+        self.proofs.disconnected(channel)
         self.board.closed_control_bytes += channel.bytes_sent + channel.bytes_received
         for name, other in list(self.peers.items()):
             if other is channel:

@@ -1,15 +1,19 @@
 """Checks that a learner's connection only sends messages of that learner.
 
 A learner proves its identity by its incarnation, a secret that only its process, the coordinator and the synchronizer know.
+A new process of a learner has a new incarnation, so it must also prove that the name is its own; see core/names.py.
 """
 
 from __future__ import annotations
 
+import hmac
+from collections.abc import Mapping
 from typing import Any
 
 from plesio.core.failure_detector import process_of
 from plesio.errors import WireError
 from plesio.training.core import effects as e
+from plesio.training.core import names
 from plesio.training.core import stimuli as s
 from plesio.training.core.coordinator import name_refusal
 from plesio.training.core.state import Member
@@ -65,6 +69,36 @@ class LearnerNames:
 
     def disconnected(self, channel: Channel) -> None:
         self.names.pop(channel, None)
+
+
+class NameProofs:
+    """Records the proof that each learner's connection has shown. Owned by the coordinator's event loop.
+
+    `secrets`: those from which the run's command and its standbys derive the proofs of their learners.
+    """
+
+    def __init__(self, token: str, secrets: tuple[str, ...] = ()) -> None:
+        self.token = token
+        self.secrets = secrets
+        self.shown: dict[Channel, tuple[str, bool]] = {}  # connection -> (digest of its proof, whether a secret made it)
+
+    def check(self, channel: Channel, message: Any, owners: Mapping[str, str]) -> None:
+        """Raise WireError unless the sender owns the name in this message, or the name is free. `owners`: see DurableRun.
+
+        The message must have passed `LearnerNames.admit`, which allows only one name on a connection.
+        """
+        name, own = message.name, message.name.startswith(names.OWN)
+        if isinstance(message, s.Join) or (channel not in self.shown and isinstance(message, (s.ReportBase, s.Beat))):
+            expected = (names.proof(secret, self.token, name).encode() for secret in self.secrets)
+            trusted = own and any(hmac.compare_digest(x, message.proof.encode()) for x in expected)
+            self.shown[channel] = names.owner_of(message.proof), trusted
+        owner, trusted = self.shown.get(channel, ("", False))
+        # After a take-over, the learners of the former leader have only the proof with which they joined.
+        if not trusted and owners.get(name, None if own else owner) != owner:
+            raise WireError(names.foreign(name))
+
+    def disconnected(self, channel: Channel) -> None:
+        self.shown.pop(channel, None)
 
 
 def answer_to_refused(message: s.Join | s.ReportBase, error: WireError, restarted: bool) -> e.Effect:

@@ -92,6 +92,8 @@ class Committed(WireMessage, frozen=True):
 class WatchStatus(WireMessage, frozen=True):
     """Launcher or viewer to coordinator: asks the coordinator to send a Status about twice a second."""
 
+    names: tuple[str, ...] = ()  # the learners that the sender wants to start; see Status.owners
+
 
 class Stopping(WireMessage, frozen=True):
     """Launcher to coordinator: the user stops the run, so tell the learners of `plesio join` that they must leave now."""
@@ -172,6 +174,7 @@ class Status(WireMessage, frozen=True):
     regions: tuple[str, ...] = ()  # the regions that have a synchronizer
     ranks: int = 1  # how many processes each learner has
     parameters: int = 0
+    owners: dict[str, str] = {}  # only in the answer to WatchStatus: the owners of its names whose learners are absent
     synchronizer: SynchronizerStatus = SynchronizerStatus()
 
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from plesio.errors import UserError
 from plesio.records import Dataset
-from plesio.training.groups.interface import GroupMember
+from plesio.training.prepared.interface import StateKeeper
 
 if TYPE_CHECKING:
     import torch
@@ -68,7 +68,7 @@ class Learner:
         return self._run.version
 
 
-class Run(GroupMember):
+class Run(StateKeeper):
     """The run that this process takes part in. If plesio did not start the script, no other process takes part."""
 
     def __init__(self, settings: Any | None, first: bool) -> None:
@@ -372,9 +372,9 @@ def _order(n_samples: int, seed: int, epoch: int) -> np.ndarray[Any, Any]:
 
 
 @functools.cache
-def _token() -> str:
-    """Return the run's token. Remove it from the environment, so that the script's child processes do not inherit it."""
-    return os.environ.pop("PLESIO_TOKEN", "")
+def _secret(variable: str) -> str:
+    """Return a secret, and remove it from the environment, so that the script's child processes do not inherit it."""
+    return os.environ.pop(variable, "")
 
 
 def join() -> Run:
@@ -382,16 +382,16 @@ def join() -> Run:
     address = os.environ.get("PLESIO_COORDINATOR")
     if not address:
         return Run(None, first=True)
+    from plesio.training.core.names import PROOF_VARIABLE
     from plesio.training.learner.participant import Settings
     from plesio.wire.tls import from_environment
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C, and stops all processes in order
     host, _, port = address.rpartition(":")
-    token = _token()
-    name = os.environ["PLESIO_NAME"]
+    token, name = _secret("PLESIO_TOKEN"), os.environ["PLESIO_NAME"]
     settings = Settings(
         (host, int(port)), token, name, os.environ["PLESIO_INCARNATION"], float(os.environ.get("PLESIO_SLOWDOWN", "1")),
-        from_environment(), os.environ.get("PLESIO_REGION", ""),
+        from_environment(), os.environ.get("PLESIO_REGION", ""), _secret(PROOF_VARIABLE),
     )  # fmt: skip
     run = Run(settings, first=name in ("learner-0", "pool-0"))
     signal.signal(signal.SIGTERM, lambda signum, frame: run._on_sigterm())

@@ -17,8 +17,8 @@ import msgspec
 
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused, WireError
 
-PROTOCOL_VERSION = 3
-OLDEST_VERSION = 3  # the oldest protocol version that is still supported
+PROTOCOL_VERSION = 4
+OLDEST_VERSION = 4  # the oldest protocol version that is still supported
 KINDS = ("control", "bulk", "beat")  # kinds of channels: for messages, for tensors, for heartbeats
 NONCE_BYTES = 16
 AUTH_DEADLINE_S = 5.0

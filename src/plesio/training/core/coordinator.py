@@ -20,6 +20,7 @@ from plesio.training.core import (
     hangs,
     leases,
     ledger,
+    names,
     plausibility,
     recovery,
     rounds,
@@ -139,6 +140,10 @@ def _join(tx: RunTransaction, stimulus: s.Join) -> None:
     if (reason := name_refusal(name)) or len(incarnation) > 80:
         tx.refuse_join(name, incarnation, reason or "the learner's incarnation has more than 80 characters")
         return
+    owner = names.owner_of(stimulus.proof)
+    if not name.startswith(names.OWN) and durable.owners.get(name, owner) != owner:  # two Joins came at the same time
+        tx.refuse_join(name, incarnation, names.foreign(name))
+        return
     if durable.signature and stimulus.signature != durable.signature:
         first_own = name.startswith("learner-") and not any(x.startswith("learner-") for x in durable.members)
         if not (first_own and durable.merged is None and commits.own_learners_decide(tx)):
@@ -177,7 +182,7 @@ def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Membe
     if not durable.signature:
         tx.emit(f.ModelDeclared(stimulus.signature, stimulus.parameters))
     known, first = list(durable.members), durable.members.get(durable.first)
-    tx.emit(f.MemberJoined(name, generation, stimulus.incarnation))
+    tx.emit(f.MemberJoined(name, generation, stimulus.incarnation, names.owner_of(stimulus.proof)))
     if first is not None and first.live and first.name != durable.first:
         recovery.tell_first(tx, first)
     for other in known:

@@ -22,6 +22,7 @@ class MemberJoined(Fact, frozen=True):
     name: str
     generation: int
     incarnation: str  # the id of its process, such as `x`; `x.2` after this process has joined again twice
+    owner: str = ""  # the digest of its proof; see names.py
 
 
 class MemberEnded(Fact, frozen=True):

@@ -87,6 +87,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     digests: dict[str, str] = {}  # name -> digest of the newest committed snapshots and the best one, oldest first
     units_in: dict[str, int] = {}  # name of a snapshot in `digests` -> how many applied units its model contains
     incidents: list[f.Incident] = []  # the newest incidents, to warn the user
+    owners: dict[str, str] = {}  # name -> see MemberJoined; kept for deleted members, too, or a guest could take their names
 
     @property
     def live_members(self) -> list[Member]:
@@ -152,6 +153,8 @@ def _member_joined(state: DurableRun, fact: f.MemberJoined) -> None:
     if former is not None and process_of(former.incarnation) == process_of(fact.incarnation):
         joined = former.joined  # so that the same learner goes on saving for the run; see `DurableRun.first`
     state.members[fact.name] = Member(fact.name, fact.generation, fact.incarnation, joined=joined)
+    if fact.owner:
+        state.owners[fact.name] = fact.owner
     _forget_ended_members(state)
 
 

@@ -38,6 +38,7 @@ class Join(Stimulus, frozen=True):
     incarnation: str
     signature: PlainWords  # digest of the names, shapes and dtypes of its model's parameters and buffers
     parameters: int  # how many values the model's parameters contain in total
+    proof: str = ""  # proves that the name is this learner's own; see names.py
 
 
 class FromLearner(Stimulus, frozen=True):
@@ -52,6 +53,7 @@ class ReportBase(FromLearner, frozen=True):
 
     base: Version
     incarnation: str = ""  # proves the learner's identity on a new connection
+    proof: str = ""  # see Join
 
 
 class Beat(FromLearner, frozen=True):
@@ -60,6 +62,7 @@ class Beat(FromLearner, frozen=True):
     incarnation: str = ""  # proves the learner's identity
     pause_s: float = 0.0  # for how long the script has not called plesio
     longest_s: float = 0.0  # the longest such pause that has ended
+    proof: str = ""  # see Join
 
 
 class AskUnits(FromLearner, frozen=True):

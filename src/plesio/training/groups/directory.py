@@ -116,7 +116,8 @@ class Directory:
 
     async def _meet(self, link: CallLink, request: m.Meet) -> m.Meeting:
         def group() -> dict[int, CallLink]:
-            return {x.rank: known for known, x in reversed(self._waiting.items()) if x.learner == request.learner}
+            key = request.learner, request.secret
+            return {x.rank: known for known, x in reversed(self._waiting.items()) if (x.learner, x.secret) == key}
 
         def complete() -> bool:
             if link not in self._met and len(found := group()) == self.ranks and not self._without_owner():

@@ -19,6 +19,7 @@ from plesio.wire.typed import WireMessage
 RANK, OWNER = "rank", "fragment"  # roles; a fragment synchronizer needs its own token, because it holds the model
 RANKS_VARIABLE, RANK_VARIABLE, HOST_VARIABLE = "PLESIO_RANKS", "PLESIO_RANK", "PLESIO_HOST"
 TOKEN_VARIABLE, TOKEN_FILE = "PLESIO_FRAGMENT_TOKEN", "synchronizer-token"
+MEETING_VARIABLE = "PLESIO_MEETING_SECRET"  # see Meet
 AGREED_FILE = "fragments.json"  # in the run's folder: how the model is divided, until the run is resumed
 RESTART = os.EX_TEMPFAIL  # the exit code of a rank that has lost another rank of its group
 MAX_RANKS, CHUNK_BYTES = 64, 8 << 20
@@ -38,6 +39,7 @@ class Meet(WireMessage, frozen=True):
     rank: Rank
     port: Port
     torch_port: Port
+    secret: Annotated[str, msgspec.Meta(max_length=80)] = ""  # only ranks with the same secret meet
 
 
 class Meeting(msgspec.Struct, frozen=True):

@@ -20,10 +20,9 @@ from plesio.errors import CodecError, TokenRefused, UserError, WireError
 from plesio.training.core.versions import MAX_HELD_PER_LEARNER, MISSED_FACTOR
 from plesio.training.groups import messages as m
 from plesio.training.groups.memory import SpooledState, return_freed_memory
-from plesio.training.synchronizer.outer_state import OuterState, largest_in
+from plesio.training.synchronizer.outer_state import OuterState, largest_in, mean_step
 from plesio.training.synchronizer.receiver import STATE_BYTES, STATE_FACTOR, PushData
 from plesio.training.synchronizer.snapshots import digest
-from plesio.training.tensors.optimizers import merge_steps
 from plesio.training.tensors.tensor_files import TensorFile
 from plesio.wire import calls
 from plesio.wire import channel as wire
@@ -143,7 +142,7 @@ class MergedFragment:
         data, buffers, rule = m.unpack_piece(self._take(request.digest))
         update = self.outer.check(data, buffers, rule, request.kind, request.cuts)
         self.held[request.push] = PushData(update, buffers, rule)
-        return self.outer.excess_of_step(request.push[0], largest_in(update), rule, request.kind)
+        return self.outer.excess_of_step(request.push[0], largest_in(update), buffers, rule, request.kind)
 
     def _merge(self, request: m.MergePieces) -> bytes:
         order, outer = request.order, self.outer
@@ -152,7 +151,7 @@ class MergedFragment:
         rules = [push.rule for push in held]
         kind, data = outer.merge(order, [push.update for push in held], rules, request.strategy)
         buffers = outer.merge_buffers(order.factors, [push.buffers for push in held])
-        step = merge_steps(rules, order.factors) if request.strategy.kind == "replicated" else b""
+        step = mean_step(order, rules) if request.strategy.kind == "replicated" else b""
         self.versions["change", order.version.lineage, order.version.number] = m.pack_piece(data, buffers, step)
         return msgspec.msgpack.encode((kind, len(data)))
 

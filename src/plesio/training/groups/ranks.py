@@ -62,17 +62,17 @@ class Ranks:
         self._left = {other: asyncio.Event() for other in self.others}
         self._ended = self._failed = False
 
-    def start(self, host: str) -> m.Meeting:
-        """Wait until the group is complete, and connect to all its ranks. `host`: where to listen."""
+    def start(self, host: str, secret: str) -> m.Meeting:
+        """Wait until the group is complete, and connect to all its ranks. `host`: where to listen. `secret`: see Meet."""
         for thread in (self.thread, *self._senders.values(), *self._receivers.values()):
             thread.start()
-        return self.thread.submit(self._meet(host)).result()
+        return self.thread.submit(self._meet(host, secret)).result()
 
-    async def _meet(self, host: str) -> m.Meeting:
+    async def _meet(self, host: str, secret: str) -> m.Meeting:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family)
         with socket.create_server((host, 0), family=family) as free:
-            request = m.Meet(self.learner, self.rank, listener.getsockname()[1], free.getsockname()[1])
+            request = m.Meet(self.learner, self.rank, listener.getsockname()[1], free.getsockname()[1], secret)
             while (meeting := msgspec.msgpack.decode(await self.ask_run(request), type=m.Meeting)).missing:
                 _report_wait(f"{self.learner} waits for {meeting.missing}")
         _report_wait("")
@@ -266,7 +266,7 @@ def enter() -> None:
     rank, size = int(os.environ[m.RANK_VARIABLE]), int(os.environ[m.RANKS_VARIABLE])
     name, token = os.environ["PLESIO_NAME"], os.environ["PLESIO_TOKEN"]
     current = Ranks(name, rank, size, (host, int(port) + 1), token, from_environment(serves=True))
-    meeting = current.start(os.environ[m.HOST_VARIABLE])
+    meeting = current.start(os.environ[m.HOST_VARIABLE], os.environ.pop(m.MEETING_VARIABLE))
     atexit.register(current.at_exit)
     torch.manual_seed(int(os.environ[SEED_VARIABLE]))
     os.environ.update(

@@ -184,7 +184,9 @@ class GroupSynchronizer(process.Synchronizer):
                 *map(msgspec.msgpack.decode, await self.directory.ask_all([request] * self.ranks)), strict=True
             )
         except WireError as error:
-            raise rounds.refusal(order, error) if self.directory.intact else error from error
+            if not self.directory.intact:
+                raise
+            return await self._give_up(rounds.blame(order, error))
         # 'values' is the general form of 'params'. A learner may skip a version only if it replaces all fragments whole.
         kind = "values" if "values" in kinds else kinds[0]
         payload = InPieces(("change", order.version.lineage, order.version.number), sum(sizes))

@@ -13,8 +13,10 @@ import msgspec
 from plesio.errors import PlesioError, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
+from plesio.training.core.names import owner_of
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
+from plesio.wire import token_file
 from plesio.wire.tls import Tls
 
 END_S = 5.0  # seconds to wait for the end of the run after the scripts on this machine have ended
@@ -23,6 +25,7 @@ LOST_S = 300.0  # if the run does not answer for this many seconds, end the lear
 CHECK_S = 0.1  # seconds between two checks whether the learners must end
 REACH_S = 30.0  # seconds to wait for the first status from the run
 GRACE_S = 25.0  # learners that have not sent their finished work after this many seconds are killed
+SECRET_FILE = "name-token"  # in the command's folder; only a command with this secret can use its names again
 
 
 class Joining(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,9 +53,11 @@ class Joiner(ProcessGroup):
     def __init__(self, joining: Joining, show: Callable[[m.Status], None], say: Callable[[str], None]) -> None:
         super().__init__(joining.folder, joining.names, joining.token, say, joining.tls, self._on_status)
         self.joining = joining
+        self.watch = m.WatchStatus(joining.names)
         self.over = asyncio.Event()
         self._show = show
         self._silent_s = 0.0  # how long the run has not answered, without times when this process was stopped
+        self._owners: dict[str, str] = {}  # see Status.owners
         self._told = False  # whether the user knows that the run does not answer
 
     async def run(self) -> None:
@@ -63,6 +68,7 @@ class Joiner(ProcessGroup):
             self.spawn(self.stay_connected(*self.joining.coordinator, self.token))
             await self._reach()
             if not self.stop_requested.is_set() and self.status is not None:
+                self.name_secret = self._read_secret()
                 self._use_ranks(self.status.ranks)
                 self.spawn(self.report_waits())
                 for child in self.children.values():
@@ -81,7 +87,8 @@ class Joiner(ProcessGroup):
         if size > 1 and self.region:
             raise UserError("a run with --ranks has no regions; join it without --region")
         others = {name: child for name, child in self.children.items() if not child.learner}
-        self.children = others | {name: ManagedProcess(name) for name in self.ranks.names(self.joining.names)}
+        names = self.ranks.names(map(self._own_name, self.joining.names))
+        self.children = others | {name: ManagedProcess(name) for name in names}
 
     async def _until_over(self) -> None:
         """Return when the scripts have ended, or must end now. Raises PlesioError if the run does not answer any more."""
@@ -130,7 +137,26 @@ class Joiner(ProcessGroup):
 
     def _on_status(self, status: m.Status) -> None:
         self._silent_s = 0.0
+        self._owners |= status.owners
         self._show(status)
+
+    def _read_secret(self) -> str:
+        """Return the secret of this command's names. Create it at the first join from this folder."""
+        if self.joining.ranks.chosen:  # the learner's ranks in other commands share no other secret with this one
+            return self.token
+        try:
+            self.run_dir.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise UserError(f"cannot create {self.run_dir}: {error.strerror}; choose another folder with --runs") from error
+        return token_file.read_or_create(self.run_dir / SECRET_FILE)
+
+    def _own_name(self, name: str) -> str:
+        """Return this name, or a new one if it belongs to another command, for example on a lost machine."""
+        owner = owner_of(self.proof(name))
+        if self._owners.get(name, owner) == owner or self.joining.ranks.chosen:
+            return name
+        self.say(f"the name {name!r} belongs to an earlier `plesio join`, so this learner is called {name}-{owner[:6]}")
+        return f"{name}-{owner[:6]}"
 
     async def _reach(self) -> None:
         """Wait for the first status of the run. Raises UserError after REACH_S."""

@@ -10,6 +10,7 @@ import msgspec
 
 from plesio.errors import UserError
 from plesio.processes.launcher import ProcessSpec
+from plesio.training.core import names
 from plesio.training.groups import messages as m
 
 
@@ -43,7 +44,10 @@ class LocalRanks(msgspec.Struct, frozen=True):
         env = spec.env | {m.RANKS_VARIABLE: str(self.size), m.RANK_VARIABLE: rank or "0", m.HOST_VARIABLE: self.host}
         if spec.script:
             setup = "plesio.training.groups.ranks:enter"
-            return msgspec.structs.replace(spec, env=env | {"PLESIO_NAME": member}, setup=setup)
+            # The run's own learners can have ranks in other commands, which share only the fragments' token with this one.
+            secret = self.token if member.startswith(names.OWN) else spec.secrets[names.PROOF_VARIABLE]
+            secrets = spec.secrets | {m.MEETING_VARIABLE: names.proof(secret, "", member)}
+            return msgspec.structs.replace(spec, env=env | {"PLESIO_NAME": member}, secrets=secrets, setup=setup)
         target = spec.target if rank else "plesio.training.groups.synchronizer:main"
         return msgspec.structs.replace(spec, env=env, target=target, secrets=spec.secrets | {m.TOKEN_VARIABLE: self.token})
 

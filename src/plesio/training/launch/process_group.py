@@ -28,7 +28,7 @@ from plesio.processes.local import LocalLauncher
 from plesio.processes.restarts import RestartPolicy, describe_exit
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
-from plesio.training.core import hangs
+from plesio.training.core import hangs, names
 from plesio.training.core import stimuli as s
 from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.groups.messages import RESTART
@@ -88,7 +88,7 @@ class ProcessGroup:
     role = "launcher"
 
     def __init__(
-        self, run_dir: Path, names: Iterable[str], token: str, say: Callable[[str], None], tls: Tls | None = None,
+        self, run_dir: Path, children: Iterable[str], token: str, say: Callable[[str], None], tls: Tls | None = None,
         show: Callable[[m.Status], None] = lambda status: None,
     ) -> None:  # fmt: skip
         self.run_dir = run_dir
@@ -97,7 +97,7 @@ class ProcessGroup:
         self.say = say
         self.show = show  # called with each new status of the run
         self.launcher = LocalLauncher(run_dir / "logs", () if gpus.may_exist() else SCRIPT_MODULES)
-        self.children = {name: ManagedProcess(name) for name in names}
+        self.children = {name: ManagedProcess(name) for name in children}
         self.channel: wire.Channel | None = None
         self.coordinators: CoordinatorList | None = None
         self.ended: list[s.ProcessEnded] = []  # reports about ended processes, sent again after each reconnection
@@ -111,6 +111,8 @@ class ProcessGroup:
         self.region = ""  # the region of this group's learners
         self._regional: socket.socket | None = None
         self.ranks = LocalRanks()
+        self.name_secret = ""  # the proofs of the learners' names are derived from it
+        self.watch = m.WatchStatus()
 
     def add_regional(self, listener: socket.socket) -> None:
         """Also run a synchronizer for `region`, which listens on this socket."""
@@ -186,8 +188,12 @@ class ProcessGroup:
         own_gpu = gpus.share_of(self.learners.index(child), gpus.visible_gpus())
         env = {**env, **own_gpu, "OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}
         seed = int(sha256(f"seed {self.token}".encode()).hexdigest()[:8], 16)
-        secrets = {**self.secrets, SEED_VARIABLE: str(seed)}
+        secrets = {**self.secrets, SEED_VARIABLE: str(seed), names.PROOF_VARIABLE: self.proof(child.member)}
         return self.ranks.adapt(ProcessSpec(name=child.name, script=script, argv=argv, env=env, secrets=secrets))
+
+    def proof(self, learner: str) -> str:
+        """Return the secret with which one of this command's learners proves that its name is its own."""
+        return names.proof(self.name_secret, self.token, learner)
 
     @property
     def secrets(self) -> dict[str, str]:
@@ -355,7 +361,7 @@ class ProcessGroup:
 
     def _on_connected(self, channel: wire.Channel) -> None:
         self.channel = channel
-        channel.send(m.encode(m.WatchStatus()))
+        channel.send(m.encode(self.watch))
         for ended in self.ended:
             channel.send(m.encode(ended))
 

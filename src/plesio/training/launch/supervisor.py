@@ -63,7 +63,7 @@ class Supervisor(ProcessGroup):
         own = plan.ranks.names(f"{plan.prefix}-{i}" for i in range(plan.spec.learners * plan.local))
         super().__init__(plan.run_dir, ["coordinator", "synchronizer", *own], plan.token, say, plan.tls, show)
         self.plan, self.ranks = plan, plan.ranks
-        self.secret = secrets.token_hex(16)  # see `protocol.TRUSTED_ROLES`
+        self.secret = self.name_secret = secrets.token_hex(16)  # see `protocol.TRUSTED_ROLES`
         self.follow_token = access.follow_token(plan.token, plan.spec)
         self.sockets: dict[str, socket.socket] = {}
         self.gathers = True  # whether the first round waits for this machine's learners

@@ -46,6 +46,7 @@ class Settings(msgspec.Struct, frozen=True):
     slowdown: float = 1.0  # how many times longer each step takes, for experiments
     tls: Tls | None = None
     region: str = ""
+    proof: str = ""  # see core/names.py
 
 
 class LearnerIdentity(msgspec.Struct):
@@ -59,6 +60,7 @@ class LearnerIdentity(msgspec.Struct):
     base: Version | None = None  # the newest version that the learner has
     created: str = ""  # before the first version: the digest of the state that the script has created
     region: str = ""
+    proof: str = ""  # proves that the name is this learner's own
 
 
 class LearnerConnection:
@@ -187,7 +189,7 @@ class LearnerConnection:
 
     def _heartbeat(self) -> s.Beat | None:
         me = self.identity  # read once, because the main thread can replace it at any time
-        return s.Beat(me.name, me.generation, me.incarnation, *self.meter.pause()) if me.generation else None
+        return s.Beat(me.name, me.generation, me.incarnation, *self.meter.pause(), me.proof) if me.generation else None
 
     def _connect_control(self) -> Coroutine[Any, Any, None]:
         return keep_connected(
@@ -206,9 +208,9 @@ class LearnerConnection:
         """Send Join, or ReportBase if the learner already has a version. Then repeat all unanswered requests."""
         me = self.identity
         if me.base is None:
-            self._send(s.Join(me.name, me.incarnation, me.signature, me.parameters))
+            self._send(s.Join(me.name, me.incarnation, me.signature, me.parameters, me.proof))
         else:
-            self._send(s.ReportBase(me.name, me.generation, me.base, me.incarnation))
+            self._send(s.ReportBase(me.name, me.generation, me.base, me.incarnation, me.proof))
         if self.open_request is not None and self.open_request.generation == me.generation:
             self._send(self.open_request)
         if self._leave is not None:

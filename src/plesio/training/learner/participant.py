@@ -64,8 +64,9 @@ class Participant:
 
     def _identity(self) -> LearnerIdentity:
         """Return the identity with which the learner joins. It gets a new incarnation each time it joins again."""
-        incarnation, region = self.settings.incarnation + (f".{self.rejoins}" if self.rejoins else ""), self.settings.region
-        return LearnerIdentity(self.settings.name, incarnation, self.layout.signature(), self.layout.numel, region=region)
+        me, layout = self.settings, self.layout
+        incarnation = me.incarnation + (f".{self.rejoins}" if self.rejoins else "")
+        return LearnerIdentity(me.name, incarnation, layout.signature(), layout.numel, region=me.region, proof=me.proof)
 
     def join(self) -> None:
         """Join the run, and wait for a version. The learner downloads it only if its own state differs."""
@@ -299,7 +300,7 @@ class Participant:
             self.replica.kind = None
         self._set_base(version)
         identity = self.connection.identity
-        self.connection.send(s.ReportBase(identity.name, identity.generation, version, identity.incarnation))
+        self.connection.send(s.ReportBase(identity.name, identity.generation, version, identity.incarnation, identity.proof))
         if action.first and version.number == 0 and self.settings.name == "learner-0":
             self._evaluate(version)
 

@@ -14,19 +14,20 @@ from safetensors.torch import load as load_tensors
 from safetensors.torch import save
 from torch import Tensor
 
-from plesio import codecs
+from plesio import codecs, formats
 from plesio.codecs.packets import Packet, dtype_of
 from plesio.errors import CodecError
 from plesio.records import Fragment, Version
 from plesio.training.core.effects import CloseRound
 from plesio.training.strategies.base import Kind, Strategy
 from plesio.training.synchronizer import state_checks
+from plesio.training.synchronizer.guests import GuestLimits, own_first
 from plesio.training.synchronizer.outer_step import PREFIX, OuterOptimizer, Terms, by_range
 from plesio.training.synchronizer.parameter_server import ParameterServer
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout, Range, state_parts, unpack_state
 from plesio.training.tensors.models import FILE, model_files
-from plesio.training.tensors.optimizers import read_step, without_state
+from plesio.training.tensors.optimizers import merge_steps, read_step, without_state
 from plesio.training.tensors.served import read_rule
 from plesio.training.tensors.tensor_files import Parts, starting_with
 from plesio.training.tensors.updates import Rows, Update, write_rows
@@ -63,6 +64,7 @@ class OuterState:
         self._largest_parameter = self._largest_delta = 0.0
         self._largest_step = 0.0  # the largest product of learning rate and gradient that a parameter server has accepted
         self._largest_rates: dict[str, float] = {}  # for the two learners with the largest rates; see `_largest_rate`
+        self._guests = GuestLimits()
 
     @property
     def parameter_bytes(self) -> int:
@@ -102,7 +104,7 @@ class OuterState:
             **{buffers.PREFIX + name: buffer for name, buffer in kept.items()},
             **self.files,
         }
-        return state_parts(self.layout, self.theta, self._optimizer_state() | extra)
+        return state_parts(self.layout, self.theta, self._optimizer_state() | extra, {formats.KEY: str(formats.SNAPSHOT)})
 
     def dense(self) -> bytes:
         return b"".join(self.dense_parts())
@@ -189,9 +191,11 @@ class OuterState:
             self._largest_delta = max(self._largest_delta, largest)
         return ""
 
-    def excess_of_step(self, learner: str, largest: float, rule: bytes, kind: Kind) -> str:
-        """Like `excess`, but also judge the optimizers' settings that came with a gradient. `rule` has passed `check`."""
-        if (reason := self.excess(largest, kind)) or kind == "local":
+    def excess_of_step(self, learner: str, largest: float, mine: bytes, rule: bytes, kind: Kind) -> str:
+        """Like `excess`, but also judge a push's buffers, `mine`, and its optimizers' settings. Both have passed `check`."""
+        sent, loaded = buffers.unpack(mine, self.buffers), self._loaded_buffers  # `load` may replace them meanwhile
+        reason = self._guests.excess(learner, kind, largest, sent.values(), (loaded[x] for x in sent if x in loaded))
+        if (reason := reason or self.excess(largest, kind)) or kind == "local":
             return reason
         assert self.layout is not None
         groups: list[Mapping[str, Any]]
@@ -293,6 +297,12 @@ def _disjoint(ranges: Collection[Range], layout: Layout) -> Sequence[Range]:
     """Return these ascending ranges. If pushes from phases with different fragments overlap, return all ranges instead."""
     overlap = any(first[1] > second[0] for first, second in itertools.pairwise(ranges))
     return layout.ranges() if overlap else list(ranges)
+
+
+def mean_step(order: CloseRound, rules: Sequence[bytes]) -> bytes:
+    """Combine the MeanSteps of a round. All learners apply the result, so the settings of the run's own learners win."""
+    indices = own_first([name for name, *_ in order.pushes])
+    return merge_steps([rules[i] for i in indices], [order.factors[i] for i in indices])
 
 
 def _mean_rows(updates: Sequence[Update], factors: Sequence[float], layout: Layout) -> dict[int, Rows]:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from plesio.errors import CodecError
 from plesio.training.core.effects import CloseRound
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.merge import rate_factor
@@ -28,7 +29,10 @@ class ParameterServer:
     def apply(
         self, order: CloseRound, updates: Sequence[Update], rules: Sequence[bytes], strategy: Strategy
     ) -> dict[int, Rows]:
-        """Take one step for each gradient of a round. Returns the new values of the rows that have changed."""
+        """Take one step for each gradient of a round. Returns the new values of the rows that have changed.
+
+        Raises CodecError if the optimizer fails with a learner's settings.
+        """
         steps = order.steps - len(updates)
         if strategy.compensation and not self._bases:
             self._bases[""] = steps, self._copy()
@@ -38,7 +42,10 @@ class ParameterServer:
                 self._compensate(gradient, seen, strategy.compensation)
             settings = read_rule(rule, len(self.layout.names), self.layout.sparse)
             factor = rate_factor(strategy.scaling, max(0, steps - seen))
-            self.optimizer.step(settings, gradient.gradients(self.layout), factor)
+            try:
+                self.optimizer.step(settings, gradient.gradients(self.layout), factor)
+            except (ValueError, RuntimeError, LookupError, ArithmeticError) as error:  # torch checks the settings only now
+                raise CodecError(f"the optimizer has failed with {type(error).__name__}: {str(error)[:200]}") from error
             steps += 1
         if strategy.compensation:
             self._remember(order)

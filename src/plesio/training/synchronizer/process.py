@@ -304,16 +304,23 @@ class Synchronizer:
         except (WireError, CodecError) as error:
             self._tell(s.refused("the sum of a region", f"{error}; the pushes of this round are lost"))
             await self.writer.take(self.outer.snapshot_parts, self._in_thread)
-            await self.writer.wait()
-            self._tell(self.versions.give_up())
-            return
-        made, payload, merged = await rounds.merge(order, held, regional, self.versions, self.outer, self._in_thread)
+            return await self._give_up([])
+        try:
+            made, payload, merged = await rounds.merge(order, held, regional, self.versions, self.outer, self._in_thread)
+        except CodecError as error:
+            return await self._give_up(rounds.blame(order, error))
         self.work.add(Kind.MERGE, began_s, time.monotonic() - began_s, order.version.number)
         self._tell(merged)
         stored = await rounds.publish(made, payload, self.subscribers, self.regions, self._in_thread)
         self.subscribers.offer(made, payload, self.parameter_bytes, stored)
         self.followers.offer(made, payload)
         await self._send_state()
+
+    async def _give_up(self, reports: list[s.PushTooLarge]) -> None:
+        """Send these reports, and let the run return to its last snapshot."""
+        await self.writer.wait()
+        for message in (*reports, self.versions.give_up()):
+            self._tell(message)
 
     async def _take_upload(self, upload: m.StateUpload, payload: memoryview) -> None:
         version, news = self.versions.accept_upload(upload.name, upload.generation, upload.version)

@@ -125,7 +125,7 @@ class Receiver:
         else:
             update = self.outer.check(payload, *header)
         largest = largest_in(update) if stored is None else stored.largest
-        if reason := self.outer.excess_of_step(push.contributor, largest, message.rule, strategy.kind):
+        if reason := self.outer.excess_of_step(push.contributor, largest, message.buffers, message.rule, strategy.kind):
             if stored is None:  # otherwise the region may have lied; the learner sends the whole push again
                 self.tell(s.PushTooLarge(push.contributor, push.generation, reason))
             raise CodecError(reason)  # closes the connection, so that a lost report is repeated with the push

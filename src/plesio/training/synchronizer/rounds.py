@@ -9,16 +9,16 @@ from typing import Any
 from plesio.errors import CodecError
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
+from plesio.training.core.names import OWN
 from plesio.training.core.versions import HeldPush, VersionMade, Versions
 from plesio.training.regions import sums
 from plesio.training.regions.messages import StoredVersion
 from plesio.training.regions.root import Regions, Stored
-from plesio.training.synchronizer.outer_state import OuterState, largest_in
+from plesio.training.synchronizer.outer_state import OuterState, largest_in, mean_step
 from plesio.training.synchronizer.outer_step import Terms
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.synchronizer.subscribers import Subscribers
 from plesio.training.tensors.flat import Range
-from plesio.training.tensors.optimizers import merge_steps
 from plesio.training.tensors.updates import Update
 from plesio.wire import calls
 
@@ -53,21 +53,23 @@ async def merge(
     """Make the next version. Returns its header, its payload, and the report. Raises CodecError if it is not finite."""
     began_s, strategy = time.monotonic(), versions.strategy_of(order.version.number)
     updates, rules = [push.data.update for push in held], [push.data.rule for push in held]
-    try:
-        kind, payload = await in_thread(outer.merge, order, updates, rules, strategy, regional)
-    except CodecError as error:
-        raise refusal(order, error) from error
+    kind, payload = await in_thread(outer.merge, order, updates, rules, strategy, regional)
     buffers = outer.merge_buffers(order.factors, [push.data.buffers for push in held])
-    step = merge_steps(rules, order.factors) if strategy.kind == "replicated" else b""
+    step = mean_step(order, rules) if strategy.kind == "replicated" else b""
     made, merged = versions.finish_round(order, kind, payload, buffers, time.monotonic() - began_s, step)
     return made, payload, merged
 
 
-def refusal(order: e.CloseRound, error: Exception) -> CodecError:
-    """Return the error that ends the run, because a round could not be merged."""
+def blame(order: e.CloseRound, error: Exception) -> list[s.PushTooLarge]:
+    """Return a report about each guest in a round that could not be merged. A guest's push must not end the run.
+
+    If the round has only pushes of the run's own learners, raise the CodecError that ends the run.
+    """
+    if guests := dict.fromkeys(push[:2] for push in order.pushes if not push[0].startswith(OWN)):
+        return [s.PushTooLarge(*guest, f"its round could not be merged: {error}") for guest in guests]
     names = ", ".join(dict.fromkeys(name for name, *_ in order.pushes))
     advice = "the snapshots are intact; lower the learning rate, then continue with `plesio resume`"
-    return CodecError(f"the pushes of {names} were refused: {error}; {advice}")
+    raise CodecError(f"the pushes of {names} were refused: {error}; {advice}") from error
 
 
 async def publish(
