@@ -37,6 +37,15 @@ async def emit_in_coroutine(name: str, priority: int = 0) -> None:
             client.queue(name).put(n, priority)
 
 
+async def emit_in_executor(name: str, priority: int = 0) -> None:
+    await asyncio.get_running_loop().run_in_executor(None, emit, name, priority)
+
+
+async def emit_in_own_thread(name: str, priority: int = 0) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        await asyncio.wrap_future(threads.submit(emit, name, priority))
+
+
 async def put_one(name: str) -> None:
     async with plesio.connect() as client:
         client.queue(name).put("one")
@@ -158,12 +167,12 @@ def test_an_async_with_block_that_raises_does_not_wait_for_a_full_queue(
     assert "1 tasks or messages may be lost" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("function", [emit, emit_in_thread, emit_in_coroutine])
+@pytest.mark.parametrize("function", [emit, emit_in_thread, emit_in_coroutine, emit_in_executor, emit_in_own_thread])
 def test_a_task_is_done_only_when_its_messages_are_stored(client: Client, function: Callable[..., Any]) -> None:
     queue = client.queue(function.__name__, capacity=2)
     future = client.submit(function, queue.name)
     wait_for(lambda: len(queue) == 2, "the task has filled the queue")
-    if function is emit_in_coroutine:  # another task of the slot waits neither for the event loop nor for these messages
+    if function in (emit_in_coroutine, emit_in_executor):  # another task of the slot does not wait for these messages
         client.submit(put_one, "other").result(WAIT_S)
         assert client.queue("other").drain() == ["one"]
     with pytest.raises(TimeoutError):
@@ -173,7 +182,7 @@ def test_a_task_is_done_only_when_its_messages_are_stored(client: Client, functi
     assert queue.drain() == [4, 5]
 
 
-@pytest.mark.parametrize("function", [emit, emit_in_coroutine])
+@pytest.mark.parametrize("function", [emit, emit_in_coroutine, emit_in_executor, emit_in_own_thread])
 def test_a_task_fails_if_the_pool_refuses_its_message(client: Client, function: Callable[..., Any]) -> None:
     with pytest.raises(TaskFailed, match=r"did not store a message .* priority"):
         client.submit(function, "refused", 10**9).result(WAIT_S)

@@ -10,6 +10,7 @@ import pytest
 import plesio
 from plesio.pool.client import Client
 from plesio.pool.client.embedded import attach
+from plesio.pool.core.options import name_of
 from plesio.web import gateway as gatewaying
 from plesio.web.gateway import Gateway
 from plesio.web.problems import Refusal
@@ -58,7 +59,7 @@ def test_the_gateway_keeps_the_last_results_and_fetches_older_ones_from_the_pool
     asyncio.run(run())
 
 
-def test_large_results_are_dropped_sooner_and_then_get_404(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_results_outlast_the_gateways_copy_or_get_404(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gatewaying, "KEPT_LARGE", 1)
 
     async def run() -> None:
@@ -66,13 +67,14 @@ def test_large_results_are_dropped_sooner_and_then_get_404(client: Client, monke
         names = []
         for n in range(3):
             future = await gateway.submit(
-                1, lambda durable: client.submit("numpy:zeros", 100_000, block=False, on_durable=durable)
+                1, lambda durable: client.submit("numpy:zeros", 140_000, block=False, on_durable=durable)
             )
             assert await gateway.wait(gateway.watch(future), WAIT_S), n
-            names.append(future.name)
+            names.append(future.name if n else name_of(future.id))  # the pool does not keep the first result
             del future
         await wait_until_kept(gateway, 1)
-        assert len(await result_of(gateway, names[2])) == 100_000  # type: ignore[arg-type]
+        for name in names[1:]:
+            assert len(await result_of(gateway, name)) == 140_000  # type: ignore[arg-type]
         async with asyncio.timeout(WAIT_S):  # the pool learns a moment later that no client needs the result
             with pytest.raises(Refusal):
                 while True:  # `find` would keep the result

@@ -15,6 +15,7 @@ from chaos.pool_processes import PoolProcesses
 from chaos.waiting import wait_for
 from plesio.errors import CannotSend, TaskCancelled, TaskFailed, UserError
 from plesio.pool.client import Client
+from plesio.pool.core.options import name_of
 
 CALLS = str(Path(__file__).parents[1] / "scripts" / "calls.py")
 WAIT_S = 150.0
@@ -292,14 +293,16 @@ def test_the_timeout_of_one_coroutine_does_not_interrupt_another_one(tmp_path: P
         assert "timed out" in str(limited.exception(WAIT_S))
 
 
-def test_a_dropped_large_result_is_explained_and_a_key_keeps_it(client: Client) -> None:
-    futures = [client.submit("numpy:ones", 2000, key=key) for key in ("kept array", "")]
+def test_a_result_that_the_program_can_name_outlasts_its_future(client: Client) -> None:
+    sizes = [2000, 2000, 200_000, 200_000, 200_000]
+    futures = [client.submit("numpy:ones", size, key="kept array" * (n == 3)) for n, size in enumerate(sizes)]
     client.gather(futures, WAIT_S)
-    kept, dropped = (future.name for future in futures)
+    *kept, dropped = (future.name if n in (1, 2) else name_of(future.id) for n, future in enumerate(futures))
     del futures
-    error = wait_for(lambda: client.follow([dropped])[0].exception(WAIT_S), "the pool deletes the result", WAIT_S)
-    assert "more than 4 KiB" in str(error) and "`key`" in str(error)
-    assert client.follow([kept])[0].result(WAIT_S).sum() == 2000
+    wait_for(lambda: dropped not in [row["id"] for row in client.ask("tasks", "done")], "one result is deleted", WAIT_S)
+    assert "without a `key`" in str(client.follow([dropped])[0].exception(WAIT_S))
+    for _ in range(2):  # to drop a followed Future deletes nothing, either
+        assert [future.result(WAIT_S).sum() for future in client.follow(kept)] == sizes[:4]
 
 
 def test_the_followed_future_of_an_ended_task_is_done_at_once(client: Client) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from plesio.batch import inputs, work
+from plesio.batch import inputs, retries, work
 from plesio.batch.flow import MapCall, MapStage, TasksInFlight
 from plesio.batch.inputs import Input, Position
 from plesio.batch.output import Header, Output
@@ -43,7 +43,7 @@ class Summary(msgspec.Struct, frozen=True):
     parts: int
     seconds: float
     rate: float
-    resumed_from: int  # number of records that earlier runs had completed
+    resumed_from: int  # number of records that earlier runs had completed, and that this run has not retried
 
 
 def map_records(
@@ -60,6 +60,7 @@ def map_records(
     batched: bool = False,
     sort_by_length: bool = False,
     restart: bool = False,
+    retry_failed: bool = False,
     part_records: int = PART_RECORDS,
     progress: Callable[[Progress], object] | None = None,
 ) -> Summary:
@@ -83,6 +84,8 @@ def map_records(
     `part_records`: about how many records one output file covers. `progress`: gets a `Progress` several times a second.
     `sort_by_length`: put records of similar length into the same batch.
     `restart`: delete the output of an earlier run.
+    `retry_failed`: when all records are handled, call the functions once more for the dead ones, and put the new results
+    into the output in the input's order. If you have edited a function, only these records get the new code.
     """
     if batch < 1 or part_records < 1:
         raise UserError(f"batch ({batch}) and part_records ({part_records}) must be at least 1")
@@ -99,14 +102,18 @@ def map_records(
     header = Header("", stages[0].fn, batched, source.name, source.format, source.fingerprint(), second)
     id = output.resume(header, restart).id
     resumed_from = output.completed.records
-    if not output.completed.ended:
+    if retry_failed and source.name == "-" and not output.completed.ended:
+        raise UserError("stdin can be read only once; finish the map first, and then run it again with --retry-failed")
+    dead_before = output.completed.dead
+    if not output.completed.ended or (retry_failed and dead_before):
         with contextlib.nullcontext(pool) if isinstance(pool, Client) else pool() as client:
             run = _Run(client, source, output, progress, began_s)
-            pinned = output.completed.versions
-            stages = [msgspec.structs.replace(stage, versions=pinned[n]) for n, stage in enumerate(stages)]
-            for stage in stages:
-                work.pin(stage.versions, check(client, stage, run.report))
-            run.execute(MapCall(tuple(stages), f"map-{id}", batch, part_records // 8), sort_by_length)
+            call = MapCall(tuple(stages), f"map-{id}", batch, part_records // 8)
+            if not output.completed.ended:
+                run.execute(run.checked(call, output.completed.versions), sort_by_length)
+            if retry_failed and output.completed.dead:
+                run.retry(run.checked(call, ({}, {})), sort_by_length)
+                resumed_from -= dead_before
     seconds = time.monotonic() - began_s
     done = output.completed
     rate = (done.records - resumed_from) / seconds
@@ -170,13 +177,44 @@ class _Run:
         self.resumed_from = self.read = output.completed.records
         self._reported_s = 0.0
 
+    def checked(self, call: MapCall, pinned: tuple[work.Versions, ...]) -> MapCall:
+        """Check the functions, and return the call with the versions of their code. `pinned`: the versions used so far."""
+        stages = [msgspec.structs.replace(stage, versions=pinned[n]) for n, stage in enumerate(call.stages)]
+        for stage in stages:
+            work.pin(stage.versions, check(self.client, stage, self.report))
+        return msgspec.structs.replace(call, stages=tuple(stages))
+
+    def retry(self, call: MapCall, sort_by_length: bool) -> None:
+        """Call the functions on the dead records of a finished output. After an error, the output is unchanged."""
+        with self.output.replacing():
+            try:
+                self.client.remove_queue(call.queue)
+                indices = retries.dead_indices(self.output)
+                retries.merge(self.output, indices, self._outcomes(call, indices, sort_by_length))
+            finally:
+                with contextlib.suppress(PlesioError):
+                    self.client.remove_queue(call.queue)
+
+    def _outcomes(self, call: MapCall, indices: list[int], sort_by_length: bool) -> Iterator[retries.Outcome]:
+        tasks, began_s, done, dead = TasksInFlight(self.client, call), time.monotonic(), 0, 0
+        chunks = self._explained(retries.read_records(self.source, indices, call.batch))
+        for span in tasks.run(cut(chunks, 0, Position, call.batch, sort_by_length, tasks.batches_per_task)):
+            if span is not None:
+                done, dead = done + span.count, dead + len(span.dead)
+            if self.progress is not None:
+                rate = done / (time.monotonic() - began_s)
+                left_s = (len(indices) - done) / rate if rate else None
+                self.progress(Progress(done, dead, done / len(indices), rate, left_s))
+            if span is not None:
+                yield from retries.outcomes_of(span)
+
     def execute(self, call: MapCall, sort_by_length: bool) -> None:
         """Call the functions on all remaining records, and write the results. Results written before an error are kept."""
         tasks, output = TasksInFlight(self.client, call), self.output
         output.begin()
         try:
             self.client.remove_queue(call.queue)  # An earlier, killed run may have left tasks in the pool.
-            chunks = self._chunks(call.batch)
+            chunks = self._explained(self.source.read(output.completed.next, call.batch))
             spans = cut(chunks, self.resumed_from, self._position, call.batch, sort_by_length, tasks.batches_per_task)
             for span in tasks.run(spans):
                 if span is not None:
@@ -189,10 +227,10 @@ class _Run:
             with contextlib.suppress(PlesioError):
                 self.client.remove_queue(call.queue)
 
-    def _chunks(self, batch: int) -> Iterator[list[Any]]:
-        """Yield the remaining records, up to `batch` at a time. Raises UserError if a record cannot be read."""
+    def _explained(self, chunks: Iterator[list[Any]]) -> Iterator[list[Any]]:
+        """Yield lists of records from the input. Raises UserError if a record cannot be read."""
         try:
-            yield from self.source.read(self.output.completed.next, batch)
+            yield from chunks
         except PlesioError:
             raise
         except Exception as error:  # The libraries that read the formats raise many types of exceptions.

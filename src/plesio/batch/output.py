@@ -18,10 +18,12 @@ from typing import BinaryIO
 
 import msgspec
 
+from plesio import formats
 from plesio.batch.inputs import Position
 from plesio.errors import OutputFailed, UserError
 
 MANIFEST, DEAD, OPEN_PART = "manifest.jsonl", "dead.jsonl", "part.tmp"
+RETRIED = ".retried"  # a folder with complete files that must replace those of the output; see retries.py
 PART_S = 60.0  # A part is completed after this time, so that a killed run loses the work of about a minute at most.
 PART_NAME = re.compile(r"part-(\d{5,})\.jsonl")
 
@@ -36,6 +38,7 @@ class Header(msgspec.Struct, frozen=True, tag="map"):
     format: str
     fingerprint: str
     then: str = ""  # the name of the second function, if there is one
+    plesio_format: int = formats.MAP_MANIFEST
 
 
 class OutputPart(msgspec.Struct, frozen=True, tag="part"):
@@ -125,6 +128,9 @@ class Output:
         function or input.
         """
         with _explained(self.folder):
+            if (self.folder / RETRIED).exists():
+                with _locked_manifest(self.folder):
+                    install_retried(self.folder)
             self.completed = self._read()
             names = sorted(path.name for path in self.folder.iterdir()) if self.folder.exists() else []
         if names and MANIFEST not in names:
@@ -150,6 +156,8 @@ class Output:
             for line in (self.folder / MANIFEST).read_bytes().splitlines(keepends=True):
                 if not line.endswith(b"\n"):
                     break
+                if completed.header is None:
+                    formats.check(self.folder / MANIFEST, line, formats.MAP_MANIFEST, UserError)
                 try:
                     completed.add(_decode(line))
                 except msgspec.MsgspecError as error:
@@ -159,17 +167,19 @@ class Output:
                 completed.size_bytes += len(line)
         return completed
 
+    @contextlib.contextmanager
+    def replacing(self) -> Iterator[None]:
+        """Lock a finished output while the caller replaces its files. Read the manifest again before and after that."""
+        with _explained(self.folder), _locked_manifest(self.folder):
+            self.completed = self._read()
+            yield
+            self.completed = self._read()
+
     def begin(self) -> None:
         """Lock the folder, and delete unfinished parts. Raises UserError if it is locked, OutputFailed if a write fails."""
         with _explained(self.folder):
             self.folder.mkdir(parents=True, exist_ok=True)
-            self._manifest = (self.folder / MANIFEST).open("ab")
-            try:
-                fcntl.flock(self._manifest, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError as error:
-                raise UserError(
-                    f"another `plesio map` writes to {self.folder}; wait until it ends, or choose another --out"
-                ) from error
+            self._manifest = _locked_manifest(self.folder)
             self._manifest.truncate(self.completed.size_bytes)
             for path in self.folder.iterdir():
                 number = PART_NAME.fullmatch(path.name)
@@ -222,8 +232,8 @@ class Output:
             file.truncate(size_bytes)  # Remove what a write left behind when Ctrl-C interrupted it.
             os.fsync(file.fileno())
         if written.records:
-            os.rename(self.folder / OPEN_PART, self.folder / f"part-{number:05}.jsonl")
-            _sync_folder(self.folder)
+            os.rename(self.folder / OPEN_PART, self.folder / part_name(number))
+            sync(self.folder)
             self._add_to_manifest(
                 OutputPart(number, written.records, written.dead, written.dead_bytes, written.next, self.completed.versions)
             )
@@ -244,7 +254,7 @@ class Output:
         with self._writing():
             self._complete_part()
             self._add_to_manifest(End(self.completed.records))
-            _sync_folder(self.folder)
+            sync(self.folder)
 
     def close(self) -> None:
         """Complete the open part, if it can still be written, and unlock the folder."""
@@ -256,6 +266,35 @@ class Output:
                     file.close()
 
 
+def part_name(number: int) -> str:
+    """Return the file name of a part."""
+    return f"part-{number:05}.jsonl"
+
+
+def parts_in(folder: Path) -> list[OutputPart]:
+    """Return the parts in the manifest of a finished output."""
+    entries = map(_decode, (folder / MANIFEST).read_bytes().splitlines())
+    return [entry for entry in entries if isinstance(entry, OutputPart)]
+
+
+def install_retried(folder: Path) -> None:
+    """Move the files of RETRIED into the output. The manifest comes last, because it is the folder's lock."""
+    for path in sorted((folder / RETRIED).iterdir(), key=lambda path: path.name == MANIFEST):
+        path.replace(folder / path.name)
+    sync(folder)
+    (folder / RETRIED).rmdir()
+
+
+def _locked_manifest(folder: Path) -> BinaryIO:
+    file = (folder / MANIFEST).open("ab")
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        file.close()
+        raise UserError(f"another `plesio map` writes to {folder}; wait until it ends, or choose another --out") from error
+    return file
+
+
 def _difference(before: Header, now: Header) -> str:
     if (before.fn, before.batched, before.then) != (now.fn, now.batched, now.then):
         then = f" --then {before.then}" if before.then else ""
@@ -265,8 +304,9 @@ def _difference(before: Header, now: Header) -> str:
     return f"another format ({before.format})" if before.format != now.format else "an input that has changed since"
 
 
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
+def sync(path: Path) -> None:
+    """Make a file's content or a folder's entries durable."""
+    descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:

@@ -29,6 +29,7 @@ THEN_HELP = (
     "A second function, named in the same way as FN, that is applied to the results of FN. Both run at the same time."
 )
 THEN_REQUIRE_HELP = "A tag that workers must have to run the --then function. Repeat for more."
+RETRY_HELP = "Compute the records in dead.jsonl again, and put their results into the output in order."
 PART_HELP = "How many records an output file holds at most. A file is also closed after a minute."
 OUT_HELP = "Folder for the output: part-*.jsonl, dead.jsonl and manifest.jsonl."
 FOLDER_HELP = "Folder of a pool on this machine; started if it is not running."
@@ -50,6 +51,7 @@ def map_(
     format: Annotated[str, typer.Option(help=FORMAT_HELP)] = "",
     sort_by_length: Annotated[bool, typer.Option("--sort-by-length", help=SORT_HELP)] = False,
     restart: Annotated[bool, typer.Option("--restart", help="Start over: delete the earlier output.")] = False,
+    retry_failed: Annotated[bool, typer.Option("--retry-failed", help=RETRY_HELP)] = False,
     part_records: Annotated[int, typer.Option(help=PART_HELP, min=1)] = 100_000,
     workers: Annotated[Optional[int], typer.Option(help=WORKERS_HELP, min=1)] = None,
     to: Annotated[Optional[str], typer.Option("--on", help=TO_HELP)] = None,
@@ -77,7 +79,7 @@ def map_(
     execute(
         pool, as_json, fn=fn, input=input, out=out, then=then, requires=read_amounts(require, "--require"),
         then_requires=read_amounts(then_require, "--then-require"), batch=batch, batched=batched, format=format,
-        sort_by_length=sort_by_length, restart=restart, part_records=part_records,
+        sort_by_length=sort_by_length, restart=restart, retry_failed=retry_failed, part_records=part_records,
     )  # fmt: skip
 
 
@@ -98,7 +100,7 @@ def execute(pool: Callable[[], Client], as_json: bool, **options: Any) -> None:
     say(_summary_text(summary, options["out"]))
     if summary.dead:
         say(_first_error(options["out"]))
-        say("the same command does not retry failed records; add --restart to compute all records again")
+        say("add --retry-failed to compute only the failed records again, or --restart to compute all records again")
     if 0 < summary.dead == summary.records:
         advice = "" if options["batched"] else "; if it takes a list of records, add --batched"
         raise PlesioError(f"every record failed; check the input and the function{advice}")

@@ -16,6 +16,7 @@ from plesio.data import stage
 from plesio.data.source import Source
 from plesio.errors import PlesioError
 from plesio.pool.client.functions import name_of
+from plesio.pool.core import options
 from plesio.pool.worker import context
 
 if TYPE_CHECKING:
@@ -112,7 +113,7 @@ class Feed:
             try:
                 future.exception(CHECK_S)
             except TimeoutError:
-                if self.client.ask("task", future.name)["state"] != "leased":
+                if self.client.ask("task", options.name_of(future.id))["state"] != "leased":
                     self._cancel([future])
                     return False
         error = future.exception()
@@ -124,7 +125,7 @@ class Feed:
 
     def _cancel(self, futures: list[Future]) -> None:
         assert self.client is not None
-        if names := [future.name for future in futures if not future.done()]:
+        if names := [options.name_of(future.id) for future in futures if not future.done()]:
             self.client.cancel(names)
 
     def close(self) -> None:

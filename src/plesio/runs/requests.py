@@ -15,7 +15,7 @@ from plesio.processes.launcher import MODULE
 from plesio.runs import code
 from plesio.runs.run_task import LEAVE_S
 from plesio.runs.storage import CHUNK_BYTES, OWN_SLOT, QUEUE, REQUESTS, Record, error_text
-from plesio.training.core.spec import RunSpec
+from plesio.training.core.spec import RunSpec, encode_spec
 
 ANSWER_S = 60.0
 Row = dict[str, Any]  # the state and progress of a run, as `storage.show` returns them
@@ -47,7 +47,7 @@ def start(
         ask(client, "save_code", digest, data)
     relative = msgspec.structs.replace(spec, script=script)
     record = Record(run=spec.run, learners=spec.learners, priority=priority, requires=requires, digest=digest)
-    ask(client, "add", msgspec.to_builtins(record), msgspec.json.encode(relative))
+    ask(client, "add", msgspec.to_builtins(record), encode_spec(relative))
     return host(client, spec.run, priority)
 
 

@@ -25,7 +25,7 @@ from plesio.processes.child import die_with_parent
 from plesio.runs import learner_task, storage
 from plesio.runs.run_task import Reach
 from plesio.training import protocol as m
-from plesio.training.core.spec import RunSpec
+from plesio.training.core.spec import decode_spec
 from plesio.training.launch import run_lock
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
@@ -139,7 +139,7 @@ def main() -> None:
 
 def _supervise(folder: Path, pool: Reach) -> None:
     record = msgspec.json.decode((folder / storage.RECORD).read_bytes(), type=storage.Record)
-    spec = msgspec.json.decode((folder / "run.json").read_bytes(), type=RunSpec)
+    spec = decode_spec((folder / "run.json").read_bytes(), folder / "run.json")
     running = running_pool(folder.parent.parent)
     host = "127.0.0.1" if running is None else running.listens  # The run listens where the pool listens.
     record.port = _free_port(host, record.port)

@@ -111,7 +111,7 @@ class Client(AsyncExecutor):
     def close(self, *, keep_results: bool = False) -> None:
         """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
 
-        The pool deletes the large results that this client has received, unless `keep_results` is true or they have a key.
+        The pool deletes received results of 1 MiB or more, unless `keep_results` is true, or you know their key or name.
         """
         self._stop_schedules()
         self._connection.close(keep_results)

@@ -25,6 +25,7 @@ class FutureOwner(Protocol):
     """The methods of TaskSubmitter that a Future calls."""
 
     shares: SegmentStore
+    named: set[int]
 
     @property
     def token(self) -> str: ...
@@ -64,12 +65,13 @@ class Future(concurrent.futures.Future[Any]):
 
     @property
     def name(self) -> str:
-        """The task's name in `plesio tasks`, for example '3-17'."""
+        """The task's name in `plesio tasks`, for example '3-17'. Once you have read it, the pool keeps the result longer."""
+        self._owner.named.add(self.id)
         return name_of(self.id)
 
     @property
     def large(self) -> bool:
-        """Whether the result is large, or has large arrays. Such a result is deleted once no Future refers to it."""
+        """Whether the result has 1 MiB or more, or contains an array of more than 4 KiB."""
         return self._data is not None and self._data[:1] == LARGE_VALUE
 
     @property
@@ -86,11 +88,11 @@ class Future(concurrent.futures.Future[Any]):
 
     def running(self) -> bool:
         """Ask the pool whether a worker has the task."""
-        return not self.done() and self._owner.ask("progress", self.name)[0]
+        return not self.done() and self._owner.ask("progress", name_of(self.id))[0]
 
     def progress(self) -> Any:
         """Ask the pool what the running task last passed to `plesio.progress`. None: nothing, or the task does not run."""
-        return None if self.done() else msgspec.json.decode(self._owner.ask("progress", self.name)[1])
+        return None if self.done() else msgspec.json.decode(self._owner.ask("progress", name_of(self.id))[1])
 
     def result(self, timeout: float | None = None) -> Any:
         """Wait for the task's end and return its result. Raises TaskFailed, TaskCancelled, or TimeoutError.

@@ -16,7 +16,7 @@ from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_submissions import ClientSubmissions, is_message
-from plesio.pool.core.options import Recipe
+from plesio.pool.core.options import Recipe, name_of
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context, submitted
 
@@ -51,10 +51,11 @@ class TaskSubmitter:
         self._futures: dict[int, Future] = {}  # futures of tasks that have not ended, by task id
         self._on_durable: dict[int, Callable[[], object]] = {}  # task id -> the `on_durable` of Client.submit
         self._in_slot = context.in_slot()
-        self._by_task: dict[int, submitted.TaskSubmissions] = {}  # by id of a task's unconfirmed submission
+        self._by_task: dict[int, list[submitted.TaskSubmissions]] = {}  # by id of a task's unconfirmed submission
         self._recipes: dict[Recipe, Recipe] = {}
         self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
         self._large_released = False
+        self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
 
     def intern(self, recipe: Recipe) -> Recipe:
         """Return the same object for equal recipes. Consecutive tasks with the same recipe object are sent together."""
@@ -82,9 +83,10 @@ class TaskSubmitter:
             future = self._futures[id] = Future(self, id)
             if inputs:
                 future.inputs = inputs
-            if self._in_slot and not (task := submitted.current()).returned:
-                task.unstored[self._link] = task.unstored.get(self._link, 0) + 1
-                self._by_task[id] = task
+            if self._in_slot and (tasks := submitted.current()):
+                self._by_task[id] = tasks
+                for task in tasks:
+                    task.unstored[self._link] = task.unstored.get(self._link, 0) + 1
             if on_durable is not None:
                 self._on_durable[id] = on_durable
         if on_durable is not None:
@@ -142,6 +144,7 @@ class TaskSubmitter:
         """Return the futures of the tasks with these ids. Any client may have submitted them."""
         with self._lock:
             futures = [self._futures.setdefault(id, Future(self, id)) for id in ids]
+        self.named.update(ids)
         self._link.send(s.AwaitTasks(self._session, tuple(ids)))
         return futures
 
@@ -155,7 +158,7 @@ class TaskSubmitter:
             context.refuse_blocking()
         self._link.flush()
         if not self._link.wait_until(future.done, timeout):
-            raise TimeoutError(f"task {future.name} has not ended within {timeout:g} s; it goes on")
+            raise TimeoutError(f"task {name_of(future.id)} has not ended within {timeout:g} s; it goes on")
 
     def wait_any(self, futures: Iterable[Future], timeout: float | None) -> None:
         """Wait until the task of at least one of these futures has ended. Raises TimeoutError after `timeout` seconds."""
@@ -226,7 +229,9 @@ class TaskSubmitter:
             return groups
         self._large_released = False
         ids = tuple([self._released.popleft() for _ in range(len(self._released))])
-        return [*groups, s.AckResults(self._session, ids), *self._large.unsent(ids)]
+        named = self.named.intersection(ids)
+        self.named.difference_update(named)
+        return [*groups, s.AckResults(self._session, ids, tuple(named)), *self._large.unsent(ids)]
 
     def due(self) -> Sequence[msgspec.Struct]:
         """Return the messages that are due now: they resubmit the tasks that a full queue has refused."""
@@ -308,7 +313,7 @@ class TaskSubmitter:
     def _count_answered(self, ids: Iterable[int], problem: str) -> None:
         """Let the running tasks that submitted these ids end. `problem`: why the pool has not stored them, if it has not."""
         for id in ids:
-            if (task := self._by_task.pop(id, None)) is not None:
+            for task in self._by_task.pop(id, ()):
                 task.problem = task.problem or problem
                 task.unstored[self._link] -= 1
 

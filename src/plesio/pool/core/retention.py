@@ -1,28 +1,58 @@
 """Decides how long the pool keeps tasks that have ended. Pure.
 
-The pool deletes a task one day after its end, or earlier if the client no longer needs the result. In that case, it
-deletes a task with a large result at once, but keeps the newest KEPT tasks with small results or with a key. The pool
-never deletes a task while an unfinished task needs its result.
+The pool deletes a task one day after its end, or earlier if the client no longer needs the result. Of these tasks, it
+keeps the newest KEPT. The results of those without a key also have two limits in bytes, and the oldest go first. One
+limit is for tasks whose names a program knows, so a loop over other tasks' large results cannot displace them. A result
+in a segment is deleted at once if it has neither a key nor a known name. The pool never deletes a task while an
+unfinished task needs its result.
 """
 
 from __future__ import annotations
 
+import msgspec
+
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import LARGE_VALUE, client_of, name_of
-from plesio.pool.core.transaction import PoolTransaction
+from plesio.pool.core.tasks import TaskRecord
+from plesio.pool.core.transaction import PoolTransaction, VolatilePool
 
 KEPT = 10_000  # how many tasks the pool keeps although their clients no longer need the results
 BATCH = 1000  # `forget_delivered` forgets at least this many tasks at once, so that the pool journals few facts
+NAMED_BYTES = 256 << 20  # the limit for the results of tasks whose names a program knows
+UNNAMED_BYTES = 16 << 20  # the limit for the other results without a key
+COUNTED_BYTES = 1 << 10  # smaller results do not count towards these limits, because KEPT bounds them
 RETENTION_S = 86_400.0  # the pool deletes a task this many seconds after its end, even if no client received the result
+_HEAD_AT = 9  # where the head of an encoded value begins; see values/layout.py, which the core must not import
+
+
+class _BuffersInHead(msgspec.Struct, array_like=True):
+    version: int
+    refs: msgspec.Raw
+    segment: str
+    buffers: list[tuple[bool, int, int]]  # (whether the buffer is in the segment, offset, length)
+
+
+_read_head = msgspec.msgpack.Decoder(_BuffersInHead).decode
+
+
+def segment_bytes(value: bytes) -> int:
+    """Return how many bytes of an encoded value are in a segment. Return 0 for an invalid value."""
+    if value[:1] != LARGE_VALUE:
+        return 0
+    try:
+        head = _read_head(value[_HEAD_AT : _HEAD_AT + int.from_bytes(value[1:5], "little")])
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return 0
+    return sum(max(0, length) for in_segment, _, length in head.buffers if in_segment)
 
 
 def explain_missing(id: int) -> str:
     """Return the message for a user who asks for a task that the pool does not have."""
     return (
-        f"no task {name_of(id)} exists, or the pool no longer keeps it; the pool deletes a result of 1 MiB, or with an "
-        "array of more than 4 KiB, as soon as the program drops its Future, unless the task has a `key`; it deletes "
-        f"other results after a day, or after {KEPT:,} newer tasks or messages"
+        f"no task {name_of(id)} exists, or the pool no longer keeps it; the pool deletes a result after a day, or after "
+        f"{KEPT:,} newer tasks or messages; without a `key`, it also does so after {NAMED_BYTES >> 20} MiB of newer "
+        "results, or sooner if the program never read the `name` of the task's Future"
     )
 
 
@@ -34,10 +64,25 @@ def acknowledge_results(tx: PoolTransaction, stimulus: s.AckResults) -> None:
     ended = [
         records[id] for id in stimulus.ids if client_of(id) == client.number and id in records and records[id].ended
     ]
-    large = {task.id for task in ended if task.result[:1] == LARGE_VALUE and not task.key}
-    tx.volatile.delivered_large.update(large)
+    volatile, named = tx.volatile, set(stimulus.named)
+    for task in ended:
+        if not task.key and (len(task.result) >= COUNTED_BYTES or task.result[:1] == LARGE_VALUE):
+            _count_bytes(volatile, task, task.id in named or task.id in volatile.named_results)
+    volatile.delivered.extend([task.id for task in ended if task.id not in volatile.delivered_large])
+    volatile.delivered_large.update(volatile.named_results.trim(NAMED_BYTES), volatile.unnamed_results.trim(UNNAMED_BYTES))
     forget_large(tx)
-    tx.volatile.delivered.extend(task.id for task in ended if task.id not in large)
+
+
+def _count_bytes(volatile: VolatilePool, task: TaskRecord, named: bool) -> None:
+    in_segment = segment_bytes(task.result)
+    if named:
+        volatile.unnamed_results.discard(task.id)
+        volatile.delivered_large.discard(task.id)
+        volatile.named_results.add(task.id, len(task.result) + in_segment)
+    elif in_segment:
+        volatile.delivered_large.add(task.id)
+    else:
+        volatile.unnamed_results.add(task.id, len(task.result))
 
 
 def forget_delivered(tx: PoolTransaction) -> None:
@@ -48,7 +93,7 @@ def forget_delivered(tx: PoolTransaction) -> None:
 
 
 def forget_large(tx: PoolTransaction) -> None:
-    """Forget each task whose large result the client no longer needs, unless an unfinished task needs this result."""
+    """Forget each task whose result takes too much room, unless an unfinished task needs this result."""
     free = [id for id in tx.volatile.delivered_large if id not in tx.tasks.pins]
     tx.volatile.delivered_large.difference_update(free)
     _forget(tx, free)

@@ -11,7 +11,7 @@ from plesio.pool.core.options import QueueChange, Recipe
 
 
 class StartNumbers(Stimulus, frozen=True):
-    """A new leader has values that no backup contains; see restores.py.
+    """A new leader has values that no backup contains; see clients.py.
 
     `term`: a random id of this leadership, above 0. `date_s`: seconds since 1970.
     `skips_tasks`: whether the task numbers of new clients begin in a random block, instead of at 1.
@@ -73,6 +73,7 @@ class AckResults(Stimulus, frozen=True):
 
     session: str
     ids: tuple[int, ...]
+    named: tuple[int, ...] = ()  # those of `ids` whose names the program knows, so that it can ask for them later
 
 
 class Cancel(Stimulus, frozen=True):

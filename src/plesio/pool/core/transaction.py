@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
@@ -88,6 +88,35 @@ class ReceiverActivity(msgspec.Struct):
     hold_s: float = UNKNOWN_HOLD_S
 
 
+class ResultSizes:
+    """The sizes of results that clients no longer need, by task id, oldest first. Owned by VolatilePool."""
+
+    def __init__(self) -> None:
+        self._sizes: OrderedDict[int, int] = OrderedDict()
+        self._total_bytes = 0
+
+    def __contains__(self, id: int) -> bool:
+        return id in self._sizes
+
+    def add(self, id: int, size_bytes: int) -> None:
+        """Make this result the newest one."""
+        self.discard(id)
+        self._sizes[id] = size_bytes
+        self._total_bytes += size_bytes
+
+    def discard(self, id: int) -> None:
+        """Remove this result, if it is here."""
+        self._total_bytes -= self._sizes.pop(id, 0)
+
+    def trim(self, limit_bytes: int) -> list[int]:
+        """Remove the oldest results until the others fit into the limit. Return their ids. The newest one always stays."""
+        removed = []
+        while self._total_bytes > limit_bytes and len(self._sizes) > 1:
+            removed.append(next(iter(self._sizes)))
+            self.discard(removed[-1])
+        return removed
+
+
 class VolatilePool:
     """The part of a pool's state that is never journaled, for example connections. The handlers of stimuli change it."""
 
@@ -120,8 +149,10 @@ class VolatilePool:
         self.lease_ends_s: dict[int, float] = {}  # client number -> when the lease on the client's locks ends
         self.replies: dict[str, ReplyLog] = {}  # session -> replies to requests that changed no durable state
         self.delivered: deque[int] = deque()  # ids of ended tasks whose clients no longer need the outcome
-        self.delivered_large: set[int] = set()  # ids of tasks with a large result that the client no longer needs
-        self.task_offset = 0  # new clients give their tasks the numbers above this one; see restores.py
+        self.named_results = ResultSizes()  # of those tasks in `delivered` whose names a program knows
+        self.unnamed_results = ResultSizes()
+        self.delivered_large: set[int] = set()  # ids of tasks to forget as soon as no unfinished task needs their results
+        self.task_offset = 0  # new clients give their tasks the numbers above this one; see clients.py
         self.standbys = 0  # only for queries; the coordinator sets it
         self.placements = 0  # how often the scheduler has chosen a slot
         self.refusals = Refusals()

@@ -14,7 +14,7 @@ import contextvars
 import signal
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from plesio.errors import CannotSend, TransferFailed, WireError
@@ -34,6 +34,13 @@ CHECK_S = 0.25  # seconds until the event loop checks again whether the connecti
 BLOCKED_S = 2 * CHECK_S  # the event loop counts as blocked if it has not done this check for so long
 
 
+class ContextThreads(ThreadPoolExecutor):
+    """Runs each function with its caller's context variables, so that plesio knows to which task the function belongs."""
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        return super().submit(contextvars.copy_context().run, fn, *args, **kwargs)
+
+
 class ConcurrentTasks:
     """The tasks that run at the same time in a slot. Owned by the slot. Implements `ConcurrentCalls` of slot.py."""
 
@@ -41,7 +48,8 @@ class ConcurrentTasks:
         self.slot = slot
         self.active: dict[int, asyncio.Task[None]] = {}
         self.loop = context.slot_loop = asyncio.new_event_loop()
-        self.threads = ThreadPoolExecutor(THREADS, thread_name_prefix="task")
+        self.loop.set_default_executor(ContextThreads(thread_name_prefix="asyncio"))
+        self.threads = ContextThreads(THREADS, thread_name_prefix="task")
         self._yielding: set[int] = set()  # ids of the running tasks to cancel when the slot must end
         self._deadlines_s: dict[int, float] = {}  # by id of a running task with a timeout: when the timeout ends
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
@@ -136,6 +144,7 @@ class ConcurrentTasks:
         slot, limit = self.slot, asyncio.timeout(item.timeout_s or None)
         context.concurrent_task.set((item.id, item.depth))
         submitted.of_concurrent_task.set(submissions := submitted.TaskSubmissions())
+        submitted.of_running_tasks.add(submissions)
         try:
             args, kwargs = decode_call(item.args, slot.shares, slot.inputs_of(item))
             if traces.KEYWORD in kwargs:
@@ -161,6 +170,7 @@ class ConcurrentTasks:
                 self._fail(item, failures.RAISED, describe_error(error), error)
         finally:
             submissions.returned = submissions.abandoned = True
+            submitted.of_running_tasks.discard(submissions)
             self.active.pop(item.id, None)
             self._yielding.discard(item.id)
             self._interrupted.discard(item.id)
@@ -170,8 +180,7 @@ class ConcurrentTasks:
         self, item: QueuedTask, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         if not asyncio.iscoroutinefunction(function):
-            with_context = contextvars.copy_context().run
-            return await self.loop.run_in_executor(self.threads, with_context, _call_in_thread, function, args, kwargs)
+            return await self.loop.run_in_executor(self.threads, _call_in_thread, function, args, kwargs)
         if item.timeout_s > 0:
             self._deadlines_s[item.id] = time.monotonic() + item.timeout_s
             self._set_alarm()

@@ -5,6 +5,7 @@ The slot reports a task's result only after that. If the slot dies earlier, the 
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Protocol
@@ -44,8 +45,18 @@ class TaskSubmissions:
 
 of_concurrent_task: ContextVar[TaskSubmissions] = ContextVar("submissions")
 of_plain_task = TaskSubmissions()  # the threads that a plain task starts use it, too; the slot replaces it after a use
+of_running_tasks: set[TaskSubmissions] = set()  # of the slot's concurrent tasks; only the main thread changes the set
 
 
-def current() -> TaskSubmissions:
-    """Return the submissions of the calling task."""
-    return of_concurrent_task.get(of_plain_task)
+def current() -> list[TaskSubmissions]:
+    """Return the submissions of the calling task, or nothing if its function has returned.
+
+    Python does not tell which task has started a thread. So what such a thread submits counts for all running tasks.
+    """
+    if (known := of_concurrent_task.get(None)) is not None:
+        tasks = [known]
+    elif threading.current_thread() is threading.main_thread():
+        tasks = [of_plain_task]
+    else:
+        tasks = [of_plain_task, *of_running_tasks]
+    return [task for task in tasks if not task.returned]

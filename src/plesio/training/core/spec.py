@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from plesio import formats
+from plesio.errors import UserError
 from plesio.training.strategies.base import Kind
 from plesio.training.strategies.schedule import Schedule
 
@@ -35,3 +37,14 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     def uplink_of(self, kind: Kind) -> str:
         """Return the codec of the learners' pushes in rounds of this kind; see Strategy.kind."""
         return self.uplink if kind == "local" else self.gradient_uplink or self.uplink
+
+
+def encode_spec(spec: RunSpec) -> bytes:
+    """Return the content of run.json."""
+    return msgspec.json.encode({formats.KEY: formats.RUN_SPEC, **msgspec.to_builtins(spec)})
+
+
+def decode_spec(data: bytes, path: object) -> RunSpec:
+    """Parse the run.json at `path`. Raises UserError if its format is newer, and msgspec's errors if it is damaged."""
+    formats.check(path, data, formats.RUN_SPEC, UserError)
+    return msgspec.json.decode(data, type=RunSpec)

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from plesio.errors import UserError
-from plesio.training.core.spec import RunSpec
+from plesio.training.core.spec import RunSpec, decode_spec
 from plesio.training.failover.coordinators import as_list
 from plesio.training.remote.owners import is_shared
 from plesio.training.reports.files import replace
@@ -71,7 +71,7 @@ class FollowedRun:
         if self.folder is None:
             return f"{self.name} {self._token} {bool(self._tls)}"
         try:
-            spec = msgspec.json.decode((self.folder / "run.json").read_bytes(), type=RunSpec)
+            spec = decode_spec((self.folder / "run.json").read_bytes(), self.folder / "run.json")
         except (FileNotFoundError, NotADirectoryError):
             return ""
         return f"{self.folder} {spec.started_unix_s}"

@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from plesio import formats
 from plesio.errors import UserError
 from plesio.training.groups.messages import CHUNK_BYTES
 from plesio.training.tensors import buffers
@@ -29,7 +30,7 @@ def header(sizes: Sequence[int]) -> bytes:
     entries, at = {}, 0
     for number, size in enumerate(sizes):
         entries[f"fragment.{number}"] = {"dtype": "U8", "shape": [size], "data_offsets": [at, at := at + size]}
-    text = json.dumps(entries).encode()
+    text = json.dumps({"__metadata__": {formats.KEY: str(formats.SNAPSHOT)}, **entries}).encode()
     return struct.pack("<Q", len(text)) + text
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import itertools
 import os
 import re
@@ -10,14 +11,17 @@ import time
 from collections.abc import Iterable, Iterator
 from hashlib import file_digest, sha256
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
+from plesio import formats
 from plesio.errors import StoreError
 from plesio.training.core.stimuli import SnapshotWritten
 
 FROZEN_FILE, FROZEN_DIGEST = "frozen.safetensors", "frozen.digest"  # frozen parameters are the same in all snapshots
 DIGEST_LENGTH = 32
+MAX_HEADER_BYTES = 100_000_000  # the limit of safetensors
 RESTORE = "restore the file from a backup, or start a new run"
 _NAME = re.compile(r"snapshot-(\d+)-(\d+)\.safetensors")
 
@@ -127,7 +131,10 @@ def digest(data: bytes | memoryview) -> str:
 
 
 def read(folder: Path, name: str, code: str) -> bytes | None:
-    """Return a snapshot; None if it is missing, or if its digest is not `code`. `code`: '' if no digest is journaled."""
+    """Return a snapshot; None if it is missing, or if its digest is not `code`. `code`: '' if no digest is journaled.
+
+    Raises StoreError if the snapshot has a newer format.
+    """
     if number_of(name) is None:  # for example a path outside of the folder
         return None
     try:
@@ -136,7 +143,16 @@ def read(folder: Path, name: str, code: str) -> bytes | None:
         return None
     except OSError as error:
         raise StoreError(f"cannot read {folder / name}: {error.strerror}; make it readable, or delete it") from error
-    return data if not code or digest(data) == code else None
+    if code and digest(data) != code:
+        return None
+    _check_format(folder / name, io.BytesIO(data))
+    return data
+
+
+def _check_format(path: Path, file: BinaryIO) -> None:
+    file.seek(0)
+    header = file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER_BYTES))
+    formats.check(path, header, formats.SNAPSHOT, StoreError, "__metadata__")
 
 
 def read_or_earlier(folder: Path, name: str, digests: dict[str, str]) -> tuple[str, bytes]:
@@ -157,7 +173,10 @@ def digest_of(folder: Path, name: str, code: str) -> str:
         return ""
     with (folder / name).open("rb") as file:
         found = file_digest(file, sha256).hexdigest()[:DIGEST_LENGTH]
-    return found if code in ("", found) else ""
+        if code not in ("", found):
+            return ""
+        _check_format(folder / name, file)
+    return found
 
 
 def find_intact(folder: Path, name: str, digests: dict[str, str]) -> tuple[str, str]:

@@ -194,14 +194,14 @@ class Layout:
         return {prefix + n: v for n, v in zip(self.names, self.views(flat), strict=True)}
 
 
-def state_parts(layout: Layout, flat: Tensor, others: Mapping[str, Tensor]) -> Parts:
+def state_parts(layout: Layout, flat: Tensor, others: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> Parts:
     """Return a state file; see `to_parts`. This safetensors file has the layout, param.* and the other tensors.
 
     A tensor param.* in `others` replaces that of `flat`. The layout is a uint8 tensor instead of metadata, because
     safetensors' `load` does not return metadata.
     """
     header = torch.frombuffer(bytearray(layout.to_json().encode()), dtype=torch.uint8)
-    return to_parts({"plesio.layout": header, **layout.named(flat), **others})
+    return to_parts({"plesio.layout": header, **layout.named(flat), **others}, metadata)
 
 
 def pack_state(

@@ -1,0 +1,48 @@
+"""Which results a pool keeps after their clients have dropped them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy
+import pytest
+
+from plesio.pool.core import retention
+from plesio.pool.core import stimuli as s
+from plesio.pool.core.options import task_id
+from plesio.pool.core.retention import segment_bytes
+from plesio.pool.segments import shares_in
+from plesio.values import encode
+from tests.pool_by_hand import ANN, Bench
+
+MB = 1 << 20
+
+
+def drop(pool: Bench, number: int, result: bytes, named: bool = False) -> list[int]:
+    """Run a task, and release its result. Return the numbers of the tasks that the pool keeps."""
+    ids = (task_id(1, number),)
+    pool.submit(number)
+    pool.handle(s.Finished("x", "1", ids, (result,), 1.0))
+    pool.handle(s.AckResults(ANN, ids, ids if named else ()))
+    return [n for n in range(1, number + 1) if task_id(1, n) in pool.state.durable.tasks.records]
+
+
+def test_the_core_knows_the_size_of_a_segment(tmp_path: Path) -> None:
+    shares = shares_in(tmp_path)
+    assert segment_bytes(encode([numpy.zeros(MB), bytes(2 * MB)], shares)) == 10 * MB
+    others = [encode(numpy.zeros(2000), shares), encode(1), b"", b"\xc1", b"\xc1\x05\0\0\0\0\0\0\0abcde"]
+    assert [segment_bytes(value) for value in others] == [0] * 5
+
+
+@pytest.mark.parametrize("value", [numpy.zeros(2000), "x" * 16_000], ids=["array", "text"])
+def test_the_oldest_results_go_first_but_not_those_with_a_known_name(monkeypatch: pytest.MonkeyPatch, value: object) -> None:
+    monkeypatch.setattr(retention, "UNNAMED_BYTES", 40_000)
+    pool = Bench("x")
+    assert [drop(pool, n, encode(value), n == 1) for n in range(1, 6)][2:] == [[1, 2, 3], [1, 3, 4], [1, 4, 5]]
+
+
+def test_named_results_in_segments_are_bounded_but_the_newest_stays(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(retention, "NAMED_BYTES", 5 * MB)
+    pool, (small, large) = Bench("x"), (encode(bytes(size * MB), shares_in(tmp_path)) for size in (2, 6))
+    assert [drop(pool, n, small, n != 3) for n in range(1, 5)] == [[1], [1, 2], [1, 2], [2, 4]]
+    assert drop(pool, 5, large, True) == [5]
