@@ -86,7 +86,8 @@ def objects(found: Any, owner: str = "") -> Iterator[str]:
     if inspect.isclass(found):
         yield f"\n### {name}\n"
         yield text_of(found)
-        inherited = vars(found.__base__) if found is plesio.training.Run else {}
+        bases = found.__mro__[1:] if found is plesio.training.Run else ()
+        inherited = {key: member for base in bases for key, member in vars(base).items()}
         members = [m for m in (vars(found) | inherited).items() if not m[0].startswith("_")]
         for key, member in members:
             if isinstance(member, property):

@@ -13,15 +13,14 @@ REPLAY_BEGINS = (
     "the run has finished some epochs already, so this learner replays them: the script goes through them without "
     "training, and its output for them is not a result.\n"
     "        plesio has restored the models that run.prepare got, but not the script's own variables: step counters, best "
-    "scores and EMA copies begin anew, so the script can overwrite its earlier checkpoints.\n"
-    "        Count with `run.step`, do not save or stop early while `run.replaying`, make EMA copies after run.prepare, and "
-    "load a best score from the script's checkpoint"
+    "scores and EMA copies begin anew, unless the script gives them to run.register_for_checkpointing(...).\n"
+    "        So the script can overwrite its earlier checkpoints. Do not save or stop early while `run.replaying`"
 )
 REPLAY_ENDS = "the replay is over; this learner trains from here on"
 STALE_COPY = (
     "the script updates a copy of its {} in each step, such as an EMA, and made it before run.prepare(...). plesio "
     "does not restore this copy after a restart or a resume. Unless the script has loaded it from a file, it began again "
-    "with the untrained weights. Make the copy after run.prepare(...), where the model has the run's weights"
+    "with the untrained weights. To keep the copy, call run.register_for_checkpointing(copy) after run.prepare(...)"
 )
 WATCHED_STEPS = 3
 
@@ -50,8 +49,12 @@ class StaleCopies:
             (found, []) for found in modules if id(found) not in prepared and any(_is_copy(found, m) for m in models)
         ]
 
-    def check(self) -> None:
-        """Look at the copies after a step. Warn once if one of them has changed in each of the first steps."""
+    def check(self, kept: set[int]) -> None:
+        """Look at the copies after a step. Warn once if one of them has changed in each of the first steps.
+
+        `kept`: the addresses of the tensors that the script has registered for checkpointing.
+        """
+        self._copies = [x for x in self._copies if list(x[0].parameters())[-1].data_ptr() not in kept]
         for found, values in self._copies:
             values.append(list(found.parameters())[-1].detach().to("cpu", copy=True))
         if self._copies and len(self._copies[0][1]) == WATCHED_STEPS:

@@ -23,6 +23,7 @@ from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.checkpoints import KeepState, is_of_this_run
+from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.plateaus import Plateaus
 from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.restarts import StaleCopies
@@ -135,13 +136,13 @@ class PreparedScript:
         base = engine.push_log.base
         self.late = self.replaying = base is not None and base.number > 0
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
-        self.plateaus = Plateaus(self)
+        self.plateaus, self.kept = Plateaus(self), KeptState(self)
         self.checkpoints = KeepState(lambda: self.late)
         self._copies = StaleCopies(models if self.late else [])
         if self.late:
             self.checkpoints.watch(models, optimizers)
         self._hooked = engine.replica.optimizers
-        self._hooked.before_step, self._hooked.after_step = catch_up, self._after_step
+        self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
         self._hooked.skipping = self.late
         for model in models:
             model.register_forward_hook(LossFinder(self))
@@ -221,7 +222,7 @@ class PreparedScript:
         if not self.passes:
             self._samples = 0
         self.passes += 1
-        self.between_passes = False
+        self.between_passes, self.kept.due = False, True
         self.engine.meter.phase = "training"
         try:
             yield
@@ -254,6 +255,7 @@ class PreparedScript:
                 self.use_equal_parts("trains with several DataLoaders in one loop")
 
     def at_exit(self) -> None:
+        self.kept.at_exit()
         if self.dealt is not None:
             self.dealt.at_exit()
 
@@ -263,6 +265,7 @@ class PreparedScript:
 
     def begin_batch(self) -> None:
         """Record that the script gets a batch from its loader."""
+        self.kept.update()
         self._activity_before = self.activity
         self._batches_end_iterations = True
         self._end_iteration()
@@ -317,6 +320,10 @@ class PreparedScript:
         self.activity += 1
         self.engine.meter.backwards += 1
 
+    def _before_step(self) -> None:
+        catch_up()
+        self.kept.update()
+
     def _after_step(self, optimizer: Optimizer, closure_loss: Any) -> None:
         """Count a step, and let the learner push and wait as the run's strategy requires."""
         self.activity += 1
@@ -337,6 +344,7 @@ class PreparedScript:
             self.own_steps += 1
             self._samples, self._weight = 0, weight
         if self._hooked.skipping:
+            self.kept.due = True
             if self.zips:  # another loader skips this step, so the dealt batch must come again
                 self.put_back([], untrained=True)
             if self.late and counts and self._iteration_known:
@@ -354,7 +362,7 @@ class PreparedScript:
         if counts and self.own_steps == 1 and self.learners > 1:
             warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)
         if counts and not self.resumed:
-            self._copies.check()
+            self._copies.check(self.kept.addresses)
         if counts:
             self.engine.step(weight, self._number(), ends_unit=True)
         elif self.engine.replica.kind != "local":

@@ -1,0 +1,118 @@
+"""The state that a script registers for checkpointing survives a restart of its learner."""
+
+from __future__ import annotations
+
+import copy
+import math
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+import plesio
+from plesio.errors import UserError
+from plesio.training.learner.first import FirstRole
+from tests.unit.training.test_prepared_loader import Dealer, Learner
+from tests.unit.training.test_prepared_surprises import loader_of
+
+
+@pytest.fixture(autouse=True)
+def run_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PLESIO_RUN_DIR", str(tmp_path))
+    monkeypatch.setattr("plesio.training.prepared.kept.PAUSE_AT_EPOCH", 0)  # these epochs are shorter than a save
+    monkeypatch.setattr("plesio.training.prepared.kept.SAVE_S", math.inf)
+
+
+def started(dealer: Dealer, base: int = 0, name: str = "learner-0", began_s: float = 1.0) -> Learner:
+    learner = Learner(dealer, 0, loader_of(10), base=base)
+    engine: Any = learner.script.engine
+    engine.settings, engine.participant.first = SimpleNamespace(name=name), FirstRole(name)
+    engine.arrivals.spec.started_unix_s = began_s
+    return learner
+
+
+def train(learner: Learner, epochs: int, state: dict[str, Any], ema: Any = None) -> None:
+    for epoch in range(epochs):
+        for _ in learner.loaders[0]:
+            learner.train()
+            state["step"] += 1
+            if ema is not None:
+                ema.bias.data += 1
+        state["epochs"].append(epoch)
+
+
+def new_state() -> dict[str, Any]:
+    return {"step": 0, "epochs": [], "best": np.float64(math.inf), "sums": torch.ones(2, dtype=torch.bfloat16)}
+
+
+def test_a_restarted_learner_continues_with_the_saved_state_and_its_replay_does_not_count(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    dealer, ema, state = Dealer(), torch.nn.Linear(1, 1), new_state()
+    ema.bias.data.zero_()
+    first = started(dealer)
+    first.script.kept.register([ema, state])
+    train(first, 2, state, ema)
+    batches = iter(first.loaders[0])
+    next(batches)  # the learner dies at the start of the third epoch, with one batch
+    ema, state = torch.nn.Linear(1, 1), new_state()
+    again = started(dealer, base=3)
+    again.script.kept.register([ema, state])
+    assert (state["step"], ema.bias.item()) == (20, 20)
+    train(again, 4, state, ema)
+    assert (state["step"], ema.bias.item(), state["epochs"]) == (39, 39, [0, 1, 2, 3])
+    assert "a copy of its Linear" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("saver", [{"name": "learner-1"}, {"began_s": 2.0}], ids=["another learner", "another run"])
+def test_a_late_learner_says_once_that_it_has_no_saved_state(saver: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    other, state = started(Dealer(), **saver), new_state()
+    other.script.kept.register([state])
+    train(other, 2, state)
+    late, state = started(Dealer(), base=3), new_state()
+    late.script.kept.register([state])
+    assert state["step"] == 0
+    train(late, 2, state)
+    assert capsys.readouterr().err.count("begins anew, because this machine has no saved state") == 1
+
+
+def test_training_goes_on_if_the_state_cannot_be_saved(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "script-state").touch()
+    learner, state = started(Dealer()), new_state()
+    learner.script.kept.register([state])
+    train(learner, 2, state)
+    assert (state["step"], capsys.readouterr().err.count("could not be saved")) == (20, 1)
+
+
+def test_objects_that_follow_the_run_are_not_set_back() -> None:
+    for base in (0, 3):
+        learner = started(Dealer(), base)
+        scheduler = torch.optim.lr_scheduler.StepLR(learner.optimizer, 1)
+        before = copy.deepcopy(learner.model.state_dict())
+        learner.script.kept.register([learner.model, learner.optimizer, scheduler])
+        train(learner, 1, new_state())
+        torch.testing.assert_close(learner.model.state_dict(), before)
+
+
+def test_a_state_that_cannot_be_restored_is_refused() -> None:
+    learner = started(Dealer())
+    with pytest.raises(UserError, match="only the copy of the model"):
+        learner.script.kept.register([torch.nn.ModuleList([learner.model, copy.deepcopy(learner.model)])])
+    learner.script.kept.register([state := new_state()])
+    train(learner, 1, state)
+    with pytest.raises(UserError, match="cannot save the state of the script's dict"):
+        learner.script.kept.register([{"function": lambda: 0}])
+    with pytest.raises(UserError, match="has saved a dict where the script now registers a Linear"):
+        started(Dealer(), base=3).script.kept.register([torch.nn.Linear(1, 1)])
+
+
+def test_a_script_that_trains_alone_learns_of_its_mistakes_too() -> None:
+    run, model = plesio.join(), torch.nn.Linear(1, 1)
+    with pytest.raises(UserError, match="swap the two calls"):
+        run.register_for_checkpointing({})
+    run.prepare(model, torch.optim.SGD(model.parameters()))
+    with pytest.raises(UserError, match="cannot restore a float"):
+        run.register_for_checkpointing(0.5)
