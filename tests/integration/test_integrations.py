@@ -43,7 +43,9 @@ def logged(result: dict[str, Any], name: str) -> list[float]:
 
 
 def test_a_trainer_ends_its_schedule_with_the_data_and_saves_once(tmp_path: Path) -> None:
-    train(tmp_path, "trainer.py", str(tmp_path), "num_train_epochs=3", "gradient_accumulation_steps=2", strategy="sync")
+    words = str(tmp_path), "num_train_epochs=3", "gradient_accumulation_steps=2"
+    outputs = train(tmp_path, "trainer.py", *words, strategy="sync")
+    assert "cannot repeat on the mean" not in "".join(outputs), "the learners must clip the mean gradient"
     first, second = results(tmp_path)
     steps = 3 * 24 // 2 // 2  # 24 batches in an epoch; two batches in a step; two learners
     assert len(first["saves"]) == 3 and second["saves"] == []

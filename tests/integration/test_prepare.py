@@ -66,7 +66,7 @@ def test_learners_split_data_alike_without_a_seed_or_are_warned(tmp_path: Path, 
     assert of_first != of_second, "after they have joined, learners have random numbers of their own"
 
 
-@pytest.mark.parametrize("kind", ["plain", "accumulate", "closure", "schedule", "two", "phases"])
+@pytest.mark.parametrize("kind", ["plain", "accumulate", "closure", "schedule", "two", "phases", "clip"])
 def test_two_learners_compute_what_one_process_computes_on_the_joined_batches(tmp_path: Path, kind: str) -> None:
     assert train(tmp_path, kind, str(tmp_path)) == []
     model, optimizers, loader = script.build(kind)
@@ -80,6 +80,8 @@ def test_two_learners_compute_what_one_process_computes_on_the_joined_batches(tm
             samples = [index for epoch, batch in units for index in order.batches(dataset["seed"], epoch)[batch]]
             script.loss_of(model, x[samples], y[samples]).backward()
             done += len(units)
+        if kind == "clip":
+            script.clip(model)
         for optimizer in optimizers:
             optimizer.step()
             optimizer.zero_grad()

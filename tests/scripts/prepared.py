@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from torch.utils.data import DataLoader, TensorDataset
 
 import plesio
@@ -20,7 +21,7 @@ def build(kind: str) -> tuple[nn.Module, list[torch.optim.Optimizer], DataLoader
     model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 2)).double()
     x = torch.randn(48 if kind == "accumulate" else 58, 5, dtype=torch.float64)
     loader = DataLoader(TensorDataset(x, torch.sin(x[:, :2])), batch_size=4, shuffle=True)
-    if kind == "two":
+    if kind in ("two", "clip"):
         first, last = model[0].parameters(), model[2].parameters()
         return model, [torch.optim.SGD(first, lr=0.05, momentum=0.9), torch.optim.AdamW(last, lr=1e-2)], loader
     return model, [torch.optim.AdamW(model.parameters(), lr=1e-2)], loader
@@ -33,6 +34,11 @@ def next_phase(model: nn.Module) -> list[torch.optim.Optimizer]:
 
 def loss_of(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
     return nn.functional.mse_loss(model(x), y)
+
+
+def clip(model: nn.Module) -> None:
+    clip_grad_value_(model[0].parameters(), 0.05)
+    clip_grad_norm_(model.parameters(), 0.3)
 
 
 def main(kind: str, out: str) -> None:
@@ -58,6 +64,8 @@ def main(kind: str, out: str) -> None:
             loss_of(model, x, y).backward()
             if kind == "accumulate" and count % 2:
                 continue
+            if kind == "clip":
+                clip(model)
             for optimizer in optimizers:
                 optimizer.step()
             for optimizer in optimizers:

@@ -69,6 +69,9 @@ class LearnerEngine:
         self.participant.join()
         self.participant.came_late = self.push_log.base is not None and self.push_log.base.number > 0
         self.meter.phase, self.meter.left_s = "training", time.monotonic()
+        spec = self.arrivals.spec
+        if spec is not None and spec.learners > 1 and all(x.strategy.kind == "replicated" for x in spec.schedule.phases):
+            self.replica.optimizers.clipping.warn_of_differences()  # only such a run promises the result of DDP
 
     def check_batch(self, batch: Any) -> None:
         """Called with each batch for training. In a group, the ranks compare their first batches."""

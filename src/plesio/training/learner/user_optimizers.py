@@ -15,6 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from plesio.errors import UserError
+from plesio.training.learner.clipping import Clipping, clip_mean
 from plesio.training.learner.optimizer_objects import same_random_numbers, stand_in, with_inner
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.optimizers import (
@@ -82,6 +83,11 @@ class UserOptimizers:
             self._add(optimizer)
         self._needs_state = any(optimizer.state for optimizer in self.steppers)
         self._initial = self._settings()
+        self.clipping = Clipping(parameters, self._steps_on_mean, in_group=bool(layout.places))
+
+    def _steps_on_mean(self) -> bool:
+        """Return whether the script is between two steps, and all learners will take the next one on the mean gradient."""
+        return self.paused and not (self.served or self.skipping or self._applying) and self._running() is None
 
     def _add(self, optimizer: Optimizer) -> None:
         for found in with_inner(optimizer):
@@ -206,6 +212,9 @@ class UserOptimizers:
         own = {id(p) for group in optimizer.param_groups for p in group["params"]}
         gradients = [local_gradient(p) if id(p) in own else None for p in self.parameters]
         scale = getattr(optimizer, SCALING[0], None)
+        indices = {index for index, p in enumerate(self.parameters) if id(p) in own}
+        unclipped, clips = self.clipping.take(indices, scaled=scale is not None)
+        gradients = [unclipped.get(index, gradient) for index, gradient in enumerate(gradients)]
         values = gradient_values(self.layout, self.parameters, gradients, None if scale is None else float(scale))
         unused = tuple(i for i, gradient in enumerate(gradients) if gradient is None)
         if self.collects and self.recorded is not None:
@@ -216,7 +225,7 @@ class UserOptimizers:
         self.recorded = values
         groups = [tuple(map(settings_of, o.param_groups)) if o is optimizer else None for o in self.steppers]
         loss = self._loss.detach() if isinstance(self._loss, Tensor) else self._loss
-        self._step = MeanStep(tuple(groups), unused, None if loss is None else float(loss))
+        self._step = MeanStep(tuple(groups), unused, None if loss is None else float(loss), clips)
 
     @torch._disable_dynamo  # type: ignore[attr-defined]
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -272,6 +281,7 @@ class UserOptimizers:
         for index in settings.unused:
             if 0 <= index < len(self.parameters):
                 del gradients[id(self.parameters[index])]
+        clip_mean(settings.clips, {index: gradient for index, gradient in enumerate(mean) if gradient is not None})
         for optimizer, wanted in zip(self.steppers, settings.groups, strict=False):
             if wanted is None:
                 continue

@@ -6,6 +6,7 @@ others, the synchronizer takes the steps; see served.py.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
@@ -21,6 +22,22 @@ from plesio.values import decode, encode
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")  # settings that do not change a step's result
 Setting = bool | int | float | tuple[float, ...]
 NEEDS_STATE = "optim.needs_state"  # names a tensor that marks optimizers which have a state before their first step
+LARGEST_LIMIT, MOST_CLIPS = 1e30, 8  # the largest limit of a Clip, and how often a step may clip one parameter
+
+
+class Clip(msgspec.Struct, frozen=True, array_like=True):
+    """A call of `clip_grad_norm_`, or of `clip_grad_value_` if `norm_type` is None. `parameters`: their indices."""
+
+    parameters: tuple[int, ...]
+    limit: float
+    norm_type: float | None
+
+
+def are_valid(clips: Sequence[Clip]) -> bool:
+    """Return whether learners can repeat these calls on any mean gradient, in a short time and with a finite result."""
+    counts = Counter(index for clip in clips for index in clip.parameters)
+    numbers = all(0 <= x.limit <= LARGEST_LIMIT and (x.norm_type is None or x.norm_type >= 1) for x in clips)
+    return numbers and max(counts.values(), default=0) <= MOST_CLIPS
 
 
 class MeanStep(msgspec.Struct, frozen=True, array_like=True):
@@ -28,11 +45,13 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
 
     `groups`: for each optimizer, the settings of its parameter groups; None: this optimizer does not step. `unused`: for
     each parameter that had no gradient, its index in the model. `loss`: the result of the closure, if the step has one.
+    `clips`: how the mean gradient is clipped before the step.
     """
 
     groups: tuple[tuple[dict[str, Setting], ...] | None, ...]
     unused: tuple[int, ...] = ()
     loss: float | None = None
+    clips: tuple[Clip, ...] = ()
 
 
 def merge_steps(steps: Sequence[bytes], weights: Sequence[float]) -> bytes:
@@ -49,15 +68,28 @@ def merge_steps(steps: Sequence[bytes], weights: Sequence[float]) -> bytes:
     unused = set(decoded[0].unused).intersection(*(s.unused for s in decoded))
     losses = [(s.loss, weight) for s, weight in zip(decoded, weights, strict=True) if s.loss is not None and weight > 0]
     loss = sum(x * weight for x, weight in losses) / sum(weight for _, weight in losses) if losses else None
-    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss))
+    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, _merge_clips(decoded)))
+
+
+def _merge_clips(steps: Sequence[MeanStep]) -> tuple[Clip, ...]:
+    """Return the clips of the first step that has any. Add the parameters that have a gradient only on other learners."""
+    first = next((step for step in steps if step.clips), steps[0])
+    alike, unused = [step.clips for step in steps if len(step.clips) == len(first.clips)], set(first.unused)
+    added = [unused.intersection(index for clip in same for index in clip.parameters) for same in zip(*alike, strict=True)]
+    pairs = zip(first.clips, added, strict=True)
+    clips = [Clip(tuple(sorted({*clip.parameters, *more})), clip.limit, clip.norm_type) for clip, more in pairs]
+    return tuple(clips) if are_valid(clips) else first.clips
 
 
 def read_step(data: bytes) -> MeanStep:
     """Decode a MeanStep. Raises CodecError if it is not valid."""
     try:
-        return msgspec.msgpack.decode(data, type=MeanStep)
+        step = msgspec.msgpack.decode(data, type=MeanStep)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise CodecError(f"the learner sent invalid optimizer settings: {error}") from error
+    if not are_valid(step.clips):
+        raise CodecError("the learner sent invalid settings for clipping the gradient")
+    return step
 
 
 def settings_of(group: dict[str, Any]) -> dict[str, Setting]:
