@@ -8,14 +8,38 @@ from collections.abc import Sequence
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
-from plesio.pool.core import failures, lock_leases, messages, restores
+from plesio.pool.core import failures, lock_leases, messages
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, client_of, name_of
 from plesio.pool.core.retention import explain_missing
+from plesio.pool.core.state import DurablePool
 from plesio.pool.core.tasks import TaskRecord, TaskTable
 from plesio.pool.core.transaction import PoolTransaction
 
 CLIENTS_KEPT = 1024  # how many clients the pool remembers; a forgotten client gets a new number when it reconnects
+TOKENS_PER_S = 1_000_000  # more than a pool can grant; tokens stay below 2**53, which JavaScript needs, until the year 2255
+TOKEN_GAP = 10_000_000  # how many tokens a leader skips if its clock is behind the newest token
+BLOCK, BLOCKS = 1_000_000, 999_999  # the size and count of the blocks of task numbers; a client may pass its block's end
+
+
+def start_numbers(tx: PoolTransaction, stimulus: s.StartNumbers) -> None:
+    """Choose where the lock tokens and the task numbers of this leadership begin, because the journal may be a backup.
+
+    A journal cannot show that it is old. So tokens continue from the date, and task numbers begin in a random block.
+    """
+    newest, by_date = tx.durable.locks.token, int(stimulus.date_s * TOKENS_PER_S)
+    tx.emit(f.NumbersStarted(stimulus.term, by_date if by_date > newest else newest + TOKEN_GAP))
+    tx.volatile.task_offset = (stimulus.term % BLOCKS + 1) * BLOCK if stimulus.skips_tasks else 0
+
+
+def _lacks(state: DurablePool, term: int, seen: int) -> bool:
+    """Does the journal lack facts that a client has seen? For the arguments, see `ClientUp`."""
+    end = state.facts
+    for known, began in reversed(state.terms):
+        if known == term:
+            return seen > end
+        end = began
+    return term != 0
 
 
 def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
@@ -29,7 +53,7 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
         lock_leases.end_leases(tx, {forgotten: "the pool forgot this client to make room for newer ones"})
         tx.emit(f.ClientJoined(tx.durable.newest_client + 1, session, forgotten))
     client = tx.durable.clients[session]
-    if rewound := restores.lacks(tx.durable, stimulus.term, stimulus.seen):  # the client may have released these locks
+    if rewound := _lacks(tx.durable, stimulus.term, stimulus.seen):  # the client may have released these locks
         lock_leases.end_leases(tx, {client.number: "the journal lacks facts that the client has seen"})
     tx.volatile.online.add(session)
     messages.client_up(tx, client, stimulus.holds)
@@ -37,7 +61,7 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
     tx.volatile.postponed.pop(session, None)
     if not stimulus.resubmits:
         tx.volatile.never_resubmit.add(session)
-    term = restores.current_term(tx.durable)
+    term = tx.durable.terms[-1][0] if tx.durable.terms else 0
     tx.order(e.WelcomeClient(session, client.number, client.known, term, tx.volatile.task_offset, rewound))
 
 

@@ -19,7 +19,6 @@ from plesio.pool.core import (
     locks,
     messages,
     queues,
-    restores,
     retention,
     spares,
     submissions,
@@ -112,7 +111,7 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
 
 _HANDLERS: dict[type, Callable[[PoolTransaction, Any], None]] = {
     s.TakeLead: lambda tx, stimulus: tx.emit(LeaderElected(stimulus.epoch)),
-    s.StartNumbers: restores.start_numbers,
+    s.StartNumbers: clients.start_numbers,
     s.ClientUp: clients.client_up,
     s.ClientLost: clients.client_lost,
     s.Submit: submissions.submit,

@@ -12,7 +12,7 @@ class WelcomeClient(Effect, frozen=True):
     """Tell a client its number. `known`: the number of the newest task that the pool has from this client; 0: none.
 
     `term`: the id of this leadership. `task_offset`: a client with a new number gives its tasks the numbers above this one.
-    `rewound`: whether the journal lacks facts that the client has seen. See restores.py.
+    `rewound`: whether the journal lacks facts that the client has seen. See clients.py.
     """
 
     session: str
@@ -179,5 +179,5 @@ TO_CLIENT = (
     WelcomeClient, AcceptTasks, DeclineTasks, InviteRetry, SendResults, SendFailure, DeliverMessages, ConfirmSettled,
     GrantLock, SendReply, RejectRequest, ExpireLeases,
 )  # fmt: skip
-# When the coordinator sends one of these, it sets `facts` to the number of facts in its journal. See restores.py.
+# When the coordinator sends one of these, it sets `facts` to the number of facts in its journal. See clients.py.
 CONFIRMATIONS = (AcceptTasks, GrantLock, SendReply)

@@ -11,7 +11,7 @@ from plesio.pool.core.options import QueueSettings, Recipe
 
 
 class NumbersStarted(Fact, frozen=True):
-    """The leadership with the random id `term` began. It grants only lock tokens above `token`. See restores.py."""
+    """The leadership with the random id `term` began. It grants only lock tokens above `token`. See clients.py."""
 
     term: int
     token: int
