@@ -49,7 +49,7 @@ def for_flat_parameters(codec: Codec, names: Sequence[str], shapes: Sequence[Seq
 
 @dataclass(frozen=True, repr=False)
 class PerParameter:
-    """Encodes each part of a vector with the part's codec, in the part's shape. State: a tuple with one state for each part.
+    """Splits a flat vector into parts, and encodes each with its own codec and shape. The state has an entry for each part.
 
     codec: the codec that the user chose for the whole vector. `for_flat_parameters` derives the parts from it.
     """

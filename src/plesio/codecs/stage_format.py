@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Self
 import torch
 from torch import Tensor
 
-from plesio.errors import UserError
+from plesio.errors import CodecError, UserError
 
 Payload = bytes | memoryview
 Shape = tuple[int, ...]
@@ -77,14 +77,25 @@ class StageFormat:
         """
         raise NotImplementedError(f"codec {self!r} must define the method read to decode a payload")
 
+    def _read_all(self, payload: Payload, numel: int, dtype: torch.dtype) -> Iterator[tuple[int, Tensor]]:
+        """Yield the parts of `read`. Raises CodecError if they do not have each value exactly once."""
+        count = 0
+        for start, values in self.read(payload, numel, dtype):
+            if start != count or start + len(values) > numel:
+                raise CodecError(f"`read` of codec {self!r} gave {len(values)} values at {start}, after {count} of {numel}")
+            count += len(values)
+            yield start, values
+        if count != numel:
+            raise CodecError(f"`read` of codec {self!r} gave only {count} of {numel} values")
+
     def read_into(self, payload: Payload, out: Tensor) -> None:
         """Decode the payload into out: (numel,), contiguous."""
-        for start, values in self.read(payload, out.numel(), out.dtype):
+        for start, values in self._read_all(payload, out.numel(), out.dtype):
             out[start : start + len(values)] = values
 
     def add_into(self, payload: Payload, into: Tensor, weight: float, dtype: torch.dtype) -> None:
         """Decode values as `dtype`, and add weight * values to `into`: (numel,), contiguous, any float dtype and device."""
-        for start, values in self.read(payload, into.numel(), dtype):
+        for start, values in self._read_all(payload, into.numel(), dtype):
             into[start : start + len(values)].add_(values.to(into.device), alpha=weight)
 
     def adder(

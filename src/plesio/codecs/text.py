@@ -79,7 +79,10 @@ def _stage(term: str) -> Stage:
     if name in _WRAPPERS:
         raise UserError(f"codec {term!r} cannot be a part of a chain or of 'sr'; for feedback, write ef(a+b)")
     if not name:
-        raise UserError(f"{term!r} is not a valid codec; write a name, name(number), sr(name), a+b or ef(a+b)")
+        raise UserError(
+            f"{term!r} is not a valid codec; write a name, name(number), sr(name), a+b or ef(a+b). A name has only "
+            "letters, digits and _"
+        )
     kind = registry.CODECS.load(name)
     arguments = [_number(argument, term, _int_or_fraction) for argument in inner.split(",")] if inner else []
     try:

@@ -104,7 +104,7 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
         return now_s
 
     def pause_s(self) -> float:
-        """Ask the core when it needs a Tick. Return how long the coordinator may sleep before it calls `tick_due`."""
+        """Store the time of the core's next Tick. Return how many seconds the coordinator may sleep before `tick_due`."""
         now_s = self._now_s()
         self._tick_s = self._wake_s(self.state, now_s)
         return MAX_PAUSE_S if self._tick_s is None else min(MAX_PAUSE_S, max(MIN_PAUSE_S, self._tick_s - now_s))

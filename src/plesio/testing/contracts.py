@@ -77,7 +77,9 @@ def check_shapes_dtypes_and_sizes(codec: Codec) -> None:
             back = decode(packet)
             assert (back.dtype, tuple(back.shape)) == expected, f"{case}: wrong dtype or shape after decoding"
             slack = 1 + 1e-3 if dtype in (torch.bfloat16, torch.float16) else 1 + 1e-6
-            assert lost_energy(codec, tensor) <= energy(tensor) * slack + 1e-60, f"{case}: worse than sending zeros"
+            assert lost_energy(codec, tensor) <= energy(tensor) * slack + 1e-60, (
+                f"{case}: the error is larger than the tensor, so error feedback can grow; use more levels or smaller blocks"
+            )
             assert torch.equal(tensor, before), f"{case}: `encode` changed its argument"
 
 

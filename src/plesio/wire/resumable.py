@@ -102,7 +102,7 @@ class Assembler:
             if not 0 <= part.total <= self.limit_bytes:
                 raise WireError(f"a message of {part.total} bytes is over the limit of {self.limit_bytes} bytes")
         elif part.id != self._id or part.offset != self._filled or part.total != len(self._memory):
-            raise WireError("a part of a message does not follow the part that arrived last")
+            raise WireError("a part of a message is out of order: it does not follow the previous part")
         if part.offset + size > part.total:
             raise WireError("a part of a message is longer than the message")
         if size == 0 and part.offset < part.total:

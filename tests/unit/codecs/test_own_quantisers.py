@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -10,7 +11,7 @@ import torch
 from torch import Tensor
 
 from plesio import registry
-from plesio.codecs import decode, kernels, merged, parse
+from plesio.codecs import Stage, decode, kernels, merged, parse
 from plesio.codecs.blocks import Blocks
 from plesio.codecs.int2 import Int2
 from plesio.codecs.int4 import Int4
@@ -19,7 +20,7 @@ from plesio.codecs.nf4 import NF4
 from plesio.codecs.scales import inverse_scales, largest_magnitudes, round_scales
 from plesio.codecs.stage_format import Payload
 from plesio.codecs.stochastic import Stochastic
-from plesio.errors import UserError
+from plesio.errors import CodecError, UserError
 from plesio.testing.contracts import first_packet
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
@@ -136,3 +137,18 @@ def test_what_blocks_cannot_do_is_refused() -> None:
         ThreeBits()
     with pytest.raises(UserError, match="cannot be used in 'sr', because it has its own method `dequantise`"):
         Stochastic(OtherPairs())
+
+
+@pytest.mark.parametrize("spans", [[(0, 6)], [(0, 4), (5, 10)], [(0, 6), (4, 10)], [(0, 11)], []])
+def test_a_codec_that_does_not_read_each_value_once_is_refused(spans: list[tuple[int, int]]) -> None:
+    @dataclass(frozen=True, repr=False)
+    class Gaps(Stage):
+        name: ClassVar[str] = "gaps"
+
+        def read(self, payload: Payload, numel: int, dtype: torch.dtype) -> Iterator[tuple[int, Tensor]]:
+            return ((start, torch.ones(stop - start)) for start, stop in spans)
+
+    with pytest.raises(CodecError, match="`read` of codec gaps gave"):
+        Gaps().read_into(b"", torch.empty(10))
+    with pytest.raises(CodecError, match="`read` of codec gaps gave"):
+        Gaps().add_into(b"", torch.zeros(10), 1.0, torch.float32)

@@ -1,4 +1,4 @@
-"""Runs the stages of a model as a pipeline whose links may be slow. The links' threads encode, send and decode."""
+"""Runs a model's stages as a pipeline. The network may be slow, so background threads encode, send and decode."""
 
 from __future__ import annotations
 

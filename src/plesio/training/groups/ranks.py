@@ -204,7 +204,7 @@ class Ranks:
             return value
         asked, answer = msgspec.msgpack.decode(self.take([(0, key)])[1])
         if asked != question:
-            raise UserError(f"ranks 0 and {self.rank} have taken different ways through the script; {SAME_CALLS}")
+            raise UserError(f"ranks 0 and {self.rank} are at different places in the script; {SAME_CALLS}")
         return answer  # type: ignore[no-any-return]
 
     def gather(self, topic: str, value: Any) -> list[Any]:
@@ -248,7 +248,7 @@ class Ranks:
             await left.wait()
 
 
-SAME_CALLS = "all ranks must get the same batches and take the same steps, so do not put these under `if run.first`"
+SAME_CALLS = "all ranks must get the same batches and take the same steps, so do neither under `if run.first`"
 current: Ranks | None = None  # the group of this process, after `enter`
 
 

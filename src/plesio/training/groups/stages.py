@@ -145,8 +145,8 @@ def _choose(ranks: Ranks, count: int, measure: Measure, holders: list[list[int]]
         cuts = best_cuts(seconds, found[0][1], [min(found[rank][2] for rank in own) for own in holders])
         if cuts is None:
             raise UserError(
-                f"these {count} layers cannot be cut into {len(holders)} stages that have parameters and fit their "
-                f"machines; together they need {sum(found[0][1]) / 1e9:.1f} GB; change --ranks, or give `cuts`"
+                f"cannot split {count} layers into {len(holders)} stages: each stage needs parameters, and must fit into "
+                f"its machine's memory. All layers need {sum(found[0][1]) / 1e9:.1f} GB. Change --ranks, or give `cuts`"
             )
         agreed = ranks.agree("stages", [json.dumps(cuts)])
         print(f"plesio: the pipeline's stages begin at the layers {[0, *json.loads(agreed[0])]}")

@@ -119,7 +119,7 @@ class LearnerConnection:
         self._thread.call(self._send, message)
 
     def request_units(self, request: s.AskUnits) -> None:
-        """Ask the coordinator for units. Ask again after each reconnection, until `open_request` is None."""
+        """Ask the coordinator for units. The request stays in `open_request`, and is sent again after a reconnection."""
         self.open_request = request
         self.send(request)
 

@@ -55,13 +55,12 @@ def default_codec(schedule: Schedule, over_network: bool) -> str:
 def advise(text: str, schedule: Schedule) -> Advice:
     """Choose the codecs of a run. `text`: the codec that the user named. `schedule`: the run's strategies."""
     strategies = [phase.strategy for phase in schedule.phases]
-    share = lost(text)
-    if share <= COARSE or all(strategy.kind == "replicated" for strategy in strategies):
+    if lost(text) <= COARSE or all(strategy.kind == "replicated" for strategy in strategies):
         return Advice("", text, "")
-    message = f"codec {text!r} delays {share:.0%} of each change, so model versions are sent as {FALLBACK}"
+    message = f"codec {text!r} is too coarse for model versions, so plesio sends them as {FALLBACK}"
     gradients_first = {strategy.kind == "local" for strategy in strategies} == {False, True}
     if gradients_first:
-        message += ", and so are the gradients of the first rounds"
+        message += ", and also the gradients of the first rounds"
     last = FALLBACK if strategies[-1].kind == "local" else ""
     if last:
         message += f"; each learner's last push is {last}, too"

@@ -12,7 +12,7 @@ from plesio.training.strategies.base import Merge, Scaling
 def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[int] = ()) -> tuple[float, ...]:
     """Return one factor for each push. The merged value is the sum of factor * decoded push.
 
-    For deltas, `training.core.rounds._factors` first scales these factors down: if only some learners have pushed, and
+    For deltas, `training.core.rounds._factors` scales these factors down afterwards: if only some learners have pushed, and
     in the first round of a run without synchronous rounds.
 
     The rule gives each learner a weight. 'mean': 1. 'tokens': the learner's tokens. 'token-weighted' and 'radial':

@@ -115,7 +115,7 @@ class Update(NamedTuple):
             if (values.shape, values.dtype) != ((len(indices), *row), layout.dtype) or not values.isfinite().all():
                 raise CodecError(f"the rows of {layout.names[index]!r} in a push have a wrong shape, or NaN or Inf")
             if len(indices) and not (indices.min() >= 0 and indices.max() < count and (indices.diff() > 0).all()):
-                raise CodecError(f"the rows of {layout.names[index]!r} in a push must ascend, and lie within it")
+                raise CodecError(f"the row indices of {layout.names[index]!r} in a push must rise, from 0 to {count - 1}")
 
     def decode(self, layout: Layout) -> Values:
         flat = torch.empty(layout.numel, dtype=layout.dtype)  # the parts that are never written take no memory
