@@ -19,10 +19,10 @@ AT_S = 8.0  # when the learner is killed or stopped
 
 
 class RoundTimes:
-    """A run of three learners that records when each round closes."""
+    """A run that records when each round closes."""
 
-    def __init__(self, seed: int, schedule: Schedule, speeds: tuple[float, ...] = (STEP_S,) * 3) -> None:
-        self.cluster = Cluster(seed, schedule, learners=3, units=700, speeds=speeds)
+    def __init__(self, seed: int, schedule: Schedule, speeds: tuple[float, ...] = (STEP_S,) * 3, units: int = 700) -> None:
+        self.cluster = Cluster(seed, schedule, learners=len(speeds), units=units, speeds=speeds)
         self.times_s: list[float] = []
         self.rounds: list[f.RoundClosed] = []
         commit = self.cluster.journal.on_commit
@@ -92,3 +92,11 @@ def test_a_slow_learner_delays_a_quorum_by_at_most_the_grace_period(seed: int) -
     gaps_s = [b - a for a, b in zip(seen.times_s, seen.times_s[1:], strict=False) if 1.0 < b < busy_s]
     assert len(gaps_s) > 10 and max(gaps_s) <= cycle_s + grace_s + SLACK_S
     assert {closed.contributors for closed in seen.rounds} >= {2, 3}, "the slow learner's pushes are merged too"
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_equal_learners_that_do_not_wait_push_in_the_same_rounds(seed: int) -> None:
+    seen = RoundTimes(seed, Schedule.of(Decoupled()), speeds=(STEP_S,) * 8, units=2400)
+    seen.cluster.run()
+    later = [closed.contributors for closed in seen.rounds[len(seen.rounds) // 2 :]]
+    assert len(later) > 10 and sum(later) / len(later) > 7, "rounds of fewer learners make the loss worse"

@@ -131,7 +131,9 @@ def _view(tx: RunTransaction) -> RoundView:
         held[push.contributor] = held.get(push.contributor, 0.0) + push.tokens
     step_s = min((beats.step_s for beats in volatile.heartbeats.values() if beats.step_s), default=0.0)
     clocks = _clocks(tx, expected, tx.durable.held)
-    return RoundView(expected, held, volatile.quorum_s, step_s, volatile.merge_s, volatile.opened_s, clocks)
+    # A shorter grace period only helps learners that wait for their merge. Without one, equal learners stay in two groups.
+    opened_s = None if tx.strategy().overlap is None else volatile.opened_s
+    return RoundView(expected, held, volatile.quorum_s, step_s, volatile.merge_s, opened_s, clocks)
 
 
 def _clocks(tx: RunTransaction, names: Iterable[str], pushes: Iterable[Contribution]) -> dict[str, int]:

@@ -24,7 +24,7 @@ class RoundView(msgspec.Struct, frozen=True):
     quorum_s: float | None  # when the quorum was reached, on the caller's clock; None: not yet
     step_s: float  # estimated seconds that the fastest learner needs for one step
     merge_s: float  # estimated seconds from the closing of a round until its version is merged
-    opened_s: float | None = None  # when the round got its first push; None: unknown
+    opened_s: float | None = None  # when the round got its first push; None: learners do not wait for their merges
     clocks: dict[str, int] = {}  # expected learner -> number of its pushes, those in this round included
 
 
@@ -50,7 +50,7 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
 
     At least k learners must have pushed, and all pushes together must contain over half of the expected tokens.
     `k`: 0 means half of the expected learners, rounded up. The grace period is `gamma` times the time that remains of
-    `overlap` steps after the wait for the quorum and a merge. So the first learner gets its version within these steps.
+    `overlap` steps after a merge. If learners must wait for their merges, the wait for the quorum is subtracted, too.
     """
 
     k: int = 0
