@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from plesio.cli import cert
-from plesio.errors import TlsRefused, TokenRefused
+from plesio.errors import PlesioError, TlsRefused, TokenRefused
 from plesio.wire import blocking, channel
 from plesio.wire.frames import HEADER, header
 from plesio.wire.server import serve
@@ -114,3 +114,56 @@ def test_a_server_without_the_token_is_refused(kind: str) -> None:
 
     with pytest.raises(TokenRefused, match="does not have the token"):
         asyncio.run(asyncio.wait_for(connect_to(mirror, kind, []), WAIT_S))
+
+
+@pytest.mark.parametrize("forged", [{"epoch": 10**6}, {"v": 3}])
+def test_the_epoch_and_the_version_cannot_be_changed_on_the_way(kind: str, forged: dict[str, int]) -> None:
+    async def main() -> None:
+        async with real_server() as answer:
+
+            async def forge(body: bytes) -> bytes:
+                return msgspec.msgpack.encode(msgspec.msgpack.decode(await answer(body)) | forged)
+
+            with pytest.raises(TokenRefused, match="does not have the token"):
+                await connect_to(forge, kind, [])
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+@pytest.mark.parametrize("flag", ["ok", "wrong_token", "wants_tls", "wrong_version"])
+def test_a_strangers_refusal_has_no_control_characters(flag: str) -> None:
+    async def refuse(body: bytes) -> bytes:
+        return msgspec.msgpack.encode({"ok": False, "error": "go\x1b[2J\x9b\naway", flag: flag != "ok"})
+
+    with pytest.raises(PlesioError, match="go.*away") as refusal:
+        asyncio.run(asyncio.wait_for(connect_to(refuse, "asyncio", []), WAIT_S))
+    assert str(refusal.value).isprintable()
+
+
+def test_a_relayed_search_for_the_leader_opens_no_connection() -> None:
+    async def main() -> None:
+        accepted: list[object] = []
+        server = await serve(
+            ("127.0.0.1", 0), token=TOKEN, on_channel=accepted.append, on_message=lambda *got: accepted.append(got),
+            on_close=ignore,
+        )  # fmt: skip
+        from_leader, to_leader = await asyncio.open_connection(*server.address)
+
+        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with contextlib.closing(writer):
+                for source, target in 2 * [(reader, to_leader), (from_leader, writer)]:
+                    body = await read(source)
+                    target.write(header(len(body), 0) + body)
+
+        with contextlib.closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as stranger:
+            address = stranger.sockets[0].getsockname()
+            assert await asyncio.to_thread(blocking.leader_search(*address, TOKEN, "client", None).find) == address
+        assert not accepted
+        to_leader.write(header(6, 0) + b"a task")
+        with contextlib.suppress(ConnectionError):
+            await from_leader.read()
+        assert not accepted
+        to_leader.close()
+        await server.close()
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))

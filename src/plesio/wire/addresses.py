@@ -8,6 +8,7 @@ The host "@/PATH" stands for the leader that a LeaderFile names.
 from __future__ import annotations
 
 import contextlib
+import errno
 import queue
 import signal
 import socket
@@ -17,7 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 
-from plesio.errors import AccessRefused, PlesioError, UserError, WireError
+from plesio.errors import AccessRefused, PlesioError, PortInUse, UserError, WireError
 
 PROBE_S = 0.3  # the pause between two attempts to connect to a standby
 
@@ -43,12 +44,31 @@ def split(host: str, port: int) -> list[HostPort]:
 
 
 def stop_listening(listener: socket.socket) -> None:
-    """Refuse connections, as a standby must, until a server starts on this TCP socket."""
+    """Refuse connections, as a standby must, but keep the port of this TCP socket. Raises PortInUse."""
     address = listener.getsockname()
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)  # with this option, any user could listen on the port
     with contextlib.suppress(OSError):  # the socket does not listen
         listener.shutdown(socket.SHUT_RD)
-    with contextlib.suppress(OSError):  # the socket has lost its port only if the system chose the port
-        listener.bind(address)
+    try:
+        listener.bind(address)  # the socket has lost its port only if the system chose the port
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise _port_taken(address) from error
+
+
+def start_listening(listener: socket.socket) -> None:
+    """Accept connections on a bound socket, also after `stop_listening`. Raises PortInUse."""
+    with contextlib.suppress(OSError):  # connections of an earlier server may still have the port
+        listener.listen()  # the first attempt leaves no moment in which another program could listen
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        listener.listen()
+    except OSError as error:
+        raise _port_taken(listener.getsockname()) from error
+
+
+def _port_taken(address: HostPort) -> PortInUse:
+    return PortInUse(f"another program has taken {address[0]}:{address[1]}; end it, or choose another port with --listen")
 
 
 class LeaderSearch:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from plesio.errors import PlesioError, WireError
 from plesio.wire.addresses import HostPort, LeaderFile, LeaderSearch, is_list, split
 from plesio.wire.frames import BEFORE_AUTH, HEADER, Limits, lengths
-from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, ClientHandshake, set_options
+from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROBE, ClientHandshake, set_options
 from plesio.wire.polling import AdaptivePoller
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ def connect(
     `kind`: "control", or "bulk" for a channel that is read with `receive_frame`.
     """
     if is_list(host):
-        search = leader_search(host, port, token, role, kind, tls, answer_s)
+        search = leader_search(host, port, token, role, tls, answer_s)
         leader = search.find()
         channel = connect(*leader, token, role, tls, answer_s, kind)
         link = weakref.ref(channel.sock)  # the owner may drop a channel without closing it
@@ -222,12 +222,12 @@ def connect(
 
 
 def leader_search(
-    host: str, port: int, token: str, role: str, kind: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S
+    host: str, port: int, token: str, role: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S
 ) -> LeaderSearch | LeaderFile:
     """Return a search for the leader in a list of addresses. The arguments are those of `connect`."""
 
     def probe(address: HostPort) -> int:
-        with contextlib.closing(connect(*address, token, role, tls, answer_s, kind)) as channel:
+        with contextlib.closing(connect(*address, token, role, tls, answer_s, PROBE)) as channel:
             return channel.epoch
 
     return LeaderFile(Path(host[1:])) if host.startswith("@/") else LeaderSearch(split(host, port), probe)

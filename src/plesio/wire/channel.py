@@ -295,7 +295,7 @@ async def connect(
     TlsRefused when one side does not trust the other's certificate, or when only one side uses TLS.
     """
     if is_list(host):
-        leader = await asyncio.wrap_future(find_in_thread(leader_search(host, port, token, role, kind, tls).find))
+        leader = await asyncio.wrap_future(find_in_thread(leader_search(host, port, token, role, tls).find))
         made = await connect(*leader, token, role, kind, on_message, on_close, tls)
         leave_for_successor(made, host, port, token, tls, leader)
         return made
@@ -347,7 +347,7 @@ def leave_for_successor(
 ) -> None:
     """Close the channel when an address of this list answers with a higher epoch. `leader`: the channel's own address."""
     loop = asyncio.get_running_loop()
-    leader_search(host, port, token, channel.role, channel.kind, tls).watch(
+    leader_search(host, port, token, channel.role, tls).watch(
         leader, channel.epoch, lambda: channel._closed.is_set() or loop.is_closed(),
         lambda: loop.call_soon_threadsafe(channel.abort),
     )  # fmt: skip

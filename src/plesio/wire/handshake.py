@@ -20,6 +20,7 @@ from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused, WireError
 PROTOCOL_VERSION = 4
 OLDEST_VERSION = 4  # the oldest protocol version that is still supported
 KINDS = ("control", "bulk", "beat")  # kinds of channels: for messages, for tensors, for heartbeats
+PROBE = "probe"  # the kind of a handshake that only asks for the epoch; it opens no channel, so relaying it gains nothing
 NONCE_BYTES = 16
 AUTH_DEADLINE_S = 5.0
 CONNECT_S = 5.0
@@ -79,18 +80,19 @@ class GreetingReply(msgspec.Struct, frozen=True):
     epoch: int = 0  # the epoch of a coordinator, see addresses.py
 
 
-def proof(token: str, side: str, greeting: bytes, challenge: bytes, encrypted: bool) -> bytes:
+def proof(token: str, side: str, greeting: bytes, challenge: bytes, encrypted: bool, *claims: int) -> bytes:
     """Return the proof that `side` ("client" or "server") has the token. It is valid for one connection only.
 
     `encrypted`: whether the connection uses TLS. So a proof that was sent without TLS opens no server with TLS.
+    `claims`: the protocol version and the epoch in the server's reply.
     """
-    return hmac.digest(token.encode(), msgspec.msgpack.encode((side, greeting, challenge, encrypted)), "sha256")
+    return hmac.digest(token.encode(), msgspec.msgpack.encode((side, greeting, challenge, encrypted, *claims)), "sha256")
 
 
 class ClientHandshake:
     """The client's side of a handshake: send `greeting`, then pass each frame of the server to `answer`.
 
-    `kind`: one of KINDS. `server`: the server's address, for error messages.
+    `kind`: one of KINDS, or PROBE. `server`: the server's address, for error messages.
     """
 
     def __init__(self, token: str, role: str, kind: str, server: str, encrypted: bool) -> None:
@@ -100,15 +102,16 @@ class ClientHandshake:
         self._token = token
         self._server = server
         self._encrypted = encrypted
-        self._expected = b""  # the server's proof, once its challenge is known
+        self._challenge: bytes | None = None
 
     def answer(self, body: bytes) -> bytes | None:
         """Return the next frame to send, or None if the handshake is complete. Raises AccessRefused or WireError."""
         reply = _read_reply(body, self._server)
-        if not self._expected:
-            self._expected = proof(self._token, "server", self.greeting, reply.challenge, self._encrypted)
+        if self._challenge is None:
+            self._challenge = reply.challenge
             return proof(self._token, "client", self.greeting, reply.challenge, self._encrypted)
-        if not hmac.compare_digest(reply.proof, self._expected):
+        expected = proof(self._token, "server", self.greeting, self._challenge, self._encrypted, reply.v, reply.epoch)
+        if not hmac.compare_digest(reply.proof, expected):
             raise TokenRefused(
                 f"{self._server} does not have the token, so it is not your run or pool; check the address"
             )
@@ -121,12 +124,13 @@ def _read_reply(body: bytes, server: str) -> GreetingReply:
         reply = msgspec.msgpack.decode(body, type=GreetingReply)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise WireError(f"{server} is not a plesio server, or runs another version; check the address") from error
+    reason = reply.error if reply.error.isprintable() else ascii(reply.error)  # a stranger may have written it
     if reply.wants_tls:
-        raise TlsRefused(f"{server}: {reply.error}")
+        raise TlsRefused(f"{server}: {reason}")
     if reply.wrong_version:
-        raise ProtocolRefused(f"{server}: {reply.error}")
+        raise ProtocolRefused(f"{server}: {reason}")
     if not reply.ok:
-        raise TokenRefused(reply.error) if reply.wrong_token else WireError(reply.error)
+        raise TokenRefused(reason) if reply.wrong_token else WireError(reason)
     return reply
 
 
@@ -137,6 +141,7 @@ def set_options(sock: Any) -> None:
     options = {"TCP_NODELAY": 1, "TCP_USER_TIMEOUT": int(1000 * DEAD_S)}
     options |= {"TCP_KEEPIDLE": int(DEAD_S / 3), "TCP_KEEPINTVL": int(DEAD_S / 3), "TCP_KEEPCNT": 2}
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a closed connection must not block the next server
     for name, value in options.items():
         if hasattr(socket, name):  # not every system has all of these options
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -2,6 +2,7 @@
 
 AccessRefused ends the retries, because no retry helps against a wrong token, protocol version or TLS setting.
 But a peer that was accepted before goes on while only a part of its list refuses it: such an address may have a new owner.
+A worker that was accepted before always goes on, because a stranger on its stopped pool's port can send any refusal.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ class ReconnectPauses:
         return pause_s
 
 
-def is_final(error: Exception, accepted: bool) -> bool:
+def is_final(error: Exception, accepted: bool, is_worker: bool = False) -> bool:
     """Return whether an error ends the retries. `accepted`: whether this peer has been connected before."""
-    return isinstance(error, AccessRefused) and not (accepted and error.partial)
+    return isinstance(error, AccessRefused) and not (accepted and (is_worker or error.partial))
 
 
 async def keep_connected(
@@ -90,7 +91,7 @@ async def keep_connected(
 
 def connect_and_serve(
     connect: Callable[[], Connection], serve: Callable[[Connection], Result], on_lost: Callable[[Exception], None],
-    accepted: bool = False,
+    accepted: bool = False, is_worker: bool = False,
 ) -> Result:  # fmt: skip
     """Call `connect`, then `serve`, and return its result. If one of them fails, wait and begin again. For blocking sockets.
 
@@ -103,7 +104,7 @@ def connect_and_serve(
             pauses.reset()
             return serve(connection)
         except (OSError, WireError, AccessRefused) as error:
-            if is_final(error, accepted):
+            if is_final(error, accepted, is_worker):
                 raise
             on_lost(error)
         time.sleep(pauses.next_s())

@@ -13,12 +13,14 @@ from typing import Any
 import msgspec
 
 from plesio.errors import PortInUse, ProtocolRefused, UserError, WireError
+from plesio.wire.addresses import start_listening
 from plesio.wire.channel import CLOSE_S, Channel, OnClose, OnMessage
 from plesio.wire.frames import BEFORE_AUTH, Limits
 from plesio.wire.handshake import (
     AUTH_DEADLINE_S,
     KINDS,
     NONCE_BYTES,
+    PROBE,
     Greeting,
     GreetingReply,
     agree,
@@ -89,7 +91,9 @@ class Server:
             return
         channel.version = agree(greeting.v, greeting.oldest)
         token, challenge = self.role_tokens.get(greeting.role, self.token), os.urandom(NONCE_BYTES)
-        expected, own = (proof(token, side, body, challenge, channel.encrypted) for side in ("client", "server"))
+        expected = proof(token, "client", body, challenge, channel.encrypted)
+        own_proof = proof(token, "server", body, challenge, channel.encrypted, channel.version, self.epoch)
+        own = msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof, epoch=self.epoch))
         channel.on_message = lambda channel, given, _: self._on_proof(channel, greeting, given, expected, own)
         channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, challenge=challenge)))
 
@@ -97,20 +101,22 @@ class Server:
         if not hmac.compare_digest(given, expected):
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
-            return
-        if greeting.kind not in KINDS:
+        elif greeting.kind == PROBE:
+            channel.on_message = lambda channel, *_: self._refuse(channel, "a probe must not send messages")
+            channel.send(own)
+        elif greeting.kind not in KINDS:
             self._refuse(channel, f"{greeting.kind!r} is not a kind of channel; the kinds are {KINDS}")
-            return
-        self._welcome(channel, greeting, own)
+        else:
+            self._welcome(channel, greeting, own)
 
-    def _welcome(self, channel: Channel, greeting: Greeting, own_proof: bytes) -> None:
+    def _welcome(self, channel: Channel, greeting: Greeting, reply: bytes) -> None:
         self._stop_timer(channel)
         channel.accept_frames(Limits())
         channel.role, channel.kind = greeting.role, greeting.kind
         channel.on_message, channel.on_close, channel.on_invalid = self._on_first_message, self._on_closed, None
         self.channels.add(channel)
         self.silent[channel] = None
-        channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof, epoch=self.epoch)))
+        channel.send(reply)
         self.on_channel(channel)
 
     def _on_first_message(self, channel: Channel, body: bytes, payload: memoryview | None) -> None:
@@ -208,6 +214,7 @@ async def serve(
     server.role_tokens, server.epoch = role_tokens or {}, epoch
     loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
+        start_listening(where)
         server.listener = _tls_listener(where, server, tls) or await loop.create_server(server.accept, sock=where)
         return server
     host, port = where
@@ -230,7 +237,6 @@ def _tls_listener(listener: socket.socket, server: Server, tls: Tls | None) -> T
     if tls is None:
         return None
     assert tls.server is not None, "`tls.load` needs serves=True for a server"
-    listener.listen()  # the socket of a standby does not listen yet
     tls_listener = TlsListener(listener, tls.server, server, server.auth_deadline_s, CLOSE_S)
     tls_listener.open()
     return tls_listener

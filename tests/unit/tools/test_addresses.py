@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-from plesio.errors import TokenRefused, UserError, WireError
+from chaos.processes import children
+from chaos.waiting import free_port
+from plesio.errors import PortInUse, TokenRefused, UserError, WireError
 from plesio.wire import addresses, blocking, channel
 from plesio.wire.reconnect import connect_and_serve, keep_connected
 from plesio.wire.server import Server, serve
@@ -44,7 +51,8 @@ def test_peers_leave_a_leader_with_an_open_connection_only_for_a_higher_epoch() 
         second = await asyncio.to_thread(blocking.connect, host, int(port), TOKEN, "client")
         servers.append(await lead(listeners[0], 1))
         probes: asyncio.Queue[object] = asyncio.Queue()
-        servers[-1].on_channel = probes.put_nowait
+        accept = servers[-1]._on_proof
+        servers[-1]._on_proof = lambda *proof: probes.put_nowait(accept(*proof))  # type: ignore[method-assign]
         for _ in range(4):
             await probes.get()
         first.send(b"still open")
@@ -107,3 +115,75 @@ def test_a_stranger_at_one_address_ends_only_the_first_connection(blocks: bool) 
             await server.close()
 
     asyncio.run(asyncio.wait_for(scenario(), 120))
+
+
+def stranger_can_listen(port: int, option: int) -> bool:
+    with socket.socket() as stranger, contextlib.suppress(OSError):
+        stranger.setsockopt(socket.SOL_SOCKET, option, 1)
+        stranger.bind(("127.0.0.1", port))
+        stranger.listen()
+        return True
+    return False
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
+@pytest.mark.parametrize("chosen", [False, True])
+def test_no_other_program_can_listen_on_a_standbys_port(host: str, chosen: bool) -> None:
+    async def scenario() -> None:
+        with socket.create_server((host, free_port() if chosen else 0)) as listener:
+            port = listener.getsockname()[1]
+            for epoch in (1, 2):  # the second time, the closed connection of the first leader still has the port
+                addresses.stop_listening(listener)
+                assert not any(stranger_can_listen(port, option) for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT))
+                with pytest.raises(ConnectionRefusedError):
+                    await channel.connect("127.0.0.1", port, TOKEN, "client", "control", ignore, ignore)
+                server = await lead(listener.dup(), epoch)
+                peer = await channel.connect("127.0.0.1", port, TOKEN, "client", "control", ignore, ignore)
+                await server.close()
+                await peer.wait_closed()
+        assert stranger_can_listen(port, socket.SO_REUSEADDR)  # so the command can start again at once
+
+    asyncio.run(asyncio.wait_for(scenario(), 120))
+
+
+def test_a_standby_that_has_lost_its_port_says_so() -> None:
+    with socket.create_server(("127.0.0.1", free_port())) as listener:
+        listener.shutdown(socket.SHUT_RD)
+        with socket.create_server(listener.getsockname()), pytest.raises(PortInUse, match="another program has taken"):
+            asyncio.run(lead(listener, 1))
+
+
+def test_a_strangers_refusal_does_not_end_a_worker_that_was_accepted(tmp_path: Path) -> None:
+    async def scenario(listener: socket.socket) -> None:
+        async def until(condition: Callable[[], object]) -> None:
+            while not condition():
+                assert worker.poll() is None, output.read_text()
+                await asyncio.sleep(0.02)
+
+        def joined(server: Server) -> bool:
+            return {link.role for link in server.channels - set(server.silent)} == {"node", "slot"}
+
+        pool = await lead(listener.dup(), 1)
+        await until(lambda: joined(pool))
+        slots, refusals = children(worker.pid), list[str]()
+        await pool.close()
+        stranger = await lead(listener.dup(), 1, "the token of a stranger")
+        stranger.on_refused = lambda peer, reason: refusals.append(reason)
+        await until(lambda: len(refusals) >= 6 and "the token does not match" in output.read_text())
+        await stranger.close()
+        pool = await lead(listener.dup(), 1)
+        await until(lambda: joined(pool))
+        assert children(worker.pid) == slots
+        await pool.close()
+
+    output, token = tmp_path / "output", tmp_path / "token"
+    token.write_text(TOKEN)
+    token.chmod(0o600)
+    with socket.create_server(("127.0.0.1", 0)) as listener, output.open("w") as out:
+        options = ["--join", f"127.0.0.1:{listener.getsockname()[1]}", "--slots", "1", "--token-file", str(token)]
+        command = [sys.executable, "-m", "plesio", "worker", *options]
+        with subprocess.Popen(command, cwd=tmp_path, stderr=out, stdout=out) as worker:
+            try:
+                asyncio.run(asyncio.wait_for(scenario(listener), 150))
+            finally:
+                worker.kill()

@@ -100,7 +100,7 @@ class WorkerNode:
         self._waiting: dict[str, int] = {}  # slot -> its task that waits for the pool
         self._pauses = ReconnectPauses()
         self._joined_s, self._flaps = -FLAP_S, 0
-        self._unreachable = False  # was the user told that the coordinator does not answer?
+        self._told = ""  # what the user was told since the last connection failed
         self._accepted = False  # whether the node has ever been connected
         self._refused: Exception | None = None
 
@@ -160,16 +160,19 @@ class WorkerNode:
             for message in self.unsent:
                 self._send(message)
             self.unsent.clear()
-            self._accepted, self._unreachable = True, False
+            self._accepted, self._told = True, ""
             self._pauses.reset()
             self._say_joined()
         except (OSError, WireError, AccessRefused) as error:
             self.channel = None
-            if is_final(error, self._accepted):
+            if is_final(error, self._accepted, is_worker=True):
                 self._refused, self.leaving = error, True
-            elif not self._unreachable and time.monotonic() >= self.quiet_until_s:
+            elif isinstance(error, AccessRefused) and self._told != "refused":
+                self.say(f"{self._where} now refuses this worker ({error}); trying again, in case its pool returns")
+                self._told = "refused"
+            elif not self._told and time.monotonic() >= self.quiet_until_s:
                 self.say(f"no pool answers at {self._where} ({error}); trying again")
-                self._unreachable = True
+                self._told = "no answer"
 
     def _say_joined(self) -> None:
         """Tell the user that the node has joined the pool. If its connections keep breaking, print one warning instead."""
