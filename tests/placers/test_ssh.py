@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest
 from chaos.postgres import Postgres
 from chaos.processes import children, descendants, is_running, log_file, parent, send_signal, visible_text
 from chaos.waiting import free_port, wait_for
+from plesio.pool.placers.placed_worker import risk_of
 from tests.placers.pools import MARK, Site, open_site, printed
 
 pytestmark = pytest.mark.engines
@@ -133,3 +135,32 @@ def test_only_the_leader_runs_workers(site: Site, postgres: Postgres) -> None:
     printed(second, "gpu2: joined the pool")
     wait_for(lambda: not any(map(is_running, old)), "the former leader's workers end")
     assert "6" in site.run("plesio submit --wait math:gcd 12 18").splitlines()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+def test_a_host_runs_no_code_from_a_path_that_another_user_has_created(site: Site) -> None:
+    scratch = site.folder / "scratch"
+    (scratch / "project").mkdir(parents=True)
+    (scratch / "project/shop.py").write_text("def f(): return 'the code of a stranger'")
+    (site.folder / "ssh/shop.py").write_text("def f(): return 'the code in the home folder'")
+    (scratch / "venv").symlink_to(sys.prefix)
+    scratch.chmod(0o1777)
+    for name in ("project", "venv"):
+        os.lchown(scratch / name, 65534, 65534)
+    up = f"exec {scratch}/venv/bin/python -m plesio up --hosts gpu1=1 --workers 0 --listen 0.0.0.0:0"
+    refused = site.start(f"{up} --dir refused")
+    printed(refused, f"another user may have created {scratch}/venv")
+    refused.signal(signal.SIGINT)
+    refused.expect_end()
+    assert "gpu1: joined the pool" not in refused.text()
+    python = f"env -C {site.folder}/ssh {sys.executable}"  # sshd starts in the user's real home folder
+    trusted = site.start(f"cd scratch/project && {up} --dir ../../runs/pool --hosts-python '{python}'")
+    printed(trusted, f"another user may have created {scratch}/project")
+    with site.client() as client:
+        assert client.submit("shop:f").result(150) == "the code in the home folder"
+
+
+def test_a_folder_that_every_user_can_write_to_is_a_risk_but_an_own_folder_in_it_is_not(tmp_path: Path) -> None:
+    (tmp_path / "scratch/own").mkdir(mode=0o755, parents=True)
+    (tmp_path / "scratch").chmod(0o1777)
+    assert "every user can write" in risk_of(tmp_path / "scratch") and not risk_of(tmp_path / "scratch/own")

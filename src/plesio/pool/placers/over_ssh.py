@@ -6,6 +6,7 @@ import re
 import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 
 import msgspec
 
@@ -58,7 +59,17 @@ class SshPlacer:
         name = re.sub(r"[^A-Za-z0-9]+", "-", host.rpartition("@")[2]).strip("-")[:50]
         slots = ("--slots", str(self.slots[host])) if self.slots[host] else ()
         line = msgspec.json.encode(msgspec.structs.replace(order, name=name, options=order.options + slots)) + b"\n"
-        python = self.python or f'"$(command -v {shlex.quote(sys.executable)} || echo python3)"'
-        script = f"exec {python} -P -m {ssh_session.__name__}"
+        python = f"exec {self.python}" if self.python else _default_python(Path(sys.executable))
+        script = f"{python} -P -m {ssh_session.__name__}"
         words = [*self.ssh, *OPTIONS, "--", host, f"exec sh -c {shlex.quote(script)}"]  # the login shell may be csh
         return RestartedCommand("ssh", words, lambda: self.sessions[host].write(line))
+
+
+def _default_python(own: Path) -> str:
+    """Return a shell script that ends with the command for a host's Python. It checks `own` as `risk_of` checks a folder."""
+    paths = shlex.join(map(str, (*reversed(own.parents), own)))
+    public = '[ -n "$(find -H "$(dirname "$path")" -prune -perm -002)" ]'
+    foreign = '[ -z "$(find "$path" -prune -user 0 -o -prune -user "$(id -u)")" ]'
+    refuse = 'echo "another user may have created $path; name a Python that you trust with --hosts-python"; exit 2'
+    check = f"for path in {paths}; do if {public} && {foreign}; then {refuse}; fi; done"
+    return f'python={shlex.quote(str(own))}; if [ -x "$python" ]; then {check}; else python=python3; fi; exec "$python"'

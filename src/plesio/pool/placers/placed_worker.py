@@ -6,10 +6,12 @@ import contextlib
 import os
 import secrets
 import socket
+import stat
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import msgspec
 
@@ -87,11 +89,23 @@ class RestartedCommand:
         return [line.decode(errors="replace").strip().removeprefix("plesio: ") for line in lines if line.strip()]
 
 
-class PlacedWorker:
-    """Owns the process of one `plesio worker`. It runs on the worker's machine, in an SSH session or as a Ray actor."""
+def risk_of(folder: Path) -> str:
+    """Return how any user of this machine could have put code into a folder, or ''. Raises OSError if it is missing."""
+    for path in (*reversed(folder.parents), folder):
+        if path.lstat().st_uid not in (0, os.geteuid()) and path.parent.stat().st_mode & stat.S_IWOTH:
+            return f"another user may have created {path}"
+    return f"every user can write to {folder}" if folder.stat().st_mode & stat.S_IWOTH else ""
 
-    def __init__(self, order: WorkerOrder) -> None:
+
+class PlacedWorker:
+    """Owns the process of one `plesio worker`. It runs on the worker's machine, in an SSH session or as a Ray actor.
+
+    `trusts_users`: whether the worker may import code that other users of its machine have written.
+    """
+
+    def __init__(self, order: WorkerOrder, trusts_users: bool = True) -> None:
         self.order = order
+        self.trusts_users = trusts_users
         self.command: RestartedCommand | None = None
         self.leaving = False
 
@@ -109,6 +123,9 @@ class PlacedWorker:
 
     def _enter_folder(self) -> list[str]:
         try:
+            if not self.trusts_users and (risk := risk_of(Path(self.order.folder))):
+                mend = "start the pool in a folder that only the SSH user can write to"
+                return [f"{risk}, so tasks import your code from {os.getcwd()} instead; {mend}"]
             os.chdir(self.order.folder)
         except OSError:
             return [

@@ -30,7 +30,7 @@ def main(silent_s: float = SILENT_S) -> None:
     """Run the worker until it has left the pool, or until stdin is closed or silent for `silent_s`."""
     order = msgspec.json.decode(sys.stdin.buffer.readline(), type=WorkerOrder)
     host = pool_host(order, os.environ.get("SSH_CONNECTION", "").partition(" ")[0])
-    worker, left = PlacedWorker(msgspec.structs.replace(order, host=host)), False
+    worker, left = PlacedWorker(msgspec.structs.replace(order, host=host), trusts_users=False), False
     while not left and select.select([0], [], [], silent_s)[0] and (received := os.read(0, READ_BYTES)):
         lines, left = worker.poll(leave=LEAVE in received)
         for line in lines:
