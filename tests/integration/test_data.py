@@ -156,3 +156,16 @@ def test_a_run_with_prepared_batches_loses_and_repeats_no_unit(source: str, tmp_
     assert units["applied"] == 64 and units["lost"] == units["duplicated"] == 0
     assert {(epoch, index) for epoch, index, _ in rows} == {(str(e), str(i)) for e in range(2) for i in range(32)}
     assert any(own == "False" for _, _, own in rows), "the pool prepared no batch"
+
+
+def unchanged(records: list[Any], seed: int) -> list[Any]:
+    return records
+
+
+def test_a_worker_opens_a_replaced_source_again(client: Client, tmp_path: Path) -> None:
+    for number in range(4):  # more often than there are workers
+        (tmp_path / "new").write_text(f"{number}\n")
+        (tmp_path / "new").replace(tmp_path / "in.jsonl")
+        feed = Feed(open_source(str(tmp_path / "in.jsonl")), unchanged, client, 1, 0, 0)
+        feed.look_ahead(list(Run(None, True).units(1, 1, epochs=1)))
+        assert [future.result(60) for future in feed.in_flight.values()] == [[number]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import resource
@@ -18,8 +19,8 @@ import plesio
 from chaos.pool_processes import PoolProcesses
 from chaos.processes import children
 from chaos.waiting import wait_for
-from plesio.batch import Progress, map_records
-from plesio.batch.flow import TasksInFlight
+from plesio.batch import Progress, map_records, work
+from plesio.batch.flow import TasksInFlight, busy_maps
 from plesio.errors import TaskFailed, UserError
 from plesio.pool.client import Client
 
@@ -545,3 +546,63 @@ def test_a_task_that_ends_between_two_looks_at_it_is_not_lost(
     monkeypatch.setattr(TasksInFlight, "_collect", collect_late)
     map_records(fn("double"), make(tmp_path / "in.jsonl", 40), tmp_path / "out", pool=client, batch=4)
     assert len(results(tmp_path / "out")) == 40
+
+
+SCORER = """
+import weakref
+from pathlib import Path
+
+alive = weakref.WeakSet()
+
+class Score:
+    def setup(self):
+        self.itself, self.others = self, len(alive)  # a cycle, as in many models
+        self.weight = Path(__file__).with_name("weight").read_text()
+        alive.add(self)
+
+    def __call__(self, record):
+        return [self.weight, self.others]
+"""
+
+
+def test_each_map_frees_the_instances_of_earlier_maps_and_sets_up_its_own(client: Client, tmp_path: Path) -> None:
+    (tmp_path / "scorer.py").write_text(SCORER)
+    score, source = f"{tmp_path}/scorer.py:Score", make(tmp_path / "in.jsonl", 8)
+    for weight in "abc":  # of three maps on two workers, two share a worker
+        (tmp_path / "weight").write_text(weight)
+        map_records(score, source, tmp_path / "out", pool=client, batch=1, restart=True)
+        assert results(tmp_path / "out") == [[weight, 0]] * 8
+
+
+def test_a_map_keeps_its_instance_while_another_map_begins(client: Client, tmp_path: Path) -> None:
+    (tmp_path / "scorer.py").write_text(SCORER)
+    score = f"{tmp_path}/scorer.py:Score"
+
+    def weight_in(run: work.MapRun, weight: str) -> Any:
+        (tmp_path / "weight").write_text(weight)
+        return json.loads(work.apply(score, False, "rows", 1, [{}], 0, {}, run)[0].tobytes())[0]
+
+    client.set_queue("map-a", paused=True)
+    client.submit("builtins:int", queue="map-a")
+    first, second = work.MapRun("1", "map-a"), work.MapRun("2", "map-b", busy_maps(client))
+    client.remove_queue("map-a")
+    third = work.MapRun("3", "map-c", busy_maps(client))
+    assert [weight_in(run, weight) for run, weight in zip([first, second] * 2, "abxx", strict=True)] == list("abab")
+    # The first map was only idle. It needs one more setup, and then the two maps no longer free each other's instances.
+    assert [weight_in(run, weight) for run, weight in zip([third, first] * 2, "cdxx", strict=True)] == list("cdcd")
+
+
+@pytest.mark.parametrize("retry", [False, True])
+def test_a_finished_output_refuses_other_records_from_stdin(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retry: bool
+) -> None:
+    def piped(text: str) -> int:
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+        return map_records("builtins:abs", "-", tmp_path / "out", pool=client, batch=2, retry_failed=retry and done).records
+
+    done = False
+    done = piped("bad\n-1\n-2\n") == 3
+    for text in ("-7\n-1\n-2\n", "bad\n-1\n-3\n", "bad\n-1\n-2\n-3\n", "bad\n-1\n", ""):
+        with pytest.raises(UserError, match="stdin has other records.*--restart"):
+            piped(text)
+    assert piped("bad\n-1\n-2") == 3 and results(tmp_path / "out") == [1, 2]

@@ -28,6 +28,7 @@ WAIT_S = 0.25  # the longest time to wait for the next results
 COUNT_SLOTS_S = 5.0  # seconds between two counts of the pool's slots
 RETRIES = 3  # how often the pool retries a task that raises an exception, e.g. because the function's setup fails
 TASK_S = 0.1  # A task gets enough records to take about this long, because the pool needs some time for each task.
+QUEUE_PREFIX = "map-"
 KILLS = frozenset({failures.CRASHED, failures.MEMORY})  # after these failures, a batch is split
 # After these failures, a batch is submitted once more, and then split.
 LOSSES = frozenset({failures.LOST, failures.FORGOTTEN})
@@ -50,6 +51,7 @@ class MapCall(msgspec.Struct, frozen=True):
     queue: str  # the pool's queue for the tasks of this call
     batch: int
     max_records: int  # the most records in one task
+    id: str = ""  # see work.MapRun
 
 
 class TasksInFlight:
@@ -63,6 +65,7 @@ class TasksInFlight:
         self.submitted = 0  # how many batches were submitted for all `spans` together
         self._sizes: deque[int] = deque()  # how many batches were submitted for each of `spans`
         self._slots = 0
+        self._busy: tuple[str, ...] = ()  # see work.MapRun
         self._counted_s = -COUNT_SLOTS_S
         self._record_s = [0.0] * len(call.stages)  # for each function, the measured seconds for one record; 0: unknown
 
@@ -112,6 +115,7 @@ class TasksInFlight:
         if now_s - self._counted_s > COUNT_SLOTS_S:
             with contextlib.suppress(TimeoutError):  # The coordinator is restarting; keep the last count.
                 self._slots = sum(row["connected"] for row in self.client.ask("workers"))
+            self._busy = busy_maps(self.client)
             self._counted_s = now_s
         return max(MIN_IN_FLIGHT, IN_FLIGHT_PER_SLOT * self._slots) + max(self._sizes, default=1) - 1
 
@@ -123,7 +127,8 @@ class TasksInFlight:
         payload = records.pack(stage.form, batch.raws)
         batch.future = self.client.submit(
             work.APPLY[batch.stage], stage.fn, stage.batched, stage.form, call.batch, payload, batch.index(),
-            stage.versions, queue=call.queue, priority=priority, retries=RETRIES, requires=stage.requires,
+            stage.versions, [call.id, call.queue, self._busy], queue=call.queue, priority=priority, retries=RETRIES,
+            requires=stage.requires,
         )  # fmt: skip
         self.batches.append(batch)
 
@@ -171,6 +176,15 @@ class TasksInFlight:
         stage = self.call.stages[batch.stage]
         line = records.dead_line(stage.fn, stage.form, batch.raws[0], index, kind, message)
         batch.span.finish(batch, b"", [(0, line)])
+
+
+def busy_maps(client: Client) -> tuple[str, ...]:
+    """Return the queues of the maps that have tasks. The queue of a killed map stays in the pool, but it runs empty."""
+    try:
+        rows = client.ask("queues")
+    except TimeoutError:  # The coordinator is restarting. At worst, a worker sets up another map's function again.
+        return ()
+    return tuple(row["name"] for row in rows if row["name"].startswith(QUEUE_PREFIX) and row["waiting"] + row["running"])
 
 
 def explain(fn: str, error: Exception) -> Exception:

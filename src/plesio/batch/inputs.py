@@ -34,6 +34,10 @@ FORMS = {format: format for format in FORMATS} | {
 BUFFER_BYTES = 1 << 20
 CHUNK_BYTES = 1 << 20  # `Input.read` yields the rows or files read so far when their total size reaches this limit
 HEAD_BYTES = 1 << 16  # how much of the first file the fingerprint covers
+OTHER_STDIN = (
+    "stdin has other records than in the run that wrote this output; replace the output with --restart, or choose "
+    "another --out"
+)
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -41,6 +45,7 @@ class Position(msgspec.Struct, frozen=True):
 
     records: int = 0  # how many records come before it
     offset: int = 0  # how many bytes come before it, if the input is a single uncompressed file of lines; otherwise 0
+    digest: str = ""  # of the records before it, if the input is stdin
 
 
 class Input:
@@ -58,6 +63,7 @@ class Input:
         self.format = format
         self.root = root
         self.offset = 0
+        self._digest = hashlib.sha256()  # of the records that were read from stdin
         self._file: BinaryIO | None = None
         self._number = 0  # the index of the file that is being read
 
@@ -77,6 +83,44 @@ class Input:
 
         After each yield, `self.offset` is the `Position.offset` of the next record.
         """
+        return self._read_stdin(start, count) if self.name == "-" else self._read(start, count)
+
+    def position(self, records: int) -> Position:
+        """Return the position after the last record that was yielded. `records`: how many records come before it."""
+        return Position(records, self.offset, self._digest.hexdigest()[:16] if self.name == "-" else "")
+
+    def read_again(self, end: Position, count: int) -> Iterator[list[Any]]:
+        """Yield all records of stdin. Raises UserError, at the latest after the last one, unless they end at `end`."""
+        read = 0
+        for chunk in self.read(Position(), count):
+            if (read := read + len(chunk)) > end.records:
+                break
+            yield chunk
+        self._check_position(read, end)
+
+    def _read_stdin(self, start: Position, count: int) -> Iterator[list[Any]]:
+        """Yield the records after `start`, if the earlier ones are the same as in the run that has reached `start`."""
+        skipped = 0
+        for chunk in self._read(Position(), count):
+            earlier, later = chunk[: start.records - skipped], chunk[start.records - skipped :]
+            self._add_to_digest(earlier)
+            skipped += len(earlier)
+            if earlier and skipped == start.records:
+                self._check_position(skipped, start)
+            self._add_to_digest(later)
+            if later:
+                yield later
+        if skipped < start.records:
+            raise UserError(OTHER_STDIN)
+
+    def _add_to_digest(self, raws: list[Any]) -> None:
+        self._digest.update(b"".join(raws if self.form in records.LINES else map(msgspec.json.encode, raws)))
+
+    def _check_position(self, read: int, expected: Position) -> None:
+        if read != expected.records or expected.digest not in ("", self.position(read).digest):
+            raise UserError(OTHER_STDIN)
+
+    def _read(self, start: Position, count: int) -> Iterator[list[Any]]:
         if self.form in records.LINES:
             yield from self._read_lines(start, count)
             return
@@ -165,6 +209,11 @@ class Input:
         with self._open_raw(self.paths[0]) as file:
             digest.update(file.read(HEAD_BYTES))
         return digest.hexdigest()[:16]
+
+    def stamp(self) -> str:
+        """Return a text that changes with the fingerprint, and also if a file on this machine is written again."""
+        written_ns = [os.stat(path).st_mtime_ns for path in self.paths] if self.fs is None else []
+        return f"{self.fingerprint()} {sum(written_ns)}"
 
 
 def find(name: str, format: str = "") -> Input:

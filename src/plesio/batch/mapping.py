@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Any
 import msgspec
 
 from plesio.batch import inputs, retries, work
-from plesio.batch.flow import MapCall, MapStage, TasksInFlight
+from plesio.batch.flow import QUEUE_PREFIX, MapCall, MapStage, TasksInFlight, busy_maps
 from plesio.batch.inputs import Input, Position
 from plesio.batch.output import Header, Output
 from plesio.batch.spans import cut
@@ -71,9 +72,9 @@ def map_records(
     be written, TaskFailed if a task fails for a reason other than a bad record, and WireError if the pool does not answer.
 
     `fn`: a function or a class at the top of a module, or its name: 'package.module:name' or 'path/to/script.py:name'.
-    If `fn` is a class, each worker process creates one instance, and calls its method setup() once, if it has one. If the
-    class has a method batch(records), this method is called with lists of records. Otherwise the instance itself is called
-    like a function.
+    If `fn` is a class, each worker process creates a new instance for this call, and calls its method setup(), if it has
+    one. If the class has a method batch(records), this method is called with lists of records. Otherwise the instance
+    itself is called like a function.
     `input`: a file or a folder, on this machine or as a URL, or '-' for stdin.
     `format`: jsonl, text, csv, parquet, files or images. The default follows from the files' names.
     `then`: a second function, which is called for each result of `fn`, converted to JSON and back. Only the results of the
@@ -108,25 +109,29 @@ def map_records(
     if not output.completed.ended or (retry_failed and dead_before):
         with contextlib.nullcontext(pool) if isinstance(pool, Client) else pool() as client:
             run = _Run(client, source, output, progress, began_s)
-            call = MapCall(tuple(stages), f"map-{id}", batch, part_records // 8)
+            call = MapCall(tuple(stages), QUEUE_PREFIX + id, batch, part_records // 8, secrets.token_hex(8))
             if not output.completed.ended:
                 run.execute(run.checked(call, output.completed.versions), sort_by_length)
             if retry_failed and output.completed.dead:
                 run.retry(run.checked(call, ({}, {})), sort_by_length)
                 resumed_from -= dead_before
+    elif source.name == "-":
+        for _ in _explained(source.read_again(output.completed.next, batch), lambda: "stdin cannot be read"):
+            pass
     seconds = time.monotonic() - began_s
     done = output.completed
     rate = (done.records - resumed_from) / seconds
     return Summary(done.records, done.dead, done.parts, round(seconds, 3), round(rate, 1), resumed_from)
 
 
-def check(client: Client, stage: MapStage, waiting: Callable[[str], object]) -> work.Versions:
+def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str], object]) -> work.Versions:
     """Check that one worker can import the function and set it up. Raises UserError if it cannot.
 
     Return the versions of the function's code.
     `waiting`: called repeatedly until the result arrives. Its argument is what `missing_tags` returns.
     """
-    future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, requires=stage.requires)
+    run = [call.id, call.queue, busy_maps(client)]
+    future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, run, requires=stage.requires)
     try:
         while not future.done():
             waiting(missing_tags(client, stage.requires))
@@ -158,6 +163,15 @@ def missing_tags(client: Client, requires: dict[str, float]) -> str:
     return " ".join(f"{tag}={amount:g}" for tag, amount in requires.items())
 
 
+def _explained(chunks: Iterator[list[Any]], failure: Callable[[], str]) -> Iterator[list[Any]]:
+    try:
+        yield from chunks
+    except PlesioError:
+        raise
+    except Exception as error:  # The libraries that read the formats raise many types of exceptions.
+        raise UserError(f"{failure()}: {error}") from error
+
+
 class _Run:
     """One call of `map_records`. It continues where an earlier, interrupted call stopped."""
 
@@ -181,7 +195,7 @@ class _Run:
         """Check the functions, and return the call with the versions of their code. `pinned`: the versions used so far."""
         stages = [msgspec.structs.replace(stage, versions=pinned[n]) for n, stage in enumerate(call.stages)]
         for stage in stages:
-            work.pin(stage.versions, check(self.client, stage, self.report))
+            work.pin(stage.versions, check(self.client, call, stage, self.report))
         return msgspec.structs.replace(call, stages=tuple(stages))
 
     def retry(self, call: MapCall, sort_by_length: bool) -> None:
@@ -197,7 +211,7 @@ class _Run:
 
     def _outcomes(self, call: MapCall, indices: list[int], sort_by_length: bool) -> Iterator[retries.Outcome]:
         tasks, began_s, done, dead = TasksInFlight(self.client, call), time.monotonic(), 0, 0
-        chunks = self._explained(retries.read_records(self.source, indices, call.batch))
+        chunks = self._explained(retries.read_records(self.source, indices, call.batch, self.output.completed.next))
         for span in tasks.run(cut(chunks, 0, Position, call.batch, sort_by_length, tasks.batches_per_task)):
             if span is not None:
                 done, dead = done + span.count, dead + len(span.dead)
@@ -229,16 +243,11 @@ class _Run:
 
     def _explained(self, chunks: Iterator[list[Any]]) -> Iterator[list[Any]]:
         """Yield lists of records from the input. Raises UserError if a record cannot be read."""
-        try:
-            yield from chunks
-        except PlesioError:
-            raise
-        except Exception as error:  # The libraries that read the formats raise many types of exceptions.
-            raise UserError(f"{self.source.name} cannot be read after record {self.read}: {error}") from error
+        return _explained(chunks, lambda: f"{self.source.name} cannot be read after record {self.read}")
 
     def _position(self, records: int) -> Position:
         self.read = records
-        return Position(records, self.source.offset)
+        return self.source.position(records)
 
     def report(self, lacks: str = "", last: bool = False) -> None:
         """Report the progress, at most every PROGRESS_S seconds. `lacks`: see Progress. `last`: do not skip this report."""

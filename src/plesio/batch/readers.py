@@ -12,6 +12,7 @@ from plesio import extras
 from plesio.errors import UserError
 
 MAX_FIELD_BYTES = 1 << 30  # the longest field in a CSV file
+DELIMITERS = ",;\t"  # a CSV file has the first of these that divides its header
 PARQUET_ROWS = 1024  # how many rows of a Parquet file are read at once
 
 
@@ -28,13 +29,28 @@ def read_csv(file: BinaryIO) -> Iterator[dict[str, str] | list[str]]:
     """Yield the rows after the header as dicts. If a row has too many or too few fields, yield it as a list."""
     csv.field_size_limit(MAX_FIELD_BYTES)
     with io.TextIOWrapper(file, "utf-8-sig", newline="") as text:
-        reader = csv.reader(text)
+        reader = _csv_rows(text)
         header = next(reader, [])
         if len(set(header)) < len(header):
             raise UserError(f"two columns have the same name; rename one of them. The columns are: {', '.join(header)}")
         for row in reader:
             if row:
                 yield dict(zip(header, row, strict=True)) if len(row) == len(header) else row
+
+
+def _csv_rows(lines: Iterator[str]) -> Iterator[list[str]]:
+    first, begins = next(lines, ""), 1
+    delimiter = next((x for x in DELIMITERS if len(next(csv.reader([first], delimiter=x))) > 1), ",")
+    reader = csv.reader(itertools.chain([first], lines), delimiter=delimiter, strict=True)
+    try:
+        for row in reader:
+            yield row
+            begins = reader.line_num + 1
+    except csv.Error as error:
+        raise UserError(
+            f"the CSV row that begins in line {begins} cannot be read ({error}); close each quoted field, and write a "
+            'quote inside of it as ""'
+        ) from error
 
 
 def read_parquet(file: BinaryIO) -> Iterator[dict[str, Any]]:

@@ -37,8 +37,15 @@ def dead_indices(output: Output) -> list[int]:
     return indices
 
 
-def read_records(source: Input, indices: list[int], batch: int) -> Iterator[list[Any]]:
-    """Yield the raw records with these indices, one in each list. Raises UserError if the input lacks one of them."""
+def read_records(source: Input, indices: list[int], batch: int, end: Position) -> Iterator[list[Any]]:
+    """Yield the raw records with these indices, one in each list. Raises UserError if the input lacks one of them.
+
+    `end`: the position after the input's last record.
+    """
+    if source.name == "-":  # only the end of stdin shows whether it has the same records
+        chosen, piped = set(indices), itertools.chain.from_iterable(source.read_again(end, batch))
+        yield from [[raw] for index, raw in enumerate(piped) if index in chosen]
+        return
     if source.form in records.WHOLE:
         yield from ([source.read_file(index)] for index in indices)
         return

@@ -1,18 +1,19 @@
 """What a worker does with a batch of records: it reads them, calls the function, and returns the results as JSON lines.
 
 A record is dead if the function raises for it. The other records of the batch still get their results. If the user gave
-a class instead of a function, each worker process creates one instance, and calls its `setup` once.
+a class instead of a function, each worker process creates one instance for each map, and calls its `setup`.
 """
 
 from __future__ import annotations
 
-import functools
+import gc
 import inspect
+import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -38,7 +39,18 @@ class Prepared(msgspec.Struct, frozen=True):
     module_names: set[str] = set()  # the function's module, and the modules that were first imported while it ran
 
 
+class MapRun(NamedTuple):
+    """One `plesio map` command. A command that continues an output has the same `queue`, but another `id`."""
+
+    id: str = ""
+    queue: str = ""
+    busy: Sequence[str] = ()  # the queues of the maps that have tasks in the pool
+
+
 _functions = Functions()
+_prepared: dict[tuple[str, str], dict[tuple[str, bool], Prepared]] = {}  # (id, queue) of a run -> (fn, batched) -> ...
+_seen: set[str] = set()  # the ids of the runs for which this process has worked
+modules.on_unload.append(_prepared.clear)
 
 
 def instantiate(fn: str) -> Any:
@@ -51,9 +63,32 @@ def instantiate(fn: str) -> Any:
     return found
 
 
-@functools.cache
-def prepare(fn: str, batched: bool) -> Prepared:
-    """Return what a map calls. Raises UserError if that cannot be called, and the errors of `instantiate`."""
+def prepare(fn: str, batched: bool, run: MapRun) -> Prepared:
+    """Return what this run calls. Raises UserError if that cannot be called, and the errors of `instantiate`.
+
+    Runs share no instance, because the files that `setup` reads may have changed.
+    """
+    if run.id not in _seen:  # only once, so that two runs cannot keep freeing each other's instances
+        _seen.add(run.id)
+        _free_ended(run)
+    if (prepared := _prepared.get((run.id, run.queue), {}).get((fn, batched))) is None:
+        prepared = _set_up(fn, batched)
+        _prepared.setdefault((run.id, run.queue), {})[fn, batched] = prepared
+    return prepared
+
+
+def _free_ended(run: MapRun) -> None:
+    """Free the instances of all maps that have no tasks, before `run` needs their memory."""
+    ended = [(id, queue) for id, queue in _prepared if queue == run.queue or queue not in run.busy]
+    for key in ended:
+        del _prepared[key]
+    if ended:
+        gc.collect()
+        if (torch := sys.modules.get("torch")) is not None:
+            torch.cuda.empty_cache()  # other workers may share the GPU
+
+
+def _set_up(fn: str, batched: bool) -> Prepared:
     before = modules.loaded_names()
     found = instantiate(fn)
     if isinstance(_functions.get(fn), type) and hasattr(found, "batch"):
@@ -66,18 +101,16 @@ def prepare(fn: str, batched: bool) -> Prepared:
     return Prepared(found, batched, {_functions.module_name(fn), *(modules.loaded_names() - before)})
 
 
-modules.on_unload.append(prepare.cache_clear)
-
-
-def check(fn: str, batched: bool, form: str) -> tuple[str, Versions]:
+def check(fn: str, batched: bool, form: str, run: Sequence[Any] = ()) -> tuple[str, Versions]:
     """Return (problem, versions of the function's code). Raises NotImportable.
 
     The problem says why this worker cannot call the function on records of this form. It is '' if the worker can.
+    `run`: the fields of a MapRun.
     """
     modules.unload_if_edited()
     try:
         records.check_installed(form)
-        return "", modules.versions(prepare(fn, batched).module_names)
+        return "", modules.versions(prepare(fn, batched, MapRun(*run)).module_names)
     except UserError as error:
         if type(error) is not UserError:
             raise
@@ -96,25 +129,26 @@ def pin(pinned: Versions, used: Versions) -> None:
     pinned.update(used)
 
 
-def _prepare_version(fn: str, batched: bool, pinned: Versions) -> Prepared:
+def _prepare_version(fn: str, batched: bool, pinned: Versions, run: MapRun) -> Prepared:
     """Prepare the function. Raises UserError if this worker has another version of its code."""
-    if not modules.versions(prepare(fn, batched).module_names).items() <= pinned.items():
+    if not modules.versions(prepare(fn, batched, run).module_names).items() <= pinned.items():
         modules.unload_if_edited()  # this worker may still have an older version
-        pin(pinned, modules.versions(prepare(fn, batched).module_names))
-    return prepare(fn, batched)
+        pin(pinned, modules.versions(prepare(fn, batched, run).module_names))
+    return prepare(fn, batched, run)
 
 
 def apply(
-    fn: str, batched: bool, form: str, batch: int, payload: Any, index: int | list[int], pinned: Versions | None = None
-) -> list[Any]:
+    fn: str, batched: bool, form: str, batch: int, payload: Any, index: int | list[int], pinned: Versions | None = None,
+    run: Sequence[Any] = (),
+) -> list[Any]:  # fmt: skip
     """Call the function on all records of a task. Return [results, dead records, seconds that the calls took, versions].
 
     The results are JSON lines, as an array of bytes. A dead record is [position in the payload, line of dead.jsonl].
     `batch`: how many records a batched function gets at once. `index`: the first record's index in the input, or a list
-    with the index of each record. `pinned`: the versions that the map has used so far.
+    with the index of each record. `pinned`: the versions that the map has used so far. `run`: see `check`.
     """
     records.check_installed(form)
-    prepared = _prepare_version(fn, batched, pinned or {})
+    prepared = _prepare_version(fn, batched, pinned or {}, MapRun(*run))
     before, began_s = modules.loaded_names(), time.monotonic()
     work = _Work(fn, form, records.unpack(form, payload), index)
     if prepared.batched:

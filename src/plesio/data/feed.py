@@ -91,7 +91,7 @@ class Feed:
         assert self.client is not None
         return self.client.submit(
             stage.FUNCTION, self.source.name, self.source.format, name_of(self.prepare), unit.samples,
-            self.seed_of(unit), priority=self.priority,
+            self.seed_of(unit), self.source.stamp, priority=self.priority,
         )  # fmt: skip
 
     def seed_of(self, unit: Unit) -> int:

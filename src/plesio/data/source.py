@@ -37,9 +37,10 @@ class RecordTable(Protocol):
 class Source:
     """The records of an input; see `open_source`."""
 
-    def __init__(self, name: str, format: str, form: str, table: RecordTable) -> None:
+    def __init__(self, name: str, format: str, form: str, table: RecordTable, stamp: str = "") -> None:
         self.name = name
         self.format = format
+        self.stamp = stamp  # see `Input.stamp`
         self._read = records.READERS[form]
         self._table = table
 
@@ -84,7 +85,7 @@ def open_source(name: str, format: str = "") -> Source:
         table = _LineTable(found.paths, found.form == "text")
     else:
         table = list(itertools.chain.from_iterable(found.read(Position(), ROWS)))
-    return Source(found.name, found.format, found.form, table)
+    return Source(found.name, found.format, found.form, table, found.stamp())
 
 
 class _FileTable:

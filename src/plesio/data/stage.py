@@ -6,15 +6,28 @@ import functools
 from collections.abc import Iterable
 from typing import Any
 
-from plesio.data.source import open_source
+from plesio.batch.inputs import find
+from plesio.data.source import Source, open_source
 from plesio.pool.worker.functions import Functions
 
 FUNCTION = "plesio.data.stage:prepare_unit"
 
 _functions = Functions()
-_open_source = functools.lru_cache(maxsize=8)(open_source)  # keeps the 8 most recently used sources open
 
 
-def prepare_unit(name: str, format: str, prepare: str, samples: Iterable[int], seed: int) -> Any:
+@functools.lru_cache(maxsize=1024)
+def _own_stamp(name: str, format: str, learners_stamp: str) -> str:
+    """Look at the files once for each stamp of a learner. Equal copies on several machines have different stamps."""
+    return find(name, format).stamp()
+
+
+@functools.lru_cache(maxsize=8)
+def _open_source(name: str, format: str, stamp: str) -> Source:
+    """Keep a source open until its files change. A worker outlives many runs."""
+    return open_source(name, format)
+
+
+def prepare_unit(name: str, format: str, prepare: str, samples: Iterable[int], seed: int, stamp: str = "") -> Any:
     """Call the function `prepare` with `seed` and the records whose numbers are in `samples`. Return its result."""
-    return _functions.get(prepare)(_open_source(name, format).__getitems__(samples), seed)
+    source = _open_source(name, format, _own_stamp(name, format, stamp))
+    return _functions.get(prepare)(source.__getitems__(samples), seed)

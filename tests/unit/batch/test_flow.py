@@ -45,7 +45,7 @@ class Pool:
         self.tasks: list[Task] = []
 
     def ask(self, what: str) -> list[dict[str, int]]:
-        return [{"connected": 1}]
+        return [{"connected": 1}] if what == "workers" else []
 
     def submit(self, name: str, *args: Any, queue: str, priority: int, retries: int, requires: Any) -> Task:
         task = Task(work.APPLY.index(name), requires, priority, lambda: work.apply(*args))
@@ -68,7 +68,7 @@ def two(record: Any) -> Any:
 def pool(monkeypatch: pytest.MonkeyPatch) -> Pool:
     monkeypatch.setattr(flow, "WAIT_S", 0.0)
     monkeypatch.setattr(flow, "TASK_S", 0.0)  # one batch in each task
-    monkeypatch.setattr(work, "prepare", lambda fn, _: work.Prepared({"one": one, "two": two}[fn], False))
+    monkeypatch.setattr(work, "prepare", lambda fn, *_: work.Prepared({"one": one, "two": two}[fn], False))
     return Pool()
 
 

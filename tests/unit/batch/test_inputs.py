@@ -151,3 +151,30 @@ def test_the_fraction_that_was_read_grows_to_one(tmp_path: Path, name: str) -> N
     source = find(str(make(tmp_path, name)))
     fractions = [source.fraction() or 0.0 for _ in source.read(START, 10)]
     assert fractions == sorted(fractions) and source.fraction() == 1.0
+
+
+@pytest.mark.parametrize("format", ["text", "csv"])
+def test_stdin_continues_only_after_the_same_records(monkeypatch: pytest.MonkeyPatch, format: str) -> None:
+    def piped(data: bytes) -> Any:
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"n\n" * (format == "csv") + data)))
+        return find("-", format)
+
+    source = piped(b"1\n2\n3\n4\n")
+    start = source.position(len(next(source.read(Position(), 3))))
+    assert list(piped(b"1\n2\n3\n4\n").read(start, 2)) in ([[b"4\n"]], [[{"n": "4"}]])
+    for data in (b"1\n7\n3\n4\n", b"1\n2\n"):
+        with pytest.raises(UserError, match="stdin has other records"):
+            next(piped(data).read(start, 2))
+
+
+@pytest.mark.parametrize("delimiter", ",;\t")
+def test_the_header_of_a_csv_file_shows_its_delimiter(tmp_path: Path, delimiter: str) -> None:
+    path = tmp_path / "in.csv"
+    path.write_text('\ufeffid|text\n1|"a\nb,;"\n'.replace("|", delimiter), encoding="utf-8")
+    assert read(find(str(path))) == [{"id": "1", "text": "a\nb,;"}]
+
+
+def test_a_quote_that_is_never_closed_does_not_swallow_the_later_rows(tmp_path: Path) -> None:
+    (tmp_path / "in.csv").write_text('id,text\n1,a\n2,"b\n3,c\n')
+    with pytest.raises(UserError, match="row that begins in line 3"):
+        read(find(str(tmp_path / "in.csv")))
