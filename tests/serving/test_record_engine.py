@@ -119,8 +119,8 @@ def test_embeddings_are_pooled_as_the_folder_says_whatever_their_padding(tmp_pat
         states = tiny.model("bert", kind="")(torch.tensor([tiny.tokenizer().encode(one)]))[0][0].detach()
         expected = states.mean(0) if pooling == "mean_tokens" else states[0]
         assert np.allclose(vector, expected / expected.norm(), atol=1e-5)
-    with pytest.raises(InvalidRequest, match="1 to 512 tokens"):
-        engine_of(folder, ["a" * 513], kind="embed")
+    with pytest.raises(InvalidRequest, match=r"input\[1\]: .*1 to 512 tokens"):
+        engine_of(folder, ["a", "a" * 513], kind="embed")
 
 
 def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Path) -> None:

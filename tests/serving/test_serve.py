@@ -315,3 +315,29 @@ def test_a_smaller_language_model_is_measured_and_then_served_under_its_own_vers
         status, answer = served.ask("/v1/completions", {"prompt": "ab", "max_tokens": 4, "temperature": 0})
         assert status == 200 and answer["system_fingerprint"].endswith("+prune0.1+int8")
         assert "the smaller model, on samples" in served.terminal.text()
+
+
+@pytest.mark.slow
+def test_replicas_never_answer_from_two_models_side_by_side(tmp_path: Path) -> None:
+    (tmp_path / "rules.py").write_text("LABEL = 'old'\n")
+    (tmp_path / "stop.txt").write_text("old")
+    (tmp_path / "mine.py").write_text(
+        "import rules\nclass M:\n    def setup(self): self.stop = open('stop.txt').read()\n"
+        "    def __call__(self, record): return [rules.LABEL, self.stop]\n"
+    )
+    with serve(tmp_path, "mine.py:M --replicas 2") as served:
+        old = served.ask("/predict", 1)[1]
+        (tmp_path / "rules.py").write_text("LABEL = 'new'\n")
+        (tmp_path / "stop.txt").write_text("new")
+        os.kill(served.pid("replica-0"), signal.SIGKILL)
+        wait_for(lambda: (row := served.replicas()[0])["restarts"] and row["version"], "it has loaded again", WAIT_S)
+        health = served.ask("/health")[1]
+        assert health["status"] == "degraded" and [row["state"] for row in health["replicas"]] == ["differs", "ready"]
+        assert "rules, stop.txt" in (trouble := health["replicas"][0]["trouble"]) and "restart `plesio serve`" in trouble
+        wait_for(lambda: "replica-0 gets no requests" in served.terminal.text(), "the command warns", WAIT_S)
+        assert served.ask("/predict", 1)[1] == old and old["result"] == ["old", "old"]
+        os.kill(served.pid("replica-1"), signal.SIGKILL)
+        served.wait_until_ready(restarts=2)
+        new = served.ask("/predict", 1)[1]
+        assert new["result"] == ["new", "new"] and new["version"] != old["version"]
+        wait_for(lambda: f"now serving version {new['version']}" in served.terminal.text(), "it says so", WAIT_S)

@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import inspect
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,13 +34,15 @@ SAMPLES = (
 class LoadedModel(NamedTuple):
     """`modules`: the torch modules that a run updates. `make_engine`: gets the first version's name.
 
-    `run_samples`: returns the model's results for some samples.
+    `run_samples`: returns the model's results for some samples. `inner`: modules inside of other attributes, such as a
+    pipeline's model; they count for the version, too.
     """
 
     modules: Sequence[torch.nn.Module]
     run_samples: Callable[[], Any]
     make_engine: Callable[[str], Engine]
     code: bytes = b""
+    inner: Sequence[torch.nn.Module] = ()
 
 
 def load(settings: ReplicaSettings) -> LoadedModel:
@@ -52,12 +54,13 @@ def load(settings: ReplicaSettings) -> LoadedModel:
         return _load_pretrained(folder, settings)
 
 
-def content_version(loaded: LoadedModel) -> str:
-    """Return a name that changes with the model's code and with a sample of its weights, and is equal on all replicas."""
-    digest = hashlib.sha256(loaded.code)
-    for tensor in (x for module in loaded.modules for x in module.state_dict().values() if isinstance(x, torch.Tensor)):
-        digest.update(str(tensor.flatten()[:: max(1, tensor.numel() // 256)].tolist()).encode())
-    return digest.hexdigest()[:8]
+def weights_checksum(loaded: LoadedModel) -> str:
+    """Return a checksum of a sample of each tensor in the model's torch modules."""
+    digest, modules = hashlib.sha256(), (*loaded.modules, *loaded.inner)
+    for tensor in (x for module in modules for x in module.state_dict().values() if isinstance(x, torch.Tensor)):
+        with contextlib.suppress(RuntimeError, ValueError):  # a tensor may be sparse, offloaded or not initialized
+            digest.update(str(tensor.flatten()[:: max(1, tensor.numel() // 256)].tolist()).encode())
+    return digest.hexdigest()[:16]
 
 
 def _load_code(settings: ReplicaSettings) -> LoadedModel:
@@ -86,7 +89,14 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
 
     file = getattr(inspect.getmodule(model if inspect.isroutine(model) else type(model)), "__file__", None)
     code = Path(file).read_bytes() if file else b""
-    return LoadedModel(modules, run_samples, lambda version: RecordEngine(model, modules, version, settings), code)
+    inner = [x for part in parts for x in _members(part) if isinstance(x, torch.nn.Module)]
+    return LoadedModel(modules, run_samples, lambda name: RecordEngine(model, modules, name, settings), code, inner)
+
+
+def _members(value: Any) -> Iterable[Any]:
+    if isinstance(value, list | tuple):
+        return value
+    return (value if isinstance(value, dict) else getattr(value, "__dict__", {})).values()
 
 
 @contextlib.contextmanager

@@ -115,6 +115,12 @@ class ReplicaStatus(WireMessage, frozen=True):
     epoch: int = 0
 
 
+class ReplicaContents(WireMessage, frozen=True):
+    """Sent before the first status. `checksums`: see contents.py."""
+
+    checksums: dict[str, str]
+
+
 class ReplicaOutputs(WireMessage, frozen=True):
     outputs: list[RequestOutput]
 
@@ -162,6 +168,6 @@ class ResetStages(WireMessage, frozen=True):
 
 
 ToReplica = ReplicaSettings | ServeRequest | CancelRequest | StreamRead | StageStep | StageTokens | ResetStages
-_FromReplica = ReplicaHello | ReplicaStatus | ReplicaOutputs | ReplicaNote | StageStep | StageTokens
+_FromReplica = ReplicaHello | ReplicaContents | ReplicaStatus | ReplicaOutputs | ReplicaNote | StageStep | StageTokens
 _tables = MessageTables({"down": ToReplica, "up": _FromReplica}, {})
 encode, decode = _tables.encode, _tables.decode

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import hashlib
 import os
 import sys
 import threading
@@ -17,7 +18,7 @@ import msgspec
 
 from plesio.batch import work
 from plesio.errors import PlesioError, WireError
-from plesio.serving import loading, shrinking, stage_loading
+from plesio.serving import contents, loading, shrinking, stage_loading
 from plesio.serving import messages as m
 from plesio.serving.engines.base import Engine, InvalidRequest
 from plesio.serving.placement import TOKEN_VARIABLE
@@ -86,15 +87,19 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
         while not (bodies := channel.receive()):
             pass
 
+        def send(message: Any) -> None:
+            channel.send(m.encode(message))
+
         def say(text: str, fatal: bool = False) -> None:
-            channel.send(m.encode(m.ReplicaNote(text, fatal)))
+            send(m.ReplicaNote(text, fatal))
 
         try:
             settings = m.decode("down", bodies[0])
             if settings.stages > 1:
-                engine, versions = stage_loading.load(settings, lambda x: channel.send(m.encode(x)), say), None
+                engine, versions = stage_loading.load(settings, send, say), None
+                send(m.ReplicaContents({contents.WEIGHTS: engine.versions[-1]}))
             else:
-                engine, versions = _start(settings, say)
+                engine, versions = _start(settings, send, say)
         except work.USER_ERRORS as error:
             traceback.print_exc()
             return say(str(error) if isinstance(error, PlesioError) else work.describe(error), fatal=True)
@@ -104,11 +109,22 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
         _run(channel, engine, versions)
 
 
-def _start(settings: m.ReplicaSettings, say: Callable[[str], None]) -> tuple[Engine, NewVersions | None]:
-    loaded = loading.load(settings)
+def _load(settings: m.ReplicaSettings) -> tuple[loading.LoadedModel, contents.Contents]:
+    """Return the model and its checksums. Of a model that follows a run, only the code counts: the run's files change."""
+    with contents.recorded(files=not settings.follow) as checksums:
+        loaded = loading.load(settings)
+    checksums[settings.model] = hashlib.sha256(loaded.code).hexdigest()[:16]  # also if the class is installed
+    return loaded, checksums if settings.follow else checksums | {contents.WEIGHTS: loading.weights_checksum(loaded)}
+
+
+def _start(
+    settings: m.ReplicaSettings, send: Callable[[Any], None], say: Callable[[str], None]
+) -> tuple[Engine, NewVersions | None]:
+    loaded, checksums = _load(settings)
+    send(m.ReplicaContents(checksums))
     versions = NewVersions(loaded.modules, settings) if settings.follow else None
     if versions is None:
-        version = loading.content_version(loaded) + shrinking.version_suffix(settings)
+        version = contents.version_of(checksums) + shrinking.version_suffix(settings)
     else:
         version = versions.start(loaded.modules)
     if settings.int8 or settings.prune:

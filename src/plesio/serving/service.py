@@ -17,6 +17,7 @@ from plesio.errors import UserError, WireError
 from plesio.processes.restarts import RestartPolicy
 from plesio.serving import messages as m
 from plesio.serving.chains import StageChain
+from plesio.serving.contents import Contents, difference
 from plesio.serving.placement import ReplicaPlacement
 from plesio.serving.router import SILENT_S, RequestRouter
 from plesio.wire import server
@@ -28,17 +29,26 @@ TICK_S = 0.5
 SAY_S = 15.0  # after this long, the command says why a replica is not ready; each further wait is four times as long
 EXIT_S = 1.0  # how long to wait for the exit code of a replica that has disconnected
 LIMITS = Limits(2 * m.MAX_RESULT_BYTES, 0)
+DIFFERS = (
+    "it has loaded another model than the replicas that serve (different: {}); give all machines the same files, use no "
+    "random weights, and restart `plesio serve`"
+)
 
 
 @dataclass
 class ReplicaProcess:
-    """A replica, or one of its stages. `state`: starting (it has not connected yet), loading, ready or restarting."""
+    """A replica, or one of its stages. `state`: starting (it has not connected yet), loading, ready or restarting.
+
+    `differs`: what this replica has loaded differently from those that serve. Then it gets no requests.
+    """
 
     name: str
     chain: StageChain
     state: str = "starting"
     restarts: int = 0
     trouble: str = ""
+    contents: Contents = field(default_factory=dict)
+    differs: str = ""
     channel: Channel | None = None
     lost: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -61,6 +71,7 @@ class ModelService:
         self._outputs: dict[int, asyncio.Queue[m.RequestOutput]] = {}
         self._ids = itertools.count(1)
         self._flush_is_due = False
+        self._served: Contents | None = None  # what all replicas that get requests have loaded
 
     async def run(self, stop: asyncio.Event, tls: Tls | None) -> None:
         """Keep the replicas running until `stop` is set. Raises UserError if no replica has ever been able to start."""
@@ -117,6 +128,8 @@ class ModelService:
                 row |= {"version": ready.versions[-1], "requests": len(ready.requests)}
                 row |= {"state": "silent"} if ready.silent_s > SILENT_S else {}
                 row |= {"follows": not replica.trouble} if self.settings.follow else {}
+            elif replica.differs and chain.serves:
+                row |= {"state": "differs", "version": chain.versions[replica.name][-1], "trouble": replica.differs}
             rows.append(row)
         return rows
 
@@ -155,6 +168,8 @@ class ModelService:
                 self._send(name, body)
         elif isinstance(message, m.ReplicaStatus) and message.versions:
             self._on_status(replica, message)
+        elif isinstance(message, m.ReplicaContents):
+            replica.contents = message.checksums
         elif isinstance(message, m.ReplicaNote):
             if message.fatal:
                 replica.trouble = message.text
@@ -176,12 +191,27 @@ class ModelService:
         if status.trouble and status.trouble not in [other.trouble for other in self.replicas.values()]:
             self.say(f"still serving version {status.versions[-1]}: {status.trouble}")
         replica.state, replica.trouble = "ready", status.trouble
-        if replica.chain.on_status(replica.name, status):
+        if replica.chain.on_status(replica.name, status) and self._admit(self.replicas[replica.chain.names[0]], status):
             self.was_ready.set()
             self.router.on_status(replica.chain.names[0], status.versions)
         for name in replica.chain.outdated(replica.name):
             self._replace(name, f"it has other files of the model than {replica.name}; all machines need the same ones")
         self._reset(replica.chain)
+
+    def _admit(self, replica: ReplicaProcess, status: m.ReplicaStatus) -> bool:
+        """Return whether a loaded replica may get requests. Another model may only when no replica has the old one."""
+        if replica.name in self.router.replicas:
+            return True
+        names = "" if self._served is None else difference(self._served, replica.contents)
+        if names and self.router.replicas:
+            said, replica.differs = replica.differs, DIFFERS.format(names)
+            if said != replica.differs:
+                self.say(f"{replica.name} gets no requests: {replica.differs}")
+            return False
+        if names:
+            self.say(f"now serving version {status.versions[-1]}: no replica has the earlier model; changed: {names}")
+        self._served, replica.differs = replica.contents, ""
+        return True
 
     def _reset(self, chain: StageChain) -> None:
         if (message := chain.reset()) is not None:
@@ -197,7 +227,7 @@ class ModelService:
             channel.abort()
             if replica.state == "ready":
                 replica.trouble = ""
-            replica.channel, replica.state = None, "restarting"
+            replica.channel, replica.state, replica.differs = None, "restarting", ""
             replica.lost.set()
             replica.chain.on_lost(replica.name)
             self.router.on_lost(replica.chain.names[0])

@@ -96,7 +96,7 @@ class RecordEngine:
             raise InvalidRequest("this model only streams; use /predict?stream=true")
         values, now_s = body if request.kind == "embed" else [body], time.monotonic()
         records = [
-            WaitingRecord(self._tokens(value, request), request.id, index, request.priority, now_s, value)
+            WaitingRecord(self._tokens(value, request, index), request.id, index, request.priority, now_s, value)
             for index, value in enumerate(values)
         ]
         self._jobs[request.id] = RecordJob(request, len(records), sum(record.tokens for record in records))
@@ -128,15 +128,14 @@ class RecordEngine:
         for id in list(self._streams):
             self.cancel(id)
 
-    def _tokens(self, value: Any, request: ServeRequest) -> int:
+    def _tokens(self, value: Any, request: ServeRequest, index: int) -> int:
         if not hasattr(self.model, "tokens"):
             return len(value if isinstance(value, str) else request.body) // 4 + 1
         try:
             return int(self.model.tokens(value))
-        except InvalidRequest:
-            raise
         except work.USER_ERRORS as error:
-            raise InvalidRequest(work.describe(error)) from None
+            why = str(error) if isinstance(error, InvalidRequest) else work.describe(error)
+            raise InvalidRequest(f"input[{index}]: {why}" if request.kind == "embed" else why) from None
 
     def _can_switch(self) -> bool:
         begun = (stream.made or stream.request.version for stream in self._streams.values())

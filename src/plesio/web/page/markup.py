@@ -15,7 +15,7 @@ TONES = {
     "active": ("▶", "running training leased evaluating serving busy"),
     "good": ("✓", "finished done joined"),
     "bad": ("✕", "dead gone hangs stalls unreadable unavailable disconnected"),
-    "odd": ("!", "silent pauses paused degraded"),
+    "odd": ("!", "silent pauses paused degraded differs"),
 }
 
 

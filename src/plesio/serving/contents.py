@@ -1,0 +1,82 @@
+"""What a replica has loaded, as checksums. The router compares them, so that two models never answer side by side."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from plesio.pool.worker import modules
+
+Contents = dict[str, str]  # the name of a user's module, the path of a file, or WEIGHTS -> its checksum
+WEIGHTS = "the weights"
+WHOLE_BYTES = 16 << 20  # the checksum of a larger file covers its size and SAMPLES of its parts
+SAMPLES, SAMPLE_BYTES = 256, 4096
+# Libraries read files in these folders that say nothing about the model, and that differ between machines.
+SYSTEM = ("/proc", "/sys", "/dev", "/etc", "/usr", "/lib", "/run", sys.prefix, sys.base_prefix)
+
+
+@contextlib.contextmanager
+def recorded(files: bool) -> Iterator[Contents]:
+    """Yield a dict that gets the user's modules. `files`: also the files that Python reads inside of the block."""
+    contents: Contents = {}
+    seen: set[str] = set()
+    skipped, active = (*SYSTEM, tempfile.gettempdir()), True
+
+    def on_event(event: str, args: tuple[Any, ...]) -> None:
+        if not active or event != "open" or isinstance(args[0], int):
+            return
+        with contextlib.suppress(OSError, ValueError):  # the program's own call reports the error
+            if (path := os.path.abspath(os.fsdecode(args[0]))) not in seen and os.path.isfile(path):
+                seen.add(path)  # `_checksum` opens the file, too
+                if not args[2] & (os.O_WRONLY | os.O_RDWR) and (name := _name_of(Path(path), skipped)):
+                    contents[name] = _checksum(path)
+            elif args[2] & os.O_CREAT:
+                seen.add(path)  # the model writes this file itself
+
+    modules.record_imports()
+    if files:
+        sys.addaudithook(on_event)  # Python cannot remove a hook
+    try:
+        yield contents
+    finally:
+        active = False
+    contents.update(modules.versions(modules.loaded_names()))
+
+
+def _name_of(path: Path, skipped: tuple[str, ...]) -> str:
+    """Return the name of a data file of the model; '' for code, and for hidden, temporary and installed files."""
+    own = Path.cwd().name and path.is_relative_to(Path.cwd())
+    name = path.relative_to(Path.cwd()) if own else path
+    other = path.suffix in (".py", ".pyc") or modules.is_installed(str(path)) or any(map(name.is_relative_to, skipped))
+    return "" if other or any(part.startswith(".") for part in name.parts) else str(name)
+
+
+def _checksum(path: str) -> str:
+    size_bytes = os.path.getsize(path)
+    digest = hashlib.sha256(b"%d" % size_bytes)
+    with open(path, "rb") as file:
+        if size_bytes <= WHOLE_BYTES:
+            digest.update(file.read())
+        else:
+            for number in range(SAMPLES):
+                digest.update(os.pread(file.fileno(), SAMPLE_BYTES, size_bytes * number // SAMPLES))
+    return digest.hexdigest()[:16]
+
+
+def version_of(contents: Contents) -> str:
+    """Return one checksum of all contents. Their names do not count, because paths may differ between machines."""
+    return hashlib.sha256(" ".join(sorted(contents.values())).encode()).hexdigest()[:8]
+
+
+def difference(one: Contents, other: Contents) -> str:
+    """Name the contents that differ; '' if the models are the same."""
+    if version_of(one) == version_of(other):
+        return ""
+    names = sorted(name for name in one | other if one.get(name) != other.get(name))
+    return ", ".join(names[:5]) + (", ..." if names[5:] else "")

@@ -1,0 +1,50 @@
+"""What counts for the version of a model that follows no run."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import torch
+
+from plesio.serving import loading
+from plesio.serving.messages import ReplicaSettings
+from tests.pages import WAIT_S
+
+READS = """
+import json, os
+from plesio.serving import contents
+with contents.recorded(files=True) as found:
+    for name in ("words.txt", ".cache/index", "/proc/self/stat", json.__file__):
+        open(name).read()
+    for name, mode in (("log", "a"), (f"own-{os.getpid()}", "w")):
+        open(name, mode).close()
+        open(name).read()
+open("later.txt").read()
+print(json.dumps(list(found)))
+"""
+
+
+class Nested:
+    def setup(self) -> None:
+        self.models = {"random": torch.nn.Linear(2, 2), "offloaded": torch.nn.Linear(2, 2, device="meta")}
+
+    def __call__(self, record: object) -> object:
+        return record
+
+
+def test_only_the_data_files_that_a_model_reads_at_its_start_count(tmp_path: Path) -> None:
+    (tmp_path / ".cache").mkdir()
+    for name in ("words.txt", ".cache/index", "log", "later.txt"):
+        (tmp_path / name).write_text(name)
+    assert json.loads(subprocess.check_output([sys.executable, "-c", READS], cwd=tmp_path, timeout=WAIT_S)) == ["words.txt"]
+
+
+def test_the_weights_of_a_module_inside_of_an_attribute_count() -> None:
+    def checksum(seed: int) -> str:
+        torch.manual_seed(seed)
+        return loading.weights_checksum(loading.load(ReplicaSettings(model=f"{__name__}:Nested")))
+
+    assert checksum(0) == checksum(0) != checksum(1)
