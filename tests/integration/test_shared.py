@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -115,6 +116,15 @@ def test_eventual_tensors_converge_after_any_partition(merge: str, events: list[
     allowed = {"mean": [sum(newest) / len(newest)], "max": [max(x for _, x in written)], "last": newest}[merge]
     (found,) = {float(tensor.get()) for tensor in world.tensors.values()}
     assert any(found == pytest.approx(value) for value in allowed)
+
+
+def test_a_forked_process_cannot_use_a_shared_tensor(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Run(None, first=True)
+    tensors = run.shared("strong", 0), run.shared("eventual", 0, consistency="eventual")
+    monkeypatch.setattr(os, "getpid", os.getppid)  # a real fork of pytest's process, with its threads, could hang
+    for tensor in tensors:
+        with pytest.raises(UserError, match="belongs to the parent process"):
+            tensor.set(1)
 
 
 def test_a_script_that_runs_alone_has_shared_tensors_too_and_mistakes_are_explained() -> None:

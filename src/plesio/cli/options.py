@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional
 import typer
 
 from plesio.errors import UserError, WireError
+from plesio.pool.core.options import MAX_PRIORITY
 from plesio.wire.addresses import split
 
 if TYPE_CHECKING:
@@ -35,6 +36,13 @@ TAG_HELP = "What this machine has for all its tasks together, e.g. gpu=1. Repeat
 Tags = Annotated[Optional[list[str]], typer.Option("--tag", help=TAG_HELP)]
 REQUIRE_HELP = "How much of a worker's tag each task uses, e.g. gpu=1. Repeat for more."
 Requires = Annotated[Optional[list[str]], typer.Option("--require", help=REQUIRE_HELP)]
+_OR = "Default: the value in @plesio.task, or"
+TaskQueue = Annotated[Optional[str], typer.Option(help=f"The pool's queue in which a task waits. {_OR} `default`.")]
+PRIORITY_HELP = f"Tasks with a higher priority start earlier. {_OR} 0."
+TaskPriority = Annotated[Optional[int], typer.Option(help=PRIORITY_HELP, min=-MAX_PRIORITY, max=MAX_PRIORITY)]
+TaskTimeout = Annotated[Optional[float], typer.Option(help=f"Time limit of one attempt. {_OR} 0: no limit.", min=0)]
+RETRIES_HELP = f"Number of retries for a task that raises or times out. {_OR} 0."
+TaskRetries = Annotated[Optional[int], typer.Option(help=RETRIES_HELP, min=0)]
 MemoryMb = Annotated[int, typer.Option(help="Kill a slot's process that uses more MiB than this. 0: no limit.", min=0)]
 STORE_HELP = (
     "postgresql://USER@HOST:PORT/DATABASE: keep the journal in this database, so that a standby on another machine can "

@@ -18,6 +18,10 @@ from plesio.cli.options import (
     Standby,
     StoreUrl,
     Tags,
+    TaskPriority,
+    TaskQueue,
+    TaskRetries,
+    TaskTimeout,
     Tls,
     To,
     TokenFile,
@@ -27,7 +31,6 @@ from plesio.cli.options import (
     read_value,
 )
 from plesio.cli.watching import page
-from plesio.pool.core.options import DEFAULT_QUEUE
 
 LISTEN_HELP = (
     "HOST:PORT to listen on. With 0.0.0.0:7710, other machines can join. Default: 127.0.0.1:7710, or another port if "
@@ -123,12 +126,12 @@ def submit(
     fn: Annotated[str, typer.Argument(help="package.module:function, or path/to/script.py:function.")],
     arg: Annotated[Optional[list[str]], typer.Argument(help=ARG_HELP)] = None,
     kwargs: Annotated[str, typer.Option(help="Keyword arguments, as a JSON object.")] = "{}",
-    queue: Annotated[str, typer.Option(help="Queue in which the task waits.")] = DEFAULT_QUEUE,
-    priority: Annotated[int, typer.Option(help="Tasks with a higher priority start earlier.")] = 0,
+    queue: TaskQueue = None,
+    priority: TaskPriority = None,
     key: Annotated[str, typer.Option(help=KEY_HELP)] = "",
     delay_s: Annotated[float, typer.Option(help="Seconds to wait before the task can start.", min=0)] = 0.0,
-    timeout_s: Annotated[float, typer.Option(help="Time limit of one attempt. 0: no limit.", min=0)] = 0.0,
-    retries: Annotated[int, typer.Option(help="Number of retries for a task that raises or times out.", min=0)] = 0,
+    timeout_s: TaskTimeout = None,
+    retries: TaskRetries = None,
     require: Requires = None,
     wait: Annotated[bool, typer.Option("--wait", help=WAIT_HELP)] = False,
     to: To = None,

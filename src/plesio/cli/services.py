@@ -11,10 +11,20 @@ from typing import TYPE_CHECKING, Annotated, Optional
 import typer
 
 from plesio import extras
-from plesio.cli.options import Requires, Tls, missing_token, pool_command, read_address, read_amounts
+from plesio.cli.options import (
+    Requires,
+    TaskPriority,
+    TaskQueue,
+    TaskRetries,
+    TaskTimeout,
+    Tls,
+    missing_token,
+    pool_command,
+    read_address,
+    read_amounts,
+)
 from plesio.cli.output import say
 from plesio.errors import UserError
-from plesio.pool.core.options import DEFAULT_QUEUE, MAX_PRIORITY
 
 if TYPE_CHECKING:
     from plesio.metrics.exporter import Exporter
@@ -94,10 +104,10 @@ def rabbitmq(
     raw: Annotated[bool, typer.Option("--raw", help="Pass the body as bytes, and do not read it as JSON.")] = False,
     allow_repeats: Annotated[bool, typer.Option("--allow-repeats", help=REPEATS_HELP)] = False,
     window: Annotated[int, typer.Option(help=WINDOW_HELP, min=1, max=10_000)] = 256,
-    queue: Annotated[str, typer.Option(help="The pool's queue for the tasks.")] = DEFAULT_QUEUE,
-    priority: Annotated[int, typer.Option(help="Priority of the tasks.", min=-MAX_PRIORITY, max=MAX_PRIORITY)] = 0,
-    timeout_s: Annotated[float, typer.Option(help="Time limit of one attempt. 0: no limit.", min=0)] = 0.0,
-    retries: Annotated[int, typer.Option(help="Number of retries for a task that raises or times out.", min=0)] = 0,
+    queue: TaskQueue = None,
+    priority: TaskPriority = None,
+    timeout_s: TaskTimeout = None,
+    retries: TaskRetries = None,
     require: Requires = None,
 ) -> None:
     """Call a function on a pool for each message of a RabbitMQ queue, until Ctrl-C.
@@ -114,7 +124,7 @@ def rabbitmq(
     route = IngressRoute(
         source=source, fn=from_anywhere(name_of(fn)), replies=replies or f"{source}.replies",
         failed=failed or f"{source}.failed", reply_to=reply_to, raw=raw, allow_repeats=allow_repeats, window=window,
-        options=options | {"requires": read_amounts(require, "--require")},
+        options=options | {"requires": read_amounts(require, "--require") or None},
     )  # fmt: skip
     route.check()
     ingress = RabbitIngress(route, read_url(url), say)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Annotated, Any, Optional
 
 import typer
@@ -66,6 +67,8 @@ def show(
         row["result"] = plain(client.follow([name])[0].result(10.0))
     elif row["state"] == "leased" and (progress := client.follow([name])[0].progress()) is not None:
         row["progress"] = progress
+    for key in () if as_json else row.keys() & {"result", "progress"}:
+        row[key] = row[key] if isinstance(row[key], str) else json.dumps(row[key], ensure_ascii=False)
     show_record(row, as_json)
 
 
@@ -84,13 +87,14 @@ def retry(
     client: Client,
     names: Annotated[Optional[list[str]], typer.Argument(help="Names of tasks, e.g. 3-17.")] = None,
     every: Annotated[bool, typer.Option("--all", help="Retry all dead letters, except those of maps and runs.")] = False,
+    matching: Annotated[str, typer.Option(help="Retry all dead letters whose function or error contains this text.")] = "",
     as_json: AsJson = False,
 ) -> None:
     """Retry dead letters: tasks that failed and have no retries left. They run the workers' present code."""
-    if bool(names) == every:
+    if bool(names) == (every or bool(matching)):
         raise UserError("give either the names of tasks or --all; list the dead letters with `plesio tasks dead`")
     if not names:
-        _retry_all(client, as_json)
+        _retry_all(client, matching, as_json)
         return
     for row in _rows(client, names):
         if row["state"] != "dead":
@@ -101,8 +105,8 @@ def retry(
     show_rows("tasks", _rows(client, names), TASK, as_json)
 
 
-def _retry_all(client: Client, as_json: bool) -> None:
-    found = client.ask("dead")
+def _retry_all(client: Client, matching: str, as_json: bool) -> None:
+    found = client.ask("dead", matching)
     client.retry(found["names"])
     client.ask("counts")  # the pool answers after it has stored the retries
     if as_json:

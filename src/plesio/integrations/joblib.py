@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import concurrent.futures
 import itertools
+import os
 import pickle
+import shutil
 import tempfile
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -37,7 +40,7 @@ class PoolBackend(AutoBatchingMixin, ParallelBackendBase):
         super().__init__(**options)
         self._client = client
         self._parent = folder
-        self._folder: tempfile.TemporaryDirectory[str] | None = None  # deleted together with this object
+        self._folder = ""  # deleted together with this object
         self._numbers = itertools.count()
         self._calls: dict[Future, Path] = {}
 
@@ -60,9 +63,10 @@ class PoolBackend(AutoBatchingMixin, ParallelBackendBase):
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Future], object]) -> Future:
         """Submit a batch of jobs as one task."""
-        if self._folder is None:
-            self._folder = tempfile.TemporaryDirectory(prefix="plesio-", dir=self._parent, ignore_cleanup_errors=True)
-        call = Path(self._folder.name, str(next(self._numbers))).absolute()
+        if not os.path.isdir(self._folder):
+            self._folder = tempfile.mkdtemp(prefix="plesio-", dir=self._parent)
+            weakref.finalize(self, _remove, self._folder, os.getpid())
+        call = Path(self._folder, f"{os.getpid()}-{next(self._numbers)}").absolute()  # forks share the folder
         try:
             call.write_bytes(cloudpickle.dumps(func))
             future: Future = self.client.submit(run_jobs, str(call))
@@ -91,6 +95,12 @@ class PoolBackend(AutoBatchingMixin, ParallelBackendBase):
     def terminate(self) -> None:
         """Forget how long the jobs took, because the next jobs may be different."""
         self.reset_batch_stats()
+
+
+def _remove(folder: str, pid: int) -> None:
+    """Delete a backend's folder, but only in the process that has created it."""
+    if pid == os.getpid():
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def run_jobs(path: str) -> None:

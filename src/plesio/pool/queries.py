@@ -71,14 +71,16 @@ def _tasks(state: PoolState, which: str) -> list[dict[str, Any]]:
     return rows
 
 
-def _dead(state: PoolState, _: str) -> dict[str, Any]:
+def _dead(state: PoolState, text: str) -> dict[str, Any]:
     """Return the names of all dead letters that can be retried now, and the number of the others.
 
+    `text`: count only those whose function or message contains it, in any case.
     The answer omits plesio's own tasks, because the map or the run that submitted them has handled their failure.
     """
     tasks = state.durable.tasks
     dead = [task for task in tasks.records.values() if task.state is TaskState.DEAD]
     dead = [task for task in dead if task.recipe.fn and not task.recipe.fn.startswith("plesio.")]
+    dead = [task for task in dead if text.lower() in f"{task.recipe.fn}\n{task.message[-2000:]}".lower()]
     one_per_key = {(task.recipe.queue, task.key or task.id): task.id for task in dead if can_revive(tasks, task)}
     return {"names": list(map(name_of, one_per_key.values())), "others": len(dead) - len(one_per_key)}
 

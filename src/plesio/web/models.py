@@ -66,7 +66,10 @@ class Body(BaseModel):
 
 
 class Call(Body):
-    """One call of a function. docs/reference/http.md says how to write values that JSON does not have, such as bytes."""
+    """One call of a function. docs/reference/http.md says how to write values that JSON does not have, such as bytes.
+
+    An option that is left out has the value in the function's `@plesio.task`, if there is one.
+    """
 
     fn: Function = Field(description="package.module:function, as the workers import it", examples=["math:gcd"])
     args: list[Any] = []

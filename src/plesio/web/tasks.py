@@ -25,8 +25,7 @@ router = APIRouter(prefix="/v1/tasks", tags=["tasks"])
 async def submit(call: Call, request: Request) -> JSONResponse:
     """Submit a task. The answer comes after the pool has stored it. With a `key`, the request can be repeated safely."""
     gateway = gateway_of(request)
-    options = call.model_dump(exclude={"fn", "args", "kwargs", "wait_s"})
-    options["requires"] = call.requires or None
+    options = call.model_dump(exclude={"fn", "args", "kwargs", "wait_s"}, exclude_unset=True)  # the others: @plesio.task
     try:
         args, kwargs = from_json(call.args), from_json(call.kwargs)
     except UserError as error:

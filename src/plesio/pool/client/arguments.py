@@ -10,10 +10,10 @@ from typing import Any
 
 from plesio.errors import UserError
 from plesio.pool.client.future import Future
-from plesio.pool.core.options import id_of
+from plesio.pool.core.options import RECIPE_OPTIONS, id_of
 from plesio.values import Ref
 
-RECIPE_OPTIONS = ("queue", "priority", "timeout_s", "retries", "retry_for", "backoff_s", "requires", "yields_s")
+CELERY_OPTIONS = {"countdown": "delay_s", "eta": "delay_s", "max_retries": "retries", "time_limit": "timeout_s"}
 
 
 def ids_of(names: Sequence[str]) -> list[int]:
@@ -21,6 +21,14 @@ def ids_of(names: Sequence[str]) -> list[int]:
     if isinstance(names, str):
         raise UserError(f"this method needs a list of task names, but got one text; write [{names!r}]")
     return [id_of(name) for name in names]
+
+
+def seconds_of(delay_s: Any) -> float:
+    """Return the option `delay_s` as a float. Raises UserError if it is not a number."""
+    try:
+        return float(delay_s)
+    except (TypeError, ValueError):
+        raise UserError(f"delay_s is {delay_s!r}; give a number of seconds, such as a timedelta's total_seconds()") from None
 
 
 def with_references(value: Any, refer: Callable[[Future], Ref]) -> Any:
@@ -47,7 +55,8 @@ def check_keywords(fn: Callable[..., Any], count: int, keywords: Collection[str]
             )
     for name in keywords:
         if name not in names and not takes_any:
-            similar = difflib.get_close_matches(name, (*names, *RECIPE_OPTIONS, "key", "delay_s"), 1)
+            known = (*names, *RECIPE_OPTIONS, "key", "delay_s")
+            similar = difflib.get_close_matches(CELERY_OPTIONS.get(name, name), known, 1)
             advice = (
                 f"did you mean {similar[0]!r}?" if similar else "check its spelling, and that it is given only once"
             )

@@ -1,19 +1,40 @@
-"""Lets a coroutine use a client in an `async with` block."""
+"""The state of a client, and its `async with` block for coroutines."""
 
 from __future__ import annotations
 
 import abc
 import asyncio
 import concurrent.futures
-from typing import Self
+from typing import Any, Self
 
+from plesio.pool.client import forks
 from plesio.pool.client.connection import PoolConnection
+from plesio.pool.client.map_results import MappedTasks
+from plesio.pool.client.periodic import PeriodicTask
+from plesio.pool.client.submitter import TaskSubmitter
+from plesio.pool.core.options import Recipe
 
 
 class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
     """The base class of Client. `async with` does what `with` does, but the event loop goes on while the client closes."""
 
-    _connection: PoolConnection
+    def __init__(self, connection: PoolConnection) -> None:
+        self._connection = connection
+        self._recipes: dict[Any, Recipe] = {}  # by function: its name and its default options
+        self._unread: dict[MappedTasks, None] = {}  # maps with unsubmitted items, whose results were never read
+        self._schedules: list[PeriodicTask] = []
+        self._closing = False  # whether `shutdown(wait=False)` has left a thread to close this client
+        self._held: set[int] = set()  # the request numbers of the locks that this client holds
+        self._unsettled: set[int] = set()  # ids of the messages that this client must still ack or nack
+        forks.reset_in_child(self, AsyncExecutor._leave_to_parent)
+
+    def _leave_to_parent(self) -> None:
+        for work in (self._unread, self._schedules, self._held, self._unsettled):
+            work.clear()
+
+    @property
+    def _submitter(self) -> TaskSubmitter:
+        return self._connection.submitter  # a forked process has a new one
 
     @abc.abstractmethod
     def close(self) -> None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from plesio.errors import CannotSend, PlesioError, UserError, WireError
 from plesio.pool import traces
-from plesio.pool.client.arguments import RECIPE_OPTIONS, check_keywords, ids_of, with_references
+from plesio.pool.client.arguments import check_keywords, ids_of, seconds_of, with_references
 from plesio.pool.client.async_executor import AsyncExecutor
 from plesio.pool.client.averaging import average
 from plesio.pool.client.connection import CLOSED, PoolConnection
@@ -28,7 +28,7 @@ from plesio.pool.client.periodic import PeriodicTask, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import LOCK, SEMAPHORE
-from plesio.pool.core.options import Recipe
+from plesio.pool.core.options import RECIPE_OPTIONS, Recipe
 from plesio.pool.worker import context
 from plesio.values import Ref, Shares, encode_call
 
@@ -40,19 +40,11 @@ NO_OPTIONS = (None,) * len(RECIPE_OPTIONS)
 class Client(AsyncExecutor):
     """A client of a pool, and a `concurrent.futures.Executor`. Create it with `plesio.connect`. Threads may share it.
 
+    A forked process may use it, too, and then gets its own connection. Unfinished futures stay with the parent.
+
     The end of a `with` block closes it. If the pool is embedded and the block has raised no exception, the client first
     waits for its tasks, because they would stop with the pool. In a coroutine, use `async with`.
     """
-
-    def __init__(self, connection: PoolConnection) -> None:
-        self._connection = connection
-        self._submitter = connection.submitter
-        self._recipes: dict[Any, Recipe] = {}  # by function: its name and its default options
-        self._unread: dict[MappedTasks, None] = {}  # maps with unsubmitted items, whose results were never read
-        self._schedules: list[PeriodicTask] = []
-        self._closing = False  # whether `shutdown(wait=False)` has left a thread to close this client
-        self._held: set[int] = set()  # the request numbers of the locks that this client holds
-        self._unsettled: set[int] = set()  # ids of the messages that this client must still ack or nack
 
     def __enter__(self) -> Client:
         return self
@@ -157,7 +149,7 @@ class Client(AsyncExecutor):
         In a coroutine, the call does not wait: await the Future. It raises QueueFull once 50,000 tasks wait for room.
         `on_durable`: a function to call once the pool has stored or refused the task. It should return quickly.
 
-        If an option is None, the function's default applies, which `plesio.task` sets.
+        If an option is None, the function's default applies, which `plesio.task` sets. This also holds for a name.
         Raises UserError if workers cannot import the function, and CannotSend if an argument cannot be sent.
         """
         if kwargs:
@@ -179,9 +171,10 @@ class Client(AsyncExecutor):
         recipe = self._recipe(fn, options, plain and type(fn).__hash__ is not None)
         if traces.LIBRARY in sys.modules:
             traces.record_submission(recipe, keywords)
+        delay_s = seconds_of(delay_s) if delay_s else 0.0
         inputs: list[Future] = []
         data, needs = self._encode(args, keywords, inputs)
-        future = self._submitter.submit(recipe, data, needs, key, float(delay_s), block, on_durable, inputs)
+        future = self._connection.submitter.submit(recipe, data, needs, key, delay_s, block, on_durable, inputs)
         future.submitted_by = self
         return future
 
@@ -193,7 +186,7 @@ class Client(AsyncExecutor):
             refer = functools.partial(self._refer, inputs)
             args = tuple(refer(arg) if type(arg) is Future else arg for arg in args)
         try:
-            return encode_call(args, kwargs, self._submitter.shares)
+            return encode_call(args, kwargs, self._connection.large.shares)
         except CannotSend:  # search the arguments only now, because most have no futures inside
             with contextlib.suppress(RecursionError):  # `encode_call` explains this
                 args, kwargs = with_references((args, kwargs), functools.partial(self._refer, inputs))

@@ -20,6 +20,7 @@ import msgspec
 
 from plesio.errors import PlesioError, TaskFailed, UserError, WireError
 from plesio.pool import protocol as m
+from plesio.pool.client import forks
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.lock_calls import LockRequests
@@ -57,18 +58,24 @@ class PoolConnection:
 
     def __init__(self, address: Address, shares: Shares | None = None, resubmit: bool = True) -> None:
         self.address = address
-        self._session = secrets.token_hex(16)
-        self._resubmit = resubmit
-        self.large = ClientValues(address, address.tls, shares, self._on_fetched)
-        self.submitter = TaskSubmitter(self, self._session, self.large, resubmit)
-        self.consumer = MessageConsumer(self, self._session)
-        self.locks = LockRequests(self, self._session)
+        self._shares, self._resubmit = shares, resubmit
+        self.locks = LockRequests(self)
         self.requirements = RequirementWatch()
+        self._closed = False
+        self.is_inherited = self._must_open = False  # see `_leave_to_parent`
+        self._begin_session()
+
+    def _begin_session(self) -> None:
+        self._session = secrets.token_hex(16)
+        self.large = ClientValues(self.address, self.address.tls, self._shares, self._on_fetched)
+        self.submitter = TaskSubmitter(self, self._session, self.large, self._resubmit)
+        self.consumer = MessageConsumer(self, self._session)
+        self.locks.begin_session(self._session)
         self._channel: BlockingChannel | None = None
         self._queries: dict[int, m.Query | m.QueryReply] = {}  # by query number: the query, and later its reply
         self._query_numbers = itertools.count(1)
         self._error: PlesioError | None = None  # why this client cannot be used any more
-        self._closed = False
+        self._opening = threading.Lock()
         self.block_has_failed = False  # whether an exception has ended the client's `async with` block
         self._sending = threading.Lock()  # held by the thread that sends submissions, so that they stay in order
         self._reading = threading.Lock()  # held by the thread that reads the socket
@@ -86,7 +93,26 @@ class PoolConnection:
         self._connect(None)
         self._heard_s = time.monotonic()
         self._thread.start()
-        atexit.register(self.close)  # sends the tasks that a script submitted just before its end
+        self.submitter.confirms_each = forks.ends_by_signal()
+        forks.call_at_exit(self.close)  # sends the tasks that a script submitted just before its end
+        forks.reset_in_child(self, PoolConnection._leave_to_parent)
+
+    def _leave_to_parent(self) -> None:
+        """In a forked process, begin a new session, which `ensure_open` connects."""
+        if self._channel is not None:
+            self._channel.sock.close()  # the channel's own `close` would also disconnect the parent
+        self.submitter.leave_to_parent()
+        self.consumer.is_inherited = self.is_inherited = self._must_open = True
+        self._begin_session()
+
+    def ensure_open(self) -> None:
+        """Connect if this is the first use in a forked process. Errors: see `open`; the next use then tries again."""
+        if self._must_open:
+            with self._opening:
+                if self._must_open and not self._closed:
+                    self._error = None
+                    self.open()
+                self._must_open = False
 
     @property
     def is_usable(self) -> bool:
@@ -123,6 +149,7 @@ class PoolConnection:
 
     def send(self, message: msgspec.Struct) -> None:
         """Flush, then send a message. If the connection breaks, this method does not send the message again."""
+        self.ensure_open()
         self.flush()
         self._send((message,))
 
@@ -135,6 +162,7 @@ class PoolConnection:
 
     def ask(self, what: str, argument: str = "", timeout: float = ANSWER_S) -> Any:
         """Return the pool's answer to a query. See Client.ask."""
+        self.ensure_open()
         number = next(self._query_numbers)
         query = self._queries[number] = m.Query(number, what, argument)
         try:
@@ -322,7 +350,7 @@ class PoolConnection:
         try:
             with contextlib.suppress(PlesioError):
                 seen = submissions.postponements
-                while not self.wait_until(confirmed, CLOSE_S) and not (self.block_has_failed or _program_has_failed()):
+                while not self.wait_until(confirmed, CLOSE_S) and not (self.block_has_failed or forks.program_has_failed()):
                     if seen == (seen := submissions.postponements) and not submissions.has_postponed:
                         break
                     if not said:
@@ -360,14 +388,6 @@ class PoolConnection:
         self.submitter.end_all(error)
         self.consumer.end_all()
         self.locks.end_all(str(error))
-
-
-def _program_has_failed() -> bool:
-    """Return whether an exception is being raised or handled, or has ended the program."""
-    error = sys.exception()
-    if error is not None:
-        return not isinstance(error, SystemExit) or bool(error.code)
-    return hasattr(sys, "last_value") and not threading.main_thread().is_alive()
 
 
 def _say(text: str) -> None:

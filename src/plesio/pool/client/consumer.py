@@ -21,6 +21,7 @@ class MessageConsumer:
 
     def __init__(self, link: Link, session: str) -> None:
         self.messages = ClientMessages(session)
+        self.is_inherited = False  # whether this object belongs to the parent of this forked process
         self._link = link
         self._lock = threading.RLock()  # guards `messages` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
@@ -32,6 +33,7 @@ class MessageConsumer:
 
     def take(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         """Take up to `count` messages as soon as the queue has one. See MessageQueue.get for the timeout."""
+        self._link.ensure_open()
         with self._lock:
             request = self.messages.request(queue, count, hold_s)
         try:
@@ -48,6 +50,7 @@ class MessageConsumer:
 
     async def take_async(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         loop, arrived = asyncio.get_running_loop(), asyncio.Event()
+        self._link.ensure_open()
         with self._lock:
             self._link.check()
             request = self.messages.request(queue, count, hold_s)

@@ -50,7 +50,7 @@ class Counter:
     def _change(
         self, how: str, amount: int = 0, expected: int | None = None, fence: HeldLock | None = None
     ) -> Callable[[ClientLocks], AccessValue]:
-        token = fence.token if fence is not None else 0
+        token = fence.own_token() if fence is not None else 0
         return lambda requests: requests.access(COUNTER, self._name, how, amount, expected, token)
 
 

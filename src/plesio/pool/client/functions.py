@@ -51,8 +51,8 @@ def task(
     """
     if function is not None and not callable(function):
         raise UserError(f"plesio.task takes its options by name, but got {function!r}; write @plesio.task(queue=...)")
-    options = Recipe("", queue, priority, timeout_s, retries, tuple(sorted((requires or {}).items())), yields_s)
-    options = replace(options, retry_for=_class_names(retry_for), backoff_s=backoff_s)
+    options = Recipe("", queue, priority, timeout_s, retries, _amounts(requires or {}), yields_s)
+    options = _checked(replace(options, retry_for=_class_names(retry_for), backoff_s=backoff_s))  # a slot may send them
 
     def mark(function: F) -> F:
         function.__plesio_options__ = options  # type: ignore[attr-defined]
@@ -60,6 +60,12 @@ def task(
         return function
 
     return mark if function is None else mark(function)
+
+
+def _amounts(requires: Any) -> tuple[tuple[str, float], ...]:
+    if not isinstance(requires, Mapping) or not all(isinstance(amount, Real) for amount in requires.values()):
+        raise UserError(f"requires is {requires!r}; it must give a number for each tag, for example {{'gpu': 1}}")
+    return tuple(sorted((str(tag), float(amount)) for tag, amount in requires.items()))
 
 
 def _class_names(retry_for: ExceptionClasses) -> tuple[str, ...]:
@@ -135,15 +141,21 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
     options = getattr(function, "__plesio_options__", None) or Recipe("")
     changes = {key: value for key, value in changes.items() if value is not None}
     if "requires" in changes:
-        amounts = changes["requires"]
-        if not isinstance(amounts, Mapping) or not all(isinstance(amount, Real) for amount in amounts.values()):
-            raise UserError(f"requires is {amounts!r}; it must give a number for each tag, for example {{'gpu': 1}}")
-        changes["requires"] = tuple(sorted((str(tag), float(amount)) for tag, amount in changes["requires"].items()))
+        changes["requires"] = _amounts(changes["requires"])
     if "retry_for" in changes:
         changes["retry_for"] = _class_names(changes["retry_for"])
     recipe = replace(options, fn=name_of(function), **changes)
     if recipe.retry_for and not recipe.retries and "retries" not in changes:
         raise UserError("retry_for has no effect without retries; add for example retries=3")
+    if not any(tag.startswith(RESERVED) for tag, _ in recipe.requires):  # a reserved slot runs only plesio's code
+        digest = "" if isinstance(function, str) else _identify(function)[1]
+        given = tuple(changes) if isinstance(function, str) and not function.startswith("plesio.") else None
+        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest, given))
+    return _checked(recipe)
+
+
+def _checked(recipe: Recipe) -> Recipe:
+    """Return the recipe with the types that the pool expects. Raises UserError if an option is wrong."""
     check_type(str, queue=recipe.queue)
     check_type(int, priority=recipe.priority, retries=recipe.retries)
     for option in ("timeout_s", "retries", "backoff_s", "yields_s"):
@@ -151,9 +163,6 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
             raise UserError(f"{option} is {getattr(recipe, option)!r}; it must be a number")
         if getattr(recipe, option) < 0:
             raise UserError(f"{option} is {getattr(recipe, option)}; it must not be negative")
-    if not any(tag.startswith(RESERVED) for tag, _ in recipe.requires):  # a reserved slot runs only plesio's code
-        digest = "" if isinstance(function, str) else _identify(function)[1]
-        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest))
     return replace(
         recipe, timeout_s=float(recipe.timeout_s), yields_s=float(recipe.yields_s), backoff_s=float(recipe.backoff_s)
     )

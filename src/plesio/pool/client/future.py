@@ -7,6 +7,7 @@ import concurrent.futures
 import contextlib
 import functools
 import sys
+import threading
 from _thread import RLock  # `threading.RLock` is a slower wrapper
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Protocol
@@ -19,6 +20,7 @@ from plesio.pool.core.options import LARGE_VALUE, name_of
 from plesio.values import Ref, SegmentStore, decode
 
 _MISSING = object()
+_this_thread = threading.local()  # `in_callback`: see the function of this name
 
 
 class FutureOwner(Protocol):
@@ -26,6 +28,7 @@ class FutureOwner(Protocol):
 
     shares: SegmentStore
     named: set[int]
+    inherited: UserError | None
 
     @property
     def token(self) -> str: ...
@@ -174,6 +177,11 @@ class Future(concurrent.futures.Future[Any]):
         self._error = error
         self._finish()
 
+    def leave_to_parent(self, error: UserError) -> None:
+        # Ends the future in a forked process. The parent's threads and callbacks must not learn of this.
+        self._condition, self._waiters, self.callbacks = RLock(), [], ()  # type: ignore[assignment]
+        self.end(error)
+
     def _finish(self) -> None:
         self.inputs = ()
         with self._condition:
@@ -191,6 +199,8 @@ class Future(concurrent.futures.Future[Any]):
     def reference(self, token: str) -> Ref:
         if self._owner.token != token:  # each pool has a task with this name
             raise UserError(f"task {self.name} belongs to another pool; pass future.result() instead of the future")
+        if (error := self._owner.inherited) is not None and self._error is error:  # the pool may not have the task yet
+            raise error
         return Ref(self.id)
 
     def run_callbacks(self) -> None:
@@ -202,10 +212,18 @@ class Future(concurrent.futures.Future[Any]):
 
 def run_callback(callback: Callable[..., object], *args: object) -> None:
     """Call a user's function. If it raises an exception, print the exception and continue."""
+    outer, _this_thread.in_callback = in_callback(), True
     try:
         callback(*args)
     except Exception:
         sys.excepthook(*sys.exc_info())
+    finally:
+        _this_thread.in_callback = outer
+
+
+def in_callback() -> bool:
+    """Return whether this thread runs a callback. It must then not wait for the pool, because it blocks the socket."""
+    return getattr(_this_thread, "in_callback", False)
 
 
 def in_loop(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: object) -> None:

@@ -29,8 +29,8 @@ class TaskClient(Client):
             if not self._open:
                 return
             self._open = False
-            _clients -= 1
-            last = _clients == 0
+            _clients -= not self._connection.is_inherited
+            last = _clients == 0 or self._connection.is_inherited
         self._connection.flush()
         self._connection.locks.release_all(self._held)
         if self._unsettled:

@@ -59,8 +59,11 @@ def _owner(name: str, number: int) -> str:
 class LockRequests:
     """The open requests of one client's threads, for locks, counters, barriers and events."""
 
-    def __init__(self, link: Link, session: str) -> None:
+    def __init__(self, link: Link) -> None:
         self._link = link
+
+    def begin_session(self, session: str) -> None:
+        """Begin without requests. A forked process calls this again, so that its inherited locks and counters work."""
         self._requests = ClientLocks(session)
         self._lock = threading.Lock()  # guards `_requests` and `_wake`; its holder must not acquire another lock
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
@@ -75,6 +78,7 @@ class LockRequests:
 
     def call(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""
+        self._link.ensure_open()
         with self._lock:
             self._link.check()
             request = self._begin(make)
@@ -90,6 +94,7 @@ class LockRequests:
 
     async def call_async(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         loop, arrived = asyncio.get_running_loop(), asyncio.Event()
+        self._link.ensure_open()
         with self._lock:
             self._link.check()
             request = self._begin(make)

@@ -10,9 +10,11 @@ event loop.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 
 from plesio.errors import LeaseLost, UserError
+from plesio.pool.client import forks
 from plesio.pool.client.lock_calls import LockRequests, this_task, this_thread
 from plesio.pool.core.client_locks import ClientLocks, Outcome
 from plesio.pool.core.effects import GrantLock, SendReply
@@ -31,16 +33,23 @@ class HeldLock:
         self.owner = owner
         self.number = number  # the number of the request that acquired the lock
         self._lock = lock
+        self._pid = os.getpid()
 
     def __repr__(self) -> str:
         return f"<HeldLock {self._lock.kind} {self._lock.name!r} token {self.token}>"
 
+    def own_token(self) -> int:
+        # Returns the token. Raises UserError in a fork of the process that acquired the lock.
+        if self._pid != os.getpid():
+            raise forks.inherited(repr(self), "use and release a lock in the process that acquired it")
+        return self.token
+
     def check(self) -> None:
         """Ask the pool whether this program still holds the lock. Raises LeaseLost if it does not."""
-        self._lock.requests.call(lambda requests: requests.access("", "", CHECK, fence=self.token))
+        self._lock.requests.call(lambda requests: requests.access("", "", CHECK, fence=self.own_token()))
 
     async def check_async(self) -> None:
-        await self._lock.requests.call_async(lambda requests: requests.access("", "", CHECK, fence=self.token))
+        await self._lock.requests.call_async(lambda requests: requests.access("", "", CHECK, fence=self.own_token()))
 
     def release(self) -> None:
         """Release the lock and wait for the pool's confirmation. Raises LeaseLost if the program has lost the lock."""
@@ -107,12 +116,16 @@ class Lock:
     def _newest(self, owner: str) -> HeldLock:
         held = self._held.get(owner)
         if not held:
+            for others in tuple(self._held.values()):
+                for other in others:
+                    other.own_token()
             advice = "release a lock in the same thread and with the same Lock object that acquired it"
             raise UserError(f"{owner} does not hold {self.kind} {self.name!r}; {advice}")
         return held[-1]
 
     def forget(self, held: HeldLock) -> None:
         """Remove `held` from `_held`, because its release begins. Raises UserError if `held` is already released."""
+        held.own_token()
         mine = self._held.get(held.owner, [])
         if held not in mine:
             raise UserError(f"{held!r} is already released")
@@ -127,7 +140,7 @@ class Lock:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             self.release()
-        except LeaseLost:
+        except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
 
@@ -137,7 +150,7 @@ class Lock:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             await self.release_async()
-        except LeaseLost:
+        except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
 

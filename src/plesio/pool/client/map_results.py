@@ -23,6 +23,8 @@ class MappedTasks:
 
     def fill(self) -> bool:
         """Submit tasks until the window is full. Return whether more items may follow."""
+        if self._submitter.inherited is not None:
+            raise self._submitter.inherited
         self._pending.extend(itertools.islice(self._futures, max(0, self._window - len(self._pending))))
         return len(self._pending) >= self._window
 

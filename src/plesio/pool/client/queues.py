@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from plesio.errors import PlesioError, SegmentGone, UserError
+from plesio.pool.client import forks
+from plesio.pool.client.arguments import seconds_of
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.future import Future
@@ -47,7 +49,7 @@ class ReceivedMessage:
 
     @property
     def attempts(self) -> int:
-        """How many times the message was nacked before this delivery. Use it to set a bad message aside."""
+        """How many earlier deliveries ended with a nack, or with the receiver's end. Use it to set a bad message aside."""
         return self._attempts
 
     def _load(self, shares: SegmentStore) -> None:
@@ -65,7 +67,12 @@ class ReceivedMessage:
         """Requeue the message in its old position. The pool delivers it again after at least `delay_s` seconds."""
         self._settle(False, delay_s, False)
 
+    def _refuse_if_inherited(self) -> None:
+        if self._consumer.is_inherited:
+            raise forks.inherited(f"message {name_of(self.id)}", "ack or nack it in the process that took it")
+
     def _settle(self, ok: bool, delay_s: float, wait: bool) -> None:
+        self._refuse_if_inherited()
         if self.settled:
             raise UserError(f"message {name_of(self.id)} is already acked or nacked")
         self.settled = True
@@ -76,13 +83,14 @@ class ReceivedMessage:
 
     def wait_settled(self, timeout: float | None = None) -> None:
         """Wait until the pool has stored the ack or nack. Raises TimeoutError after `timeout` seconds."""
+        self._refuse_if_inherited()
         self._consumer.wait_settled(self._number, timeout)
 
     def __enter__(self) -> Any:
         return self.value
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if not self.settled:
+        if not self.settled and not (error is not None and self._consumer.is_inherited):
             pauses = error is not None and self.attempts > 0
             self._settle(error is None, min(30.0, 0.05 * 2 ** min(self.attempts, 10)) if pauses else 0.0, False)
 
@@ -118,7 +126,7 @@ class MessageQueue:
         cancelled, the message is still sent. Raises CannotSend if the value cannot be sent.
         """
         check_type(int, priority=priority)
-        submitter = self._connection.submitter
+        submitter, delay_s = self._connection.submitter, seconds_of(delay_s) if delay_s else 0.0
         recipe = submitter.intern(Recipe(MESSAGE, self.name, priority))
         return submitter.submit(recipe, encode(value, submitter.shares), (), "", delay_s, block, on_durable)
 
@@ -172,6 +180,8 @@ class MessageQueue:
     def ack_many(self, messages: Iterable[ReceivedMessage], wait: bool = False) -> None:
         """Acknowledge several messages at once. `wait`: wait until the pool has stored the acks."""
         messages = list(messages)
+        for message in messages:
+            message._refuse_if_inherited()
         for message in messages:
             message.settled = True
             message._unsettled.discard(message.id)

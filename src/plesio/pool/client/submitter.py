@@ -11,7 +11,8 @@ from typing import Any, NoReturn
 import msgspec
 
 from plesio.errors import PlesioError, QueueFull, UserError
-from plesio.pool.client.future import Future, run_callback
+from plesio.pool.client import forks
+from plesio.pool.client.future import Future, in_callback, run_callback
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
@@ -56,6 +57,16 @@ class TaskSubmitter:
         self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
         self._large_released = False
         self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
+        self.inherited: UserError | None = None  # set if this object belongs to the parent of this forked process
+        self.confirms_each = False  # whether `submit` waits for the pool's answer, because the process may be killed
+
+    def leave_to_parent(self) -> None:
+        """In a forked process, end the unfinished futures with an error. The tasks and the parent's futures go on."""
+        mend = "wait for its results before the fork, or submit it in this process"
+        self.inherited, self._lock = forks.inherited("this unfinished task or map", mend), threading.RLock()
+        futures, self._futures = self._futures, {}
+        for future in futures.values():
+            future.leave_to_parent(self.inherited)
 
     def intern(self, recipe: Recipe) -> Recipe:
         """Return the same object for equal recipes. Consecutive tasks with the same recipe object are sent together."""
@@ -75,6 +86,8 @@ class TaskSubmitter:
         inputs: Sequence[Future] = (),
     ) -> Future:
         """Give a task an id and send it soon. `needs`: ids of tasks whose results are its arguments. See Client.submit."""
+        if not self.submissions.number:
+            self._link.ensure_open()
         if self.submissions.unconfirmed > MAX_UNCONFIRMED or self.submissions.has_postponed:
             self._wait_for_room(block, args)
         with self._lock:
@@ -89,8 +102,10 @@ class TaskSubmitter:
                     task.unstored[self._link] = task.unstored.get(self._link, 0) + 1
             if on_durable is not None:
                 self._on_durable[id] = on_durable
-        if on_durable is not None:
+        if on_durable is not None or self.confirms_each:
             self._link.flush()
+            if self.confirms_each and block and not (context.in_coroutine() or in_callback()):
+                self._wait_unless_full(lambda: not self.submissions.unconfirmed)
         else:
             self._link.flush_soon()
         return future
@@ -142,6 +157,7 @@ class TaskSubmitter:
 
     def follow(self, ids: Sequence[int]) -> list[Future]:
         """Return the futures of the tasks with these ids. Any client may have submitted them."""
+        self._link.ensure_open()
         with self._lock:
             futures = [self._futures.setdefault(id, Future(self, id)) for id in ids]
         self.named.update(ids)
@@ -150,10 +166,13 @@ class TaskSubmitter:
 
     def cancel(self, ids: Sequence[int]) -> None:
         """Cancel these tasks, except those that have ended."""
-        self._link.send(s.Cancel(tuple(ids)))
+        if self.inherited is None:  # a forked process must not cancel its parent's map when it drops the iterator
+            self._link.send(s.Cancel(tuple(ids)))
 
     def wait(self, future: Future, timeout: float | None) -> None:
         """Wait until the task of a future has ended. Raises TimeoutError after `timeout` seconds."""
+        if self.inherited is not None:
+            raise self.inherited
         if self._link.address.in_task and timeout != 0 and future.submitted_by is not None:
             context.refuse_blocking()
         self._link.flush()

@@ -95,7 +95,7 @@ class RunTasks(Effect, frozen=True):
 
 
 class DeliverMessages(Effect, frozen=True):
-    """Send a client the messages for its request `number`. `attempts`: for each message, how often it was rejected."""
+    """Send a client the messages for its request `number`. `attempts`: for each message, how often it was nacked or lost."""
 
     session: str
     number: int

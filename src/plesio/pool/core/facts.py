@@ -95,6 +95,7 @@ class TasksReturned(Fact, frozen=True):
     ids: tuple[int, ...]
     reason: str
     suspect: int = 0
+    recipe: Recipe | None = None  # if set, it replaces the tasks' recipe; see `CodeOrigin.given`
 
 
 class TaskYielded(Fact, frozen=True):

@@ -89,7 +89,7 @@ def deliver(tx: PoolTransaction) -> None:
             ids = tuple([message.id for message in messages])
             values = tuple([message.args for message in messages])
             tx.emit(f.TasksLeased(owner_of(tx.durable.clients[session].number), ids))
-            attempts = tuple([message.attempt for message in messages])
+            attempts = tuple([message.attempt + message.losses for message in messages])
             tx.order(e.DeliverMessages(session, number, ids, values, attempts))
         if not requests:
             del tx.volatile.message_requests[queue]

@@ -27,10 +27,13 @@ class CodeOrigin(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
 
     `folders`: where the client finds modules that are not installed. Workers search these folders first.
     `digest`: the digest of the function's file; '': the worker uses the file that it has.
+    `given`: for a function that was submitted by name, the options that the submitter has set. The first slot that gets
+    the task reads the other options from the function; see `with_defaults`. None: the recipe's options are complete.
     """
 
     folders: tuple[str, ...] = ()
     digest: str = ""
+    given: tuple[str, ...] | None = None
 
 
 class Recipe(msgspec.Struct, frozen=True, array_like=True):
@@ -57,6 +60,16 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     depth: int = 0
     retry_for: tuple[str, ...] = ()
     backoff_s: float = BACKOFF_S
+
+
+RECIPE_OPTIONS = ("queue", "priority", "timeout_s", "retries", "retry_for", "backoff_s", "requires", "yields_s")
+NO_DEFAULTS = Recipe("")
+
+
+def with_defaults(recipe: Recipe, defaults: Recipe) -> Recipe:
+    """Return the complete recipe of a task that was submitted by name. `defaults`: the options of `@plesio.task`."""
+    missing = {name: getattr(defaults, name) for name in RECIPE_OPTIONS if name not in (recipe.origin.given or ())}
+    return msgspec.structs.replace(recipe, origin=CodeOrigin(recipe.origin.folders), **missing)
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True):

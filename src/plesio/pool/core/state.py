@@ -222,7 +222,12 @@ def _tasks_done(state: DurablePool, fact: f.TasksDone) -> None:
 
 def _tasks_returned(state: DurablePool, fact: f.TasksReturned) -> None:
     for id in fact.ids:
-        state.tasks.requeue(state.tasks.records[id])
+        task = state.tasks.records[id]
+        if fact.recipe is not None:
+            task.recipe = state.tasks.intern(fact.recipe)
+        if task.recipe.fn == MESSAGE and fact.reason == "lost":  # the message may have killed its receiver
+            task.losses += 1
+        state.tasks.requeue(task)
     if fact.suspect:
         state.tasks.records[fact.suspect].losses += 1
 

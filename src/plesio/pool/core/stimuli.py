@@ -172,6 +172,7 @@ class Failed(Stimulus, frozen=True):
     attempt: int = 0
     classes: tuple[str, ...] = ()  # names of the raised exception's class and its bases
     exception: bytes = b""  # see pool/exceptions.py
+    defaults: Recipe | None = None  # if set, the task has not started, because it lacks these options of its function
 
 
 class ReportProgress(Stimulus, frozen=True):

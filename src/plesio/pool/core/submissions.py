@@ -144,10 +144,32 @@ def invite_retries(tx: PoolTransaction) -> None:
                     tx.order(e.InviteRetry(session, first))
 
 
-def _find_number_problem(client: ClientRecord, first: int, count: int, priority: int) -> str:
-    """Return why these task numbers or this priority are not valid, or '' if they are valid."""
+def _find_priority_problem(priority: int) -> str:
     if abs(priority) > MAX_PRIORITY:
         return f"priority {priority} is not allowed; use a number from -{MAX_PRIORITY} to {MAX_PRIORITY}"
+    return ""
+
+
+def find_recipe_problem(recipe: Recipe, delay_s: float = 0.0) -> str:
+    """Return why a task's function or options are not valid, or '' if they are valid."""
+    if not 0 < len(recipe.fn) <= MAX_NAME:
+        return f"a function's name must have 1 to {MAX_NAME} characters, for example package.module:function"
+    if not 0 < len(recipe.queue) <= MAX_NAME:
+        return f"the name of the task's queue has {len(recipe.queue)} characters; use 1 to {MAX_NAME}"
+    if not (recipe.timeout_s >= 0 and recipe.retries >= 0 and 0 <= delay_s < 1e9):
+        given = f"timeout_s={recipe.timeout_s:g}, retries={recipe.retries} and delay_s={delay_s:g}"
+        return f"the task has {given}; none of them may be negative, and delay_s must be less than 1e9"
+    if not 0 <= recipe.backoff_s < 1e9:
+        return f"the task has backoff_s={recipe.backoff_s:g}; use a number from 0 to 1e9"
+    if any(math.isnan(amount) for _, amount in recipe.requires):
+        return "an amount in the task's `requires` is NaN; use a number"
+    return _find_priority_problem(recipe.priority)
+
+
+def _find_number_problem(client: ClientRecord, first: int, count: int, priority: int) -> str:
+    """Return why these task numbers or this priority are not valid, or '' if they are valid."""
+    if problem := _find_priority_problem(priority):
+        return problem
     if not (first >= 1 and first + count < 1 << CLIENT_SHIFT):
         return "the client has used all its task numbers; create a new client"
     if client.has(first, first + count) is not False:
@@ -158,23 +180,14 @@ def _find_number_problem(client: ClientRecord, first: int, count: int, priority:
 def _find_problem(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit) -> str:
     """Return why these tasks are not valid, or '' if they are valid."""
     recipe = stimulus.recipe
-    if not 0 < len(recipe.fn) <= MAX_NAME:
-        return f"a function's name must have 1 to {MAX_NAME} characters, for example package.module:function"
-    if not 0 < len(recipe.queue) <= MAX_NAME:
-        return f"the name of the task's queue has {len(recipe.queue)} characters; use 1 to {MAX_NAME}"
+    if problem := find_recipe_problem(recipe, stimulus.delay_s):
+        return problem
     if len(stimulus.key) > MAX_NAME:
         return f"the task's key has {len(stimulus.key)} characters; the limit is {MAX_NAME}"
-    if not (recipe.timeout_s >= 0 and recipe.retries >= 0 and 0 <= stimulus.delay_s < 1e9):
-        given = f"timeout_s={recipe.timeout_s:g}, retries={recipe.retries} and delay_s={stimulus.delay_s:g}"
-        return f"the task has {given}; none of them may be negative, and delay_s must be less than 1e9"
-    if not 0 <= recipe.backoff_s < 1e9:
-        return f"the task has backoff_s={recipe.backoff_s:g}; use a number from 0 to 1e9"
     if len(stimulus.needs) > MAX_NEEDS:
         return f"the task needs the results of {len(stimulus.needs)} other tasks; the limit is {MAX_NEEDS}"
     if stimulus.key and len(stimulus.args) != 1:
         return f"{len(stimulus.args)} tasks have the same key {stimulus.key!r}; give each task its own key"
-    if any(math.isnan(amount) for _, amount in recipe.requires):
-        return "an amount in the task's `requires` is NaN; use a number"
     problem = _find_number_problem(client, stimulus.first, len(stimulus.args), recipe.priority)
     missing = [id for id in stimulus.needs if id not in tx.tasks.records and not _is_postponed(tx, client, id)]
     if missing and not problem:

@@ -193,7 +193,8 @@ class TaskTable:
 
     def revive(self, task: TaskRecord) -> None:
         """Requeue a task that failed for good, as if it were new. It runs the newest code, which may fix the failure."""
-        task.recipe = self.intern(msgspec.structs.replace(task.recipe, origin=CodeOrigin(task.recipe.origin.folders)))
+        origin = CodeOrigin(task.recipe.origin.folders, given=task.recipe.origin.given)
+        task.recipe = self.intern(msgspec.structs.replace(task.recipe, origin=origin))
         task.failures = task.crashes = task.losses = task.unmet = 0
         task.attempt += 1
         task.kind, task.message, task.exception = "", "", b""

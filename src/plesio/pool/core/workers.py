@@ -10,9 +10,10 @@ from plesio.pool.core import failures, spares
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
-from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES
+from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES, RESERVED, Recipe, with_defaults
 from plesio.pool.core.schedule import LONG_S
 from plesio.pool.core.state import SlotRecord
+from plesio.pool.core.submissions import find_recipe_problem
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule
 from plesio.pool.policies.power_of_two import draw
@@ -201,15 +202,33 @@ def failed(tx: PoolTransaction, stimulus: s.Failed) -> None:
     if _find_slot(tx, stimulus.slot, stimulus.incarnation) is None:
         return
     task, slot = tx.tasks.leases.get(stimulus.slot, {}).get(stimulus.id), tx.volatile.slots.get(stimulus.slot)
-    if task is not None and stimulus.attempt != task.attempt:
+    repeated = task is not None and stimulus.defaults is not None and task.recipe.origin.given is None
+    if task is not None and (repeated or stimulus.attempt != task.attempt):
         # The report is about an earlier attempt: send the task again, because the slot may lack the present attempt.
         tx.to_run.setdefault(stimulus.slot, []).append(task)
         return
     if slot is not None:
         slot.drop(stimulus.id)
         slot.progress_s = tx.now_s
-    if task is not None:  # otherwise the task has ended, or another slot has it
+    if task is not None and stimulus.defaults is not None:
+        _apply_defaults(tx, task, stimulus.slot, stimulus.defaults)
+    elif task is not None:  # otherwise the task has ended, or another slot has it
         fail(tx, task, stimulus.slot, stimulus.kind, stimulus.message, stimulus.classes, stimulus.exception)
+
+
+def _apply_defaults(tx: PoolTransaction, task: TaskRecord, slot: str, defaults: Recipe) -> None:
+    """Requeue a task that was submitted by name, with the options of its function. End it if they cannot apply."""
+    recipe = with_defaults(task.recipe, defaults)
+    problem = find_recipe_problem(recipe)
+    if any(tag.startswith(RESERVED) for tag, _ in recipe.requires):
+        problem = f"no required tag may begin with {RESERVED}"
+    if task.key and recipe.queue != task.recipe.queue:
+        problem = f"a task with a key cannot change its queue; submit it with the option queue={recipe.queue!r}"
+    if problem:
+        die(tx, task, slot, failures.NOT_FOUND, f"the options in @plesio.task of {recipe.fn} cannot apply: {problem}")
+    else:
+        stop_running(tx, task, slot)
+        tx.emit(f.TasksReturned(slot, (task.id,), "it now has the options of its function", recipe=recipe))
 
 
 def report_progress(tx: PoolTransaction, stimulus: s.ReportProgress) -> None:

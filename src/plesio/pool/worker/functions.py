@@ -16,7 +16,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from plesio.errors import UserError
-from plesio.pool.core.options import CodeOrigin, client_of
+from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS, CodeOrigin, Recipe, client_of
 from plesio.pool.worker import modules
 from plesio.pool.worker.settings import QueuedTask
 
@@ -83,6 +83,14 @@ class Functions:
         """Return the name under which this process has imported a function's module."""
         return _import(name.rpartition(":")[0]).__name__
 
+    def missing_defaults(self, item: QueuedTask) -> Recipe | None:
+        """Return the options in `@plesio.task` if the task was submitted by name and lacks one of them."""
+        given = item.origin.given
+        if given is None or not isinstance(options := getattr(self.get(item.fn), "__plesio_options__", None), Recipe):
+            return None
+        lacks = any(getattr(options, x) != getattr(NO_DEFAULTS, x) for x in RECIPE_OPTIONS if x not in given)
+        return options if lacks else None
+
     def is_concurrent(self, name: str) -> bool:
         """Can a slot run many calls of this function in parallel? True for coroutines and functions with `run="thread"`."""
         function = self.get(name)
@@ -120,7 +128,8 @@ def _load(name: str, digest: str = "") -> Callable[..., Any]:
         if digest and modules.digest_of(found) != digest:
             raise NotImportable(
                 f"{found.__file__} on this worker differs from the file that submitted the task; if you have edited it, "
-                "start the program again, and run the failed tasks with the new code: `plesio tasks retry --all`; "
+                "start the program again, and run these tasks with the new code: "
+                "`plesio tasks retry --matching 'differs from the file'`; "
                 "otherwise copy the file to the worker's machine, or restart the worker"
             )
         for part in path.split("."):

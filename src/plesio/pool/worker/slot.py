@@ -106,7 +106,7 @@ class WorkerSlot:
         signal.signal(signal.SIGALRM, self._on_alarm)
         threading.Thread(target=self._flush_while_running, name="early-results", daemon=True).start()
         try:
-            connect_and_serve(self.connect, lambda _: self._work(), self._on_lost)
+            connect_and_serve(self.connect, lambda _: self._work(), self._on_lost, is_worker=True)
         finally:
             traces.flush()
 
@@ -211,13 +211,16 @@ class WorkerSlot:
             self._send(s.ReturnTasks(self.settings.slot, self.settings.incarnation, tuple(returned)))
 
     def load(self, item: QueuedTask) -> bool:
-        """Import the task's function. If that is impossible, report that the task has failed, and return False."""
+        """Import the task's function. If the task cannot start, tell the pool why, and return False."""
         try:
             self.functions.select_code(item)
         except NotImportable as error:
             self.fail(item, failures.NOT_FOUND, str(error))
             return False
-        return True
+        if (defaults := self.functions.missing_defaults(item)) is not None:
+            known = self.settings
+            self._send_reliably(s.Failed(known.slot, known.incarnation, item.id, "", "", item.attempt, defaults=defaults))
+        return defaults is None
 
     def is_concurrent(self, item: QueuedTask) -> bool:
         """Can many calls of the loaded function run in parallel? Tell the pool if it assumes the opposite."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import sys
 import threading
 import time
@@ -34,11 +35,22 @@ class SharedClient:
     def __init__(self, send: Callable[[Any], None], identity: Callable[[], tuple[str, int]]) -> None:
         self.send, self.identity = send, identity
         self.run_over = False
-        self.changed = threading.Condition()  # protects all fields of this object and of its eventual tensors
+        self._pid = os.getpid()
+        self._changed = threading.Condition()  # protects all fields of this object and of its eventual tensors
         self.eventual: dict[str, EventualTensor] = {}
         self._requests = itertools.count(1)
         self._one_request = threading.Lock()  # the coordinator remembers only the newest write of each learner
         self._answer: e.AnswerShared | None = None
+
+    @property
+    def changed(self) -> threading.Condition:
+        """The lock that every call needs. Raises UserError in a forked process, which no answer would reach."""
+        if self._pid != os.getpid():
+            raise UserError(
+                "a shared tensor belongs to the parent process, and a forked process such as a DataLoader's worker "
+                "cannot use it; use it in the training loop, or set num_workers=0"
+            )
+        return self._changed
 
     @classmethod
     def alone(cls) -> SharedClient:
@@ -86,7 +98,8 @@ class SharedClient:
                 tensor._gossip()
 
     def access(self, key: str, data: bytes | None = None, expected: int | None = None) -> e.AnswerShared:
-        with self._one_request, self.changed:
+        changed = self.changed  # refuses a fork, in which a lost thread may hold the other lock
+        with self._one_request, changed:
             request = next(self._requests)
             self.wait(
                 key, lambda: self._answer is not None and self._answer.request == request,
