@@ -47,3 +47,8 @@ class Refusals(msgspec.Struct):
 def printable(text: str, length: int) -> str:
     """Shorten a text and replace its unprintable characters, because an untrusted peer may have written it."""
     return "".join(c if c.isprintable() else "?" for c in text[:length])
+
+
+def printable_lines(text: str) -> str:
+    """Replace the unprintable characters in each line. A process's error can quote what an untrusted peer has sent."""
+    return "\n".join(printable(line, len(line)) for line in text.expandtabs().splitlines())

@@ -23,7 +23,7 @@ from plesio.training.strategies.text import parse
 from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors import buffers
-from plesio.training.tensors.optimizers import MeanStep, read_step
+from plesio.training.tensors.optimizers import Clip, MeanStep, read_step
 from plesio.training.tensors.served import rule_of
 from tests.unit.training.test_hostile_peers import FIRST, GUEST, OWN, loaded, state_file
 
@@ -79,6 +79,15 @@ def test_all_learners_step_with_the_settings_of_the_runs_own_learner() -> None:
     assert run.push(GUEST, 1.0, rule=msgspec.msgpack.encode(MeanStep((({"eps": math.nan}, {}),)))) and run.push(OWN, 1.0)
     run.merge()
     assert read_step(run.synchronizer.versions.history[-1][0].step) == read_step(STEP)
+
+
+@pytest.mark.parametrize("own_steps", [True, False])
+def test_a_guests_clipping_applies_only_if_no_own_learner_steps(own_steps: bool) -> None:
+    run, clips = HeldPushes("sync"), (Clip((0,), 1e-20, 2.0),)
+    assert run.push(GUEST, 1.0, rule=msgspec.msgpack.encode(MeanStep((({"lr": 0.1},),), clips=clips)))
+    assert run.push(OWN, 1.0, rule=STEP if own_steps else msgspec.msgpack.encode(MeanStep((None,), (0,))))
+    run.merge()
+    assert read_step(run.synchronizer.versions.history[-1][0].step).clips == (() if own_steps else clips)
 
 
 @pytest.mark.parametrize("settings", [[{"eps": 0.0}], [{}, {"amsgrad": True}]], ids=["NaN", "error of torch"])

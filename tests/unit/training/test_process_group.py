@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import signal
 from pathlib import Path
@@ -12,7 +13,7 @@ import msgspec
 import pytest
 
 from plesio.cli.launch import _write_report
-from plesio.processes.launcher import ProcessSpec
+from plesio.processes.launcher import Exit, ProcessSpec
 from plesio.records import Version
 from plesio.runs.storage import PROGRESS
 from plesio.runs.supervisor import PoolSupervisor
@@ -115,6 +116,18 @@ def test_a_full_disk_is_reported_if_a_process_could_not_write_its_error(
     for child in group.children.values():
         words = str(group._script_error(child))
         assert child.name in words and str(tmp_path) in words and "is full; free some space" in words
+
+
+@pytest.mark.parametrize("file", ["log", "log.error", "log.warnings"])
+def test_the_error_of_a_script_reaches_the_terminal_without_control_characters(tmp_path: Path, file: str) -> None:
+    said, text = list[str](), "first\nsecond \x1b]0;title\x07\x9b2J"
+    group = FakeGroup(tmp_path, ["learner-0"], "token", said.append)
+    record = json.dumps({"type": "CodecError", "message": text, "file": "train.py", "line": 1})
+    (tmp_path / "logs").mkdir(exist_ok=True)
+    (tmp_path / "logs" / f"learner-0.{file}").write_text(f"{record if file == 'log.error' else text}\n")
+    group._on_exit(group.children["learner-0"], mock.Mock(Exit, code=int(file != "log.warnings")))
+    printed = "\n".join([*said, str(group.error)])
+    assert "second ?]0;title??2J" in printed and ("first\n" in printed or file == "log")
 
 
 def test_a_report_that_cannot_be_written_does_not_hide_the_summary(

@@ -21,6 +21,7 @@ from typing import Any
 
 import msgspec
 
+from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError, WireError
 from plesio.processes import logs
 from plesio.processes.launcher import SEED_VARIABLE, Exit, ProcessSpec
@@ -122,7 +123,8 @@ class ProcessGroup:
         assert self._regional is not None
         return ProcessSpec(
             name=REGIONAL, target="plesio.training.regions.process:main", env=env | {"OMP_NUM_THREADS": "1"},
-            secrets=self.secrets, sockets={"listener": self._regional.fileno()},
+            secrets=self.secrets | {names.PROOF_VARIABLE: self.proof(REGIONAL)},
+            sockets={"listener": self._regional.fileno()},
         )  # fmt: skip
 
     def fragment_process(self, child: ManagedProcess, env: dict[str, str]) -> ProcessSpec:
@@ -192,7 +194,7 @@ class ProcessGroup:
         return self.ranks.adapt(ProcessSpec(name=child.name, script=script, argv=argv, env=env, secrets=secrets))
 
     def proof(self, learner: str) -> str:
-        """Return the secret with which one of this command's learners proves that its name is its own."""
+        """Return the secret with which one of this command's processes proves that its name is its own."""
         return names.proof(self.name_secret, self.token, learner)
 
     @property
@@ -270,7 +272,7 @@ class ProcessGroup:
                 self.say(line)
             for line in set(take_waits(self.run_dir / "logs")) - said:
                 said.add(line)
-                self.say(line)
+                self.say(printable_lines(line))
             await asyncio.sleep(WAITS_S)
 
     async def watch_exits(self) -> None:
@@ -295,7 +297,7 @@ class ProcessGroup:
                 child.warnings.append(ENDED_LATE.format(child.name, describe_exit(ended.code)))
             for text in child.warnings:
                 if not any(text in other.warnings for other in self.learners if other is not child):
-                    self.say(f"warning from {child.name}: {text}")
+                    self.say(f"warning from {child.name}: {printable_lines(text)}")
             if all(c.done for c in self.learners):
                 self.on_all_done()
             return
@@ -328,8 +330,8 @@ class ProcessGroup:
         if not self.run_dir.is_dir():
             return self._deleted()
         if not (path.exists() and path.read_bytes().endswith(b"\n")):
-            tail = log.read_text(errors="replace").strip().splitlines()[-1:] if log.exists() else []
-            last = f" ({tail[0]})" if tail else ""
+            tail = printable_lines(logs.last_line(log))
+            last = f" ({tail})" if tail else ""
             if shutil.disk_usage(self.run_dir).free < FULL_BYTES:  # a full disk explains why `path` is missing or incomplete
                 advice = "free some space, then continue with `plesio resume`"
                 return PlesioError(
@@ -337,8 +339,8 @@ class ProcessGroup:
                 )
             if child.learner:
                 return UserError(f"{child.name}: the script ended with an error{last}; see {log}")
-            return PlesioError(" ".join(tail) or f"{child.name} ended with an error; see {log}")
-        raw = json.loads(path.read_text())
+            return PlesioError(tail or f"{child.name} ended with an error; see {log}")
+        raw = {key: printable_lines(str(value)) for key, value in json.loads(path.read_text()).items()}
         if raw["type"] in USER_ERRORS:
             return UserError(f"{child.name}: {raw['message']}")
         if not child.learner:

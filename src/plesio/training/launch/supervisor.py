@@ -19,7 +19,7 @@ from plesio.errors import PortInUse, UserError
 from plesio.processes.frozen import FreezeWatch
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
-from plesio.training.core import hangs
+from plesio.training.core import hangs, names
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
@@ -140,7 +140,7 @@ class Supervisor(ProcessGroup):
                 fresh=True, sockets=sockets,
             )  # fmt: skip
         if child.name == "synchronizer":
-            trusted[access.TOKEN_VARIABLE] = self.follow_token
+            trusted |= {access.TOKEN_VARIABLE: self.follow_token, names.PROOF_VARIABLE: self.proof(REGIONAL)}
             env |= {"OMP_NUM_THREADS": "1", "PLESIO_KEEP_SNAPSHOTS": str(self.plan.keep_snapshots)}
             target = "plesio.training.synchronizer.process:main"
             return self.ranks.adapt(ProcessSpec(name=child.name, target=target, env=env, secrets=trusted, sockets=sockets))

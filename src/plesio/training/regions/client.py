@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from plesio.core.refusals import REASON_LENGTH, printable
-from plesio.errors import WireError
+from plesio.errors import CodecError, WireError
 from plesio.records import Version
 from plesio.training import protocol
 from plesio.training.regions import messages as m
+from plesio.training.regions import sums
 from plesio.training.regions.topology import CHUNK_BYTES
 from plesio.training.synchronizer.snapshots import digest
 from plesio.wire import calls
@@ -47,6 +48,7 @@ class RegionClient:
         self.root_host = ""  # the host of the run's synchronizer
         self.links: dict[str, CallLink] = {}
         self.shares = False  # whether a ShareWork is unanswered; the main thread sets it
+        self._warned = False  # whether the user knows that shared work was ignored
         self._keepers: dict[m.Site, asyncio.Task[None]] = {}
         self._versions: deque[tuple[Any, Any]] = deque()  # the first one is being fetched
         self._tasks: set[asyncio.Task[None]] = set()
@@ -78,10 +80,21 @@ class RegionClient:
         async def share() -> None:
             if link := self._owner(0):
                 with contextlib.suppress(WireError):
-                    self.deliver(RegionalShift(request.base, await link.call(request, data)), None)
+                    if await asyncio.to_thread(self._is_usable, reply := await link.call(request, data), data):
+                        self.deliver(RegionalShift(request.base, reply), None)
             self.shares = False
 
         self._spawn(share())
+
+    def _is_usable(self, reply: Buffer, work: bytes) -> bool:
+        try:
+            sums.check_shift(reply, work)
+        except CodecError as error:
+            if not self._warned:
+                self._warned, reason = True, printable(str(error), REASON_LENGTH)
+                print(f"plesio: this learner ignores the shared work of its region: {reason}", file=sys.stderr)
+            return False
+        return True
 
     def _owner(self, fragment: int) -> CallLink | None:
         return self.links[sorted(self.links)[fragment % len(self.links)]] if self.links else None

@@ -31,9 +31,13 @@ class Site(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RegisterSite(WireMessage, frozen=True):
-    """To the run's synchronizer: learners of this region may use me. The reply is the model's layout."""
+    """To the run's synchronizer: learners of this region may use me. The reply is the model's layout.
+
+    `proof`: shows that the run's own command has started this process; see core/names.py.
+    """
 
     site: Site
+    proof: str = ""
 
 
 class Echo(WireMessage, frozen=True):

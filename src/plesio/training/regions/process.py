@@ -18,6 +18,7 @@ import torch
 
 from plesio.errors import WireError
 from plesio.processes.launcher import inherited_socket
+from plesio.training.core.names import PROOF_VARIABLE
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums
 from plesio.training.tensors.flat import Layout
@@ -37,8 +38,8 @@ T = TypeVar("T")
 class RegionalSynchronizer:
     """Answers the requests in messages.py. The event loop uses the sockets, and one worker thread uses the tensors."""
 
-    def __init__(self, region: str, token: str, tls: Tls | None) -> None:
-        self.region, self.token, self.tls = region, token, tls
+    def __init__(self, region: str, token: str, tls: Tls | None, proof: str) -> None:
+        self.region, self.token, self.tls, self.proof = region, token, tls, proof
         self.name = secrets.token_hex(4)
         self.root: CallLink | None = None
         self.links: dict[wire.Channel, CallLink] = {}
@@ -69,7 +70,7 @@ class RegionalSynchronizer:
         try:
             if host in m.EVERYWHERE and not ip_address(link.channel.peer).is_loopback:
                 host = address_towards(link.channel.peer)
-            text = await link.call(m.RegisterSite(m.Site(self.name, self.region, host, port)))
+            text = await link.call(m.RegisterSite(m.Site(self.name, self.region, host, port), self.proof))
             layout = Layout.from_json(bytes(text).decode())
             if self.tensors is None or self.tensors[0].layout.signature() != layout.signature():
                 self.tensors = sums.RegionalSums(self.name, layout), sums.RegionalWork(layout)
@@ -169,5 +170,6 @@ def main() -> None:
     torch.set_num_threads(1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     host, _, port = os.environ["PLESIO_COORDINATOR"].rpartition(":")
-    own = RegionalSynchronizer(os.environ["PLESIO_REGION"], os.environ.pop("PLESIO_TOKEN"), from_environment(serves=True))
+    token, proof = os.environ.pop("PLESIO_TOKEN"), os.environ.pop(PROOF_VARIABLE)
+    own = RegionalSynchronizer(os.environ["PLESIO_REGION"], token, from_environment(serves=True), proof)
     asyncio.run(own.run(inherited_socket("listener"), (host, int(port) + 1)))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
+import math
 import os
 import time
 from collections import Counter
@@ -16,6 +18,7 @@ from plesio.errors import CodecError, WireError
 from plesio.records import Version
 from plesio.training.core import stimuli as s
 from plesio.training.core.link_settings import BITS
+from plesio.training.core.names import OWN
 from plesio.training.core.versions import Versions
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums, topology
@@ -40,6 +43,7 @@ class KnownSite:
     site: m.Site
     link: CallLink
     measured: SiteLink
+    own: bool  # whether the run's own command has started it
 
 
 class Regions:
@@ -53,6 +57,7 @@ class Regions:
         self.links: dict[wire.Channel, CallLink] = {}
         self.sites: dict[str, KnownSite] = {}
         self.topology = "star"
+        self.own_proof = ""  # see RegisterSite
         self._star_until_s = 0.0  # after a failure, the run avoids the links between regions until this time
         self._failed: Counter[str] = Counter()  # regional synchronizer -> how many of its sums in a row have failed
         self._payloads: dict[str, bytes] = {}  # digest -> a version, oldest first
@@ -71,8 +76,10 @@ class Regions:
             self._changed.set()
             self.on_change()
 
-    def of_region(self, region: str) -> tuple[m.Site, ...]:
-        return tuple(known.site for _, known in sorted(self.sites.items()) if known.site.region == region)
+    def usable(self, learner: str, region: str) -> tuple[m.Site, ...]:
+        """Return a learner's regional synchronizers. The run trusts its own learners, so they use only its own one."""
+        found = (known for _, known in sorted(self.sites.items()) if known.site.region == region)
+        return tuple(known.site for known in found if known.own or not learner.startswith(OWN))
 
     async def _handle(self, link: CallLink, request: m.SiteRequest, payload: Buffer) -> Buffer:
         if isinstance(request, m.FetchChunk) and request.offset % CHUNK_BYTES == 0:
@@ -86,7 +93,8 @@ class Regions:
             raise WireError("the run has no model yet" if layout is None else "the run still has my former connection")
         if self._failed[site.name] >= FAILURES:
             raise WireError(f"my sums have failed {FAILURES} times in a row; see `plesio log`, and start me again")
-        self.sites[site.name] = KnownSite(site, link, SiteLink(site.name, listens=False))
+        own = bool(request.proof) and hmac.compare_digest(request.proof.encode(), self.own_proof.encode())
+        self.sites[site.name] = KnownSite(site, link, SiteLink(site.name, listens=False), own)
         self._changed.set()
         asyncio.get_running_loop().call_soon(self.on_change)
         return layout.to_json().encode()
@@ -105,8 +113,13 @@ class Regions:
         paths = {name: tuple(self.sites[above].site for above in topology.path(parents, name)) for name in names}
         return {name: m.StoredVersion(digest, len(payload), path) for name, path in paths.items()}
 
-    async def sum(self, version: Version, span: Range, pushes: Sequence[Stored], codec: str, stream: str) -> Tensor:
-        """Return the weighted sum of one range of stored pushes. Raises WireError, which names the failed region."""
+    async def sum(
+        self, version: Version, span: Range, pushes: Sequence[Stored], codec: str, stream: str, limit: float = math.inf
+    ) -> Tensor:
+        """Return the weighted sum of one range of stored pushes. Raises WireError, which names the failed region.
+
+        `limit`: the largest magnitude that the sum of one regional synchronizer may have.
+        """
         names, layout = {stored.site for stored, *_ in pushes}, self.layout()
         if not names <= self.sites.keys():
             raise WireError("its regional synchronizer is gone")
@@ -129,6 +142,8 @@ class Regions:
             link, request = call
             try:
                 sums.add_packet(await link.call(request), part := sums.zeros(request.chunk[1] - request.chunk[0], layout))
+                if (largest := float(part.abs().max())) > limit:
+                    raise CodecError(f"its sum contains the value {largest:.3g}, which is over the limit for guests")
             except (WireError, CodecError) as error:
                 failed.setdefault(request.tree.site.name, request.tree)
                 raise WireError(f"region {request.tree.site.region}: {error}") from error

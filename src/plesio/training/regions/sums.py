@@ -13,7 +13,7 @@ from plesio.errors import CodecError
 from plesio.records import Version
 from plesio.training.core.versions import MAX_HELD_PER_LEARNER
 from plesio.training.regions import messages as m
-from plesio.training.synchronizer.outer_state import largest_in
+from plesio.training.synchronizer.outer_state import GROWTH, largest_in
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.flat import Layout, Range
 from plesio.training.tensors.updates import Update
@@ -36,12 +36,25 @@ def encode(values: Tensor, text: str) -> Packet:
 
 def add_packet(data: bytes | memoryview, into: Tensor) -> None:
     """Add a received packet to a tensor. Raises CodecError unless it has the tensor's shape, and is finite."""
+    codecs.accumulate(_checked(data, tuple(into.shape)), into, 1.0)
+
+
+def check_shift(reply: bytes | memoryview, work: bytes) -> None:
+    """Raise CodecError unless the reply to ShareWork fits the learner's own work. Anyone with the token can share work."""
+    own = parse_packet(work)
+    span = 0, own.shape[0]
+    largest = largest_in(Update({span: _checked(reply, own.shape)}))
+    if largest > GROWTH and largest > GROWTH * largest_in(Update({span: own})):
+        raise CodecError(f"it contains the value {largest:.3g}, which is far too large")
+
+
+def _checked(data: bytes | memoryview, shape: tuple[int, ...]) -> Packet:
     packet = parse_packet(data)
-    if packet.shape != tuple(into.shape) or any(name not in CODECS for name, _ in packet.stages):  # before it is decoded
+    if packet.shape != shape or any(name not in CODECS for name, _ in packet.stages):  # before it is decoded
         raise CodecError("a packet has another shape or codec than was requested")
     if not codecs.is_finite(packet):
         raise CodecError("a packet contains NaN or Inf")
-    codecs.accumulate(packet, into, 1.0)
+    return packet
 
 
 def zeros(size: int, layout: Layout) -> Tensor:

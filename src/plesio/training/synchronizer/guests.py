@@ -1,12 +1,13 @@
 """Limits the values that guests send. A guest is a learner that the run's own command has not started.
 
-The run's own learners prove their names, so the synchronizer trusts them and compares the guests with them. A guest cannot
-raise these limits. Until an own learner has pushed, nothing is known about the scale of honest values, and no limit applies.
+The run's own learners prove their names, so the synchronizer trusts them and compares the guests with them. Only their
+pushes raise the limits. Until one of them has pushed, the scale of honest values is unknown, and no limit applies.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Iterable
 
 from torch import Tensor
 
@@ -23,6 +24,11 @@ class GuestLimits:
         self._updates: dict[Kind, float] = {}
         self._buffers = 0.0
 
+    def of_update(self, kind: Kind) -> float:
+        """Return the largest magnitude that a guest's gradient or delta may have."""
+        # A parameter server knows its optimizers, and judges the step instead.
+        return math.inf if kind == "served" else FACTOR * max(1.0, self._updates.get(kind, math.inf))
+
     def excess(self, learner: str, kind: Kind, update: float, sent: Iterable[Tensor], loaded: Iterable[Tensor]) -> str:
         """Return why a push is refused, or '' if it is not. `update`: the largest magnitude in its gradient or delta.
 
@@ -35,17 +41,11 @@ class GuestLimits:
                 self._updates[kind] = max(self._updates.get(kind, 0.0), update)
             return ""
         reason = f"which is over {FACTOR:.0e} times what the run's own learners send"
-        # A parameter server knows its optimizers, and judges the step instead.
-        if kind != "served" and kind in self._updates and update > FACTOR * max(1.0, self._updates[kind]):
+        if update > self.of_update(kind):
             return f"its update contains the value {update:.3g}, {reason}"
         if self._updates and in_buffers > FACTOR * max(1.0, self._buffers) and in_buffers > FACTOR * _largest_finite(loaded):
             return f"its buffers contain the value {in_buffers:.3g}, {reason}"
         return ""
-
-
-def own_first(learners: Sequence[str]) -> list[int]:
-    """Return the indices of these learners, beginning with the run's own ones."""
-    return sorted(range(len(learners)), key=lambda index: not learners[index].startswith(OWN))
 
 
 def _largest_finite(buffers: Iterable[Tensor]) -> float:

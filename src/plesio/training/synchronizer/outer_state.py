@@ -19,9 +19,10 @@ from plesio.codecs.packets import Packet, dtype_of
 from plesio.errors import CodecError
 from plesio.records import Fragment, Version
 from plesio.training.core.effects import CloseRound
+from plesio.training.core.names import OWN
 from plesio.training.strategies.base import Kind, Strategy
 from plesio.training.synchronizer import state_checks
-from plesio.training.synchronizer.guests import GuestLimits, own_first
+from plesio.training.synchronizer.guests import GuestLimits
 from plesio.training.synchronizer.outer_step import PREFIX, OuterOptimizer, Terms, by_range
 from plesio.training.synchronizer.parameter_server import ParameterServer
 from plesio.training.tensors import buffers
@@ -64,7 +65,7 @@ class OuterState:
         self._largest_parameter = self._largest_delta = 0.0
         self._largest_step = 0.0  # the largest product of learning rate and gradient that a parameter server has accepted
         self._largest_rates: dict[str, float] = {}  # for the two learners with the largest rates; see `_largest_rate`
-        self._guests = GuestLimits()
+        self.guests = GuestLimits()
 
     @property
     def parameter_bytes(self) -> int:
@@ -194,7 +195,7 @@ class OuterState:
     def excess_of_step(self, learner: str, largest: float, mine: bytes, rule: bytes, kind: Kind) -> str:
         """Like `excess`, but also judge a push's buffers, `mine`, and its optimizers' settings. Both have passed `check`."""
         sent, loaded = buffers.unpack(mine, self.buffers), self._loaded_buffers  # `load` may replace them meanwhile
-        reason = self._guests.excess(learner, kind, largest, sent.values(), (loaded[x] for x in sent if x in loaded))
+        reason = self.guests.excess(learner, kind, largest, sent.values(), (loaded[x] for x in sent if x in loaded))
         if (reason := reason or self.excess(largest, kind)) or kind == "local":
             return reason
         assert self.layout is not None
@@ -301,8 +302,9 @@ def _disjoint(ranges: Collection[Range], layout: Layout) -> Sequence[Range]:
 
 def mean_step(order: CloseRound, rules: Sequence[bytes]) -> bytes:
     """Combine the MeanSteps of a round. All learners apply the result, so the settings of the run's own learners win."""
-    indices = own_first([name for name, *_ in order.pushes])
-    return merge_steps([rules[i] for i in indices], [order.factors[i] for i in indices])
+    own = [name.startswith(OWN) for name, *_ in order.pushes]
+    indices = sorted(range(len(own)), key=lambda index: not own[index])
+    return merge_steps([rules[i] for i in indices], [order.factors[i] for i in indices], sum(own))
 
 
 def _mean_rows(updates: Sequence[Update], factors: Sequence[float], layout: Layout) -> dict[int, Rows]:

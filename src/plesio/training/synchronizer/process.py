@@ -27,6 +27,7 @@ from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
+from plesio.training.core.names import PROOF_VARIABLE
 from plesio.training.core.versions import Versions
 from plesio.training.followers.access import TOKEN_VARIABLE
 from plesio.training.followers.messages import ROLE as FOLLOWER
@@ -159,7 +160,7 @@ class Synchronizer:
         self.regions.closed(channel)
 
     def _tell_sites(self, *learners: str) -> None:
-        self.subscribers.tell_sites(self.regions.of_region, *learners)
+        self.subscribers.tell_sites(self.regions.usable, *learners)
 
     def _on_subscribe(self, channel: wire.Channel, message: m.SubscribeVersions) -> None:
         self.subscribers.add(channel, message, self.parameter_bytes)
@@ -381,6 +382,7 @@ def main(kind: type[Synchronizer] = Synchronizer) -> None:
     async def serve() -> None:
         token, incarnation = os.environ.pop("PLESIO_TOKEN"), os.environ["PLESIO_INCARNATION"]
         synchronizer = kind(run_dir, token, incarnation, keep, from_environment(serves=True))
+        synchronizer.regions.own_proof = os.environ.pop(PROOF_VARIABLE, "")
         synchronizer.writer.folder = folder_at(run_dir, keep)
         synchronizer.epoch = synchronizer.writer.folder.wait_for_lease()  # a standby's synchronizer waits here
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)

@@ -37,8 +37,9 @@ async def regional_sums(
     kind, codec = versions.strategy_of(order.version.number).kind, sums.codec_like(order.codec or versions.spec.downlink)
 
     async def one(span: Range) -> tuple[Range, Terms]:
-        total = await regions.sum(order.version, span, by_range[span], codec, f"{order.version.lineage}.{kind}")
-        packet, share = sums.encode(total, "none"), sum(factor for *_, factor in by_range[span])
+        share, stream = sum(factor for *_, factor in by_range[span]), f"{order.version.lineage}.{kind}"
+        limit = outer.guests.of_update(kind) * max(1.0, share)  # what a push's header says of its values can be a lie
+        packet = sums.encode(await regions.sum(order.version, span, by_range[span], codec, stream, limit), "none")
         if reason := outer.excess(largest_in(Update({span: packet})) / max(1.0, share), kind):
             raise CodecError(reason)
         return span, Terms([packet], [1.0], [""], share)

@@ -160,10 +160,11 @@ class Subscribers:
         if learner in self.connected:
             self.connected[learner].reached = sites
 
-    def tell_sites(self, of_region: Callable[[str], tuple[Site, ...]], *names: str) -> None:
-        """Tell these learners, or all, which regional synchronizers their regions have."""
-        for subscriber in (self.connected[name] for name in names or self.connected):
-            sites = of_region(subscriber.region)
+    def tell_sites(self, usable: Callable[[str, str], tuple[Site, ...]], *names: str) -> None:
+        """Tell these learners, or all, which regional synchronizers they may use; see `Regions.usable`."""
+        for name in names or self.connected:
+            subscriber = self.connected[name]
+            sites = usable(name, subscriber.region)
             subscriber.reached = tuple(x for x in subscriber.reached if any(site.name == x for site in sites))
             if subscriber.region:
                 with contextlib.suppress(WireError):

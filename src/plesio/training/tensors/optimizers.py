@@ -54,10 +54,11 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
     clips: tuple[Clip, ...] = ()
 
 
-def merge_steps(steps: Sequence[bytes], weights: Sequence[float]) -> bytes:
+def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) -> bytes:
     """Combine the encoded MeanSteps of a round's pushes. Take an optimizer's settings from the first push that has any.
 
-    `weights`: the weight of each push in the mean gradient.
+    `weights`: the weight of each push in the mean gradient. `own`: how many of the first pushes are from the run's own
+    learners. If one of these steps an optimizer, only they decide whether the gradient is clipped.
     """
     if len(set(steps)) == 1:
         return steps[0]
@@ -68,12 +69,13 @@ def merge_steps(steps: Sequence[bytes], weights: Sequence[float]) -> bytes:
     unused = set(decoded[0].unused).intersection(*(s.unused for s in decoded))
     losses = [(s.loss, weight) for s, weight in zip(decoded, weights, strict=True) if s.loss is not None and weight > 0]
     loss = sum(x * weight for x, weight in losses) / sum(weight for _, weight in losses) if losses else None
-    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, _merge_clips(decoded)))
+    deciding = [s for s in decoded[:own] if any(g is not None for g in s.groups)] or decoded
+    clips = _merge_clips(next((s for s in deciding if s.clips), deciding[0]), decoded)
+    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips))
 
 
-def _merge_clips(steps: Sequence[MeanStep]) -> tuple[Clip, ...]:
-    """Return the clips of the first step that has any. Add the parameters that have a gradient only on other learners."""
-    first = next((step for step in steps if step.clips), steps[0])
+def _merge_clips(first: MeanStep, steps: Sequence[MeanStep]) -> tuple[Clip, ...]:
+    """Return the clips of `first`. Add the parameters that have a gradient only in other steps."""
     alike, unused = [step.clips for step in steps if len(step.clips) == len(first.clips)], set(first.unused)
     added = [unused.intersection(index for clip in same for index in clip.parameters) for same in zip(*alike, strict=True)]
     pairs = zip(first.clips, added, strict=True)

@@ -1,0 +1,129 @@
+"""Any process with the run's token can be a regional synchronizer, so the run and its learners check what these send."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+
+from plesio.records import Contribution, Version
+from plesio.training import protocol
+from plesio.training.core import effects as e
+from plesio.training.core import stimuli as s
+from plesio.training.regions import messages as m
+from plesio.training.regions import sums
+from plesio.training.regions.client import RegionClient
+from plesio.training.synchronizer.process import Synchronizer
+from plesio.training.synchronizer.subscribers import Subscriber
+from plesio.wire import calls, server
+from plesio.wire.resumable import PartialMessage
+from tests.pages import WAIT_S
+from tests.unit.training.test_guests import STEP, HeldPushes
+from tests.unit.training.test_hostile_peers import FIRST, GUEST, OWN
+
+TOKEN = "t" * 32
+
+
+@contextlib.asynccontextmanager
+async def registered(run: Synchronizer, *requests: m.RegisterSite, answer: bytes = b"") -> AsyncIterator[None]:
+    """Connect a regional synchronizer for each request. Each of them gives this answer to everything."""
+
+    async def handle(*_: Any) -> bytes:
+        return answer
+
+    async with asyncio.timeout(WAIT_S):
+        listener = await server.serve(
+            ("127.0.0.1", 0), token=TOKEN, on_channel=run._on_channel, on_close=run._on_close, on_message=run._on_frame
+        )
+        for request in requests:
+            await (await calls.connect(*listener.address, TOKEN, None, m.CALLS, handle)).call(request)
+        yield
+        await listener.close()
+
+
+def site(name: str) -> m.Site:
+    return m.Site(name, "home", "127.0.0.1", 1)
+
+
+@pytest.mark.parametrize(("value", "merged"), [(1e5, True), (1e12, False)])
+def test_the_sum_of_a_region_has_the_limit_of_a_guest(
+    value: float, merged: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    run = HeldPushes("sync")
+    own, answer = run.synchronizer, sums.encode(torch.full((2,), value), "none").to_bytes()
+    own.writer.tell = run.told.append
+
+    async def main() -> None:
+        async with registered(own, m.RegisterSite(site("x")), answer=answer):
+            assert run.push(OWN, 1.0)
+            push = Contribution("r", GUEST, 1, 1, (FIRST,), 8, 1, digest="0" * 32, size_bytes=1)
+            own.receiver.hold(protocol.Push(push, b"", STEP, m.StoredPush("x", ((0, 2),), 0.5)), memoryview(b""))
+            await own.carry_out(e.CloseRound(Version(1, 1), tuple(own.versions.held), (0.5, 0.5), 1, False, "", ""))
+
+    asyncio.run(main())
+    assert any(isinstance(x, s.Merged) for x in run.told) is merged
+    assert any("region home: its sum contains the value 1e+12" in str(x) for x in run.told) is not merged
+
+
+def test_the_runs_own_learners_use_only_the_regional_synchronizer_of_its_command() -> None:
+    run, sent = HeldPushes("localsgd").synchronizer, dict[str, set[str]]()
+    run.regions.own_proof = "right"
+
+    class Learner(msgspec.Struct):
+        name: str
+
+        def send(self, data: bytes) -> None:
+            sent[self.name] = {x.name for x in protocol.decode("bulk", data).sites}
+
+    async def main() -> None:
+        async with registered(run, *(m.RegisterSite(site(proof or "none"), proof) for proof in ("right", "wrong", ""))):
+            for name in (OWN, GUEST):
+                run.subscribers.connected[name] = Subscriber(Learner(name), "", PartialMessage(), run.sends)  # type: ignore[arg-type]
+                run.subscribers.connected[name].region = "home"
+            run._tell_sites()
+            assert sent == {OWN: {"right"}, GUEST: {"right", "wrong", "none"}}
+
+    asyncio.run(main())
+
+
+def packet(value: float, size: int = 4) -> bytes:
+    """Return a packet with this value, even if codecs refuse to encode it."""
+    header = sums.encode(torch.zeros(size), "none").to_bytes()[: -4 * size]
+    return header + torch.full((size,), value).numpy().tobytes()
+
+
+@pytest.mark.parametrize(
+    ("reply", "used"),
+    [(packet(-1999.0), True), *((x, False) for x in (packet(1e20), packet(math.nan), packet(1.0, 5), b"\xff" * 9))],
+    ids=["large", "huge", "NaN", "other shape", "garbage"],
+)
+def test_a_learner_ignores_absurd_shared_work(reply: bytes, used: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    async def answer(*_: Any) -> bytes:
+        return reply
+
+    async def main() -> list[Any]:
+        links, delivered = {}, list[Any]()
+        listener = await server.serve(
+            ("127.0.0.1", 0), token=TOKEN, on_channel=lambda x: links.update({x: calls.CallLink(x, m.CALLS, answer)}),
+            on_message=lambda x, *frame: links[x].on_frame(x, *frame), on_close=lambda *_: None,
+        )  # fmt: skip
+        client = RegionClient(TOKEN, None, lambda shift, _: delivered.append(bytes(shift.packet)), print, print)
+        client.links["x"] = await calls.connect(*listener.address, TOKEN, None, m.CALLS)
+        for _ in range(2):
+            client.shares = True
+            client.share(m.ShareWork(FIRST, "none"), packet(2.0))
+            await asyncio.gather(*client._tasks)
+            assert not client.shares
+        await listener.close()
+        return delivered
+
+    assert asyncio.run(asyncio.wait_for(main(), WAIT_S)) == [reply] * 2 * used
+    assert capsys.readouterr().err.count("ignores the shared work") == (not used)
