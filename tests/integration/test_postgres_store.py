@@ -126,6 +126,25 @@ def test_a_standby_that_has_lost_its_connection_gives_the_leader_a_grace(
     asyncio.run(scenario())
 
 
+def test_a_lost_leader_is_replaced_although_the_databases_clock_was_set_back(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("plesio.journal.postgres.UNTOUCHED_S", 0.0, raising=False)
+    monkeypatch.setattr("plesio.journal.postgres.GRACE_S", 0.0)
+
+    async def scenario() -> None:
+        async with AsyncExitStack() as stack:
+            leader, standby = [await opened(stack, postgres.url, "set-back") for _ in "ab"]
+            await leader.elect("a", 2, await leader.now_s() + 3600)
+            for _ in range(2):  # as long as the leader renews its lease, it keeps it
+                await leader.renew(1, 2)
+                with pytest.raises(Fenced, match="still the leader"):
+                    await standby.elect("b", 2)
+            assert await standby.elect("b", 2) == 2
+
+    asyncio.run(scenario())
+
+
 def test_a_leader_whose_election_was_lost_cannot_write_with_the_epoch_of_another(postgres: Postgres) -> None:
     async def scenario() -> None:
         async with AsyncExitStack() as stack:

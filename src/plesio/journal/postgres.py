@@ -16,6 +16,7 @@ from plesio.journal.postgres_session import PostgresSession, Rows
 from plesio.journal.sqlite import APPLICATION_ID, LAYOUT
 
 GRACE_S = 3.0  # after trouble with the database, the leader has this long to renew; connecting again takes up to 2.2 s
+UNTOUCHED_S = 60.0  # a lease ends if its leader writes nothing for this long, even if the database's clock was set back
 NOW = "extract(epoch FROM clock_timestamp())::float8"
 # A database that has lost an election grants its epoch again, so the holder is compared, too.
 LEADS = "name = %(name)s AND epoch = %(epoch)s AND holder = %(holder)s AND epoch > 0"
@@ -92,6 +93,7 @@ class PostgresStore:
         self._session = PostgresSession(url)
         self._renewals = PostgresSession(url)  # the transfer of a large blob must not delay a renewal
         self._own = Head()  # the last election and the last append that the database has acknowledged to this object
+        self._seen = "", 0.0  # the version of the head's row at the last election, and since when this object knows it
 
     async def open(self) -> None:
         await self._session.open()
@@ -116,6 +118,10 @@ class PostgresStore:
             if not version:
                 await self._run(CREATE)
                 continue
+            if version != self._seen[0]:
+                self._seen = version, time.monotonic()
+            elif time.monotonic() - self._seen[1] > UNTOUCHED_S:
+                old = replace(old, expires_s=min(old.expires_s, clock_s))
             try:
                 new = old.elected(holder, ttl_s, clock_s if now_s is None else now_s)
             except Fenced:

@@ -49,6 +49,14 @@ def test_a_hung_task_gets_a_copy_whose_result_counts(longest_s: float, deadline_
     assert results(effects) == [9] and stopped(effects) == ["a"]
 
 
+def test_an_outage_of_the_coordinator_does_not_count_as_a_hang() -> None:
+    bench = hung_task()
+    live(bench, 1)
+    bench.now_s += 50
+    assert runs(live(bench, 29)) == {}
+    assert runs(live(bench, 3)) == {"b": [9]}
+
+
 def test_a_task_that_always_hangs_blocks_only_one_slot_and_is_named() -> None:
     bench = hung_task()
     effects = live(bench, 200)

@@ -27,7 +27,7 @@ from plesio.pool.core import (
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.hangs import copy_hung_tasks, requeue_hung_messages
+from plesio.pool.core.hangs import STALL_S, copy_hung_tasks, requeue_hung_messages
 from plesio.pool.core.preemption import ask_to_yield
 from plesio.pool.core.schedule import rebalance, schedule, speculate
 from plesio.pool.core.transaction import PoolState, PoolTransaction, VolatilePool
@@ -89,6 +89,8 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
     volatile = tx.volatile
     if 0 <= tx.now_s - volatile.ticked_s < TICK_S:
         return
+    if tx.durable.slots and tx.now_s - volatile.ticked_s > STALL_S:
+        volatile.resumed_s = tx.now_s
     volatile.ticked_s = tx.now_s
     for fact in volatile.refusals.take_due(tx.now_s):
         tx.emit(fact)

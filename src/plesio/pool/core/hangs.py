@@ -16,6 +16,7 @@ from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import UNKNOWN_HOLD_S, PoolState, PoolTransaction, ReceiverActivity, SlotSchedule
 
 SHORTEST_S = 30.0  # work that takes less time than this never counts as hung
+STALL_S = 10.0  # if the coordinator itself has stood still for this long, that time does not count for a hang
 FACTOR = 10.0  # work hangs if it takes this many times as long as the longest work of its kind
 HUNG = "hung"  # the reason in the journal
 
@@ -24,7 +25,7 @@ def _overdue(state: PoolState | PoolTransaction) -> Iterator[tuple[SlotSchedule,
     """Yield the slots whose running task seems to hang, each with this task."""
     volatile = state.volatile
     for slot in volatile.slots.values():
-        spent_s = volatile.ticked_s - slot.progress_s
+        spent_s = volatile.ticked_s - max(slot.progress_s, volatile.resumed_s)
         task = state.durable.tasks.records.get(next(iter(slot.tasks), 0))
         if spent_s < SHORTEST_S or task is None or task.id in slot.reports or slot.name in volatile.waiting:
             continue
@@ -63,7 +64,7 @@ def requeue_hung_messages(tx: PoolTransaction) -> None:
         held = tx.tasks.leases.get(owner, {})
         for queue, requests in volatile.message_requests.items() if held else ():
             activity = volatile.receivers.setdefault(session, {}).setdefault(queue, ReceiverActivity(tx.now_s))
-            pause_s, longest_s = tx.now_s - activity.at_s, volatile.longest_hold_s.get(queue)
+            pause_s, longest_s = tx.now_s - max(activity.at_s, volatile.resumed_s), volatile.longest_hold_s.get(queue)
             limit_s = max(SHORTEST_S, activity.hold_s, UNKNOWN_HOLD_S if longest_s is None else FACTOR * longest_s)
             if pause_s <= limit_s or not requests or any(asker == session for asker, _ in requests):
                 continue

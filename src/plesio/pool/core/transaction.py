@@ -157,6 +157,7 @@ class VolatilePool:
         self.placements = 0  # how often the scheduler has chosen a slot
         self.refusals = Refusals()
         self.ticked_s = 0.0  # when the last `Tick` was handled
+        self.resumed_s = 0.0  # when the coordinator last went on after a stall, such as an outage of its database
         self.swept_s = 0.0  # when the pool last searched for old tasks and barriers
 
 
