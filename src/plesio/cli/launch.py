@@ -170,7 +170,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         stores.check_url(store)
         stores.warn_of_visible_password(store, say)
     if new and run_dir.exists():
-        raise UserError(f"{run_dir} exists already; choose another --name, or continue it: `plesio resume {run_dir}`")
+        live = ". If the run is live on another machine, add --standby to be its standby" if options.store else ""
+        raise UserError(f"{run_dir} exists already; choose another --name, or continue it: `plesio resume {run_dir}`{live}")
     if options.rewind and not store:
         raise UserError("--rewind is only for a run that was started with --store; omit it, or name the database")
     if resume and not options.url:
