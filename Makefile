@@ -154,6 +154,8 @@ bench: setup
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_tls.py
 	$(LINKS) --out $(RESULTS)/links_text
 	$(LINKS) --task images --out $(RESULTS)/links_images
+	$(BIN)/plesio bench training --mbps 100,20,5 --as-parameters 3300000 --limit-s 70 --out $(RESULTS)/links_text_again \
+	  --strategies default,script:averaging30,ddp:powersgd4-fp16,script:alone@0,ddp@0
 	for ms in 0 100; do $(EVERY_STRATEGY) --round-trip-ms $$ms --out $(RESULTS)/strategies_$${ms}ms; done
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_slow_link.py
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_pipeline.py
