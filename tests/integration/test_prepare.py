@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from plesio.records import PushId, Span
 from plesio.training.core.spec import RunSpec
@@ -76,10 +77,12 @@ def test_two_learners_compute_what_one_process_computes_on_the_joined_batches(tm
     x, y = loader.dataset.tensors
     done = 0
     for pushes in rounds(tmp_path):
-        for units in zip(*pushes, strict=True):
-            samples = [index for epoch, batch in units for index in order.batches(dataset["seed"], epoch)[batch]]
-            script.loss_of(model, x[samples], y[samples]).backward()
-            done += len(units)
+        batches = [[order.batches(dataset["seed"], epoch)[batch] for epoch, batch in units] for units in pushes]
+        sizes = [sum(map(len, own)) for own in batches]
+        for own, size in zip(batches, sizes, strict=True):  # a learner's gradient has the weight of its samples
+            for samples in own:
+                (script.loss_of(model, x[samples], y[samples]) * size / sum(sizes)).backward()
+            done += len(own)
         if kind == "clip":
             script.clip(model)
         for optimizer in optimizers:
@@ -90,11 +93,19 @@ def test_two_learners_compute_what_one_process_computes_on_the_joined_batches(tm
         for scheduler in schedulers if kind == "schedule" else ():
             for _ in pushes:
                 scheduler.step()
-    assert done == script.EPOCHS * len(loader) or kind == "accumulate"  # there, a learner's last batch may have no step
+    assert done == script.EPOCHS * len(loader)
     for learner in range(2):
         trained: dict[str, Any] = torch.load(tmp_path / f"{learner}.pt", weights_only=True)
         for name, expected in model.state_dict().items():
             torch.testing.assert_close(trained[name], expected, rtol=0, atol=1e-10)
+
+
+@pytest.mark.slow
+def test_each_accumulated_batch_reaches_the_model_although_a_learner_is_killed(tmp_path: Path) -> None:
+    train(tmp_path, "3", str(tmp_path / "killed"), script=SCRIPT.with_name("accumulating.py"))
+    assert load_file(tmp_path / "run" / "model.safetensors")["weight"].min() > 0
+    pushes = [e["contribution"] for e in read_events(tmp_path / "run") if e["type"] == "ContributionAccepted"]
+    assert all(push["tokens"] == len(list(ids_in(Span(*span) for span in push["ended"]))) for push in pushes)
 
 
 @pytest.mark.parametrize("strategy", ["sync", pytest.param("sync until rounds=10; decoupled", marks=pytest.mark.slow)])

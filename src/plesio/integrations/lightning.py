@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
+from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.schedules import set_scale
 from plesio.training.run import Run, join
 
@@ -208,6 +209,8 @@ class EpochLoader:
             return
         if self._divided is None:
             self._divided = self._run.prepare(self._loader)
+            if isinstance(self._divided, DealtLoader):
+                self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
         if batches is not None and script is not None:
             script.use_equal_parts("lets Lightning count its batches", skips_missed=True)
         self.complete()

@@ -48,7 +48,7 @@ class Engine:
     """A learner's engine without a network. Waiting is not possible, because all learners share one thread."""
 
     def __init__(self, dealer: Dealer, base: int) -> None:
-        self.dealer = dealer
+        self.dealer, self.tokens = dealer, 0
         self.data_part, self.check_batch = (0, 1), lambda batch: None
         self.meter = SimpleNamespace(phase="", backwards=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
@@ -62,7 +62,7 @@ class Engine:
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
         self.replica = SimpleNamespace(
             optimizers=optimizers, kind="local", drop_gradients=lambda: None, reset_buffers=lambda: None, parameters=[],
-            buffers={}, base_buffers={},
+            buffers={}, base_buffers={}, layout=SimpleNamespace(places=()),
         )  # fmt: skip
 
     def next_unit(self, dataset: Any, steps: int, epoch: int, *, wait: bool = True) -> tuple[int, int] | None:
@@ -73,10 +73,14 @@ class Engine:
         self.participant.units.dealt = sum(dataset.units - len(left) for left in self.dealer.free.values())
         return waiting.popleft() if waiting else self.dealer.take(epoch, dataset.units)
 
+    def has_next(self, dataset: Any, epoch: int) -> bool:
+        return bool(self.participant.units.waiting or self.dealer.free[epoch])
+
     def log(self, values: dict[str, Any]) -> None:
         pass
 
-    def step(self, *args: Any, **kwargs: Any) -> None:
+    def step(self, tokens: int, *args: Any, **kwargs: Any) -> None:
+        self.tokens += tokens
         self.dealer.done += self.participant.units.working
         self.participant.units.end()
 

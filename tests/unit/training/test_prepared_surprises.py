@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -46,30 +45,6 @@ def test_len_counts_the_batches_where_a_script_catches_the_end_of_an_epoch() -> 
             next(batches)
         learner.train()
     assert lengths == [10, 10]
-
-
-@pytest.mark.parametrize(
-    ("steps", "warnings"),
-    [
-        pytest.param(lambda n, loader: n % 4 == 0 or n == len(loader), 1, id="misses its last batch"),
-        pytest.param(lambda n, loader: n == len(loader) or n % 5 == 0, 0, id="has nothing left over"),
-        pytest.param(lambda n, loader: n % 4 == 0, 0, id="does not look for its last batch"),
-        pytest.param(lambda n, loader: n % 4 == 0 or getattr(loader, "last", n == len(loader)), 0, id="mended"),
-        pytest.param(lambda n, loader: len(loader) and n < 10, 0, id="shows progress, and skips a step"),
-    ],
-)
-def test_a_script_that_misses_its_last_batch_is_warned_once(
-    steps: Callable[[int, Any], bool], warnings: int, capsys: pytest.CaptureFixture[str]
-) -> None:
-    learner = learners(lambda: [loader_of(10)])[0]  # it gets 10 batches, and `len` is 5
-    engine: Any = learner.script.engine
-    engine.has_next = lambda dataset, epoch: bool(engine.dealer.free[epoch])
-    for _ in range(2):
-        for n, _ in enumerate(learner.loaders[0], 1):
-            learner.model(torch.ones(1, 1)).sum().backward()
-            if steps(n, learner.loaders[0]):
-                learner.script._after_step(learner.optimizer, None)
-    assert capsys.readouterr().err.count("without an optimizer step for its last batches") == warnings
 
 
 @pytest.mark.parametrize("finished", [0, 2])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from plesio.records import Version
+from plesio.records import Span, Version
 from plesio.training.core import commits, hangs, ledger
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
@@ -43,7 +43,8 @@ def on_request(tx: RunTransaction, stimulus: s.AskUnits) -> None:
         seed = durable.dataset.seed
         tx.order(e.GrantUnits(member.name, member.generation, member.request, member.granted, seed=seed))
     elif stimulus.request > member.request:
-        stimulus = msgspec.structs.replace(stimulus, count=min(max(1, stimulus.count), MAX_UNITS_PER_REQUEST))
+        count, group = (min(max(1, number), MAX_UNITS_PER_REQUEST) for number in (stimulus.count, stimulus.group))
+        stimulus = msgspec.structs.replace(stimulus, count=count, group=group)
         tx.volatile.unit_requests[member.name] = stimulus
         tx.volatile.denied_requests.pop(member.name, None)
 
@@ -59,10 +60,10 @@ def grant_waiting(tx: RunTransaction) -> None:
             return
         if hangs.waits_for_first(tx, asked):
             continue
-        spans = ledger.next_units(tx.durable, asked.count, asked.until_epoch)
+        spans = _choose(tx, asked)
         if not spans:
             hangs.take_units_back(tx)
-            spans = ledger.next_units(tx.durable, asked.count, asked.until_epoch)
+            spans = _choose(tx, asked)
         if name not in waiting:
             continue  # `take_units_back` has ended this learner's generation, too
         over = _contains_all(tx, asked)
@@ -79,6 +80,11 @@ def grant_waiting(tx: RunTransaction) -> None:
         assert dataset is not None
         dealt = tx.durable.data_epoch * dataset.units + tx.durable.cursor
         tx.order(e.GrantUnits(name, asked.generation, asked.request, spans, over, dataset.seed, dealt))
+
+
+def _choose(tx: RunTransaction, asked: s.AskUnits) -> tuple[Span, ...]:
+    held = len(tx.durable.unit_table.leased_to(asked.name, asked.generation)) if asked.group > 1 else 0
+    return ledger.next_units(tx.durable, asked.count, asked.until_epoch, asked.group, held)
 
 
 def _contains_all(tx: RunTransaction, asked: s.AskUnits) -> Version | None:

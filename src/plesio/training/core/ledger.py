@@ -16,15 +16,19 @@ MAX_COUNT = 1 << 48  # the number of tokens in a push, and the number of steps, 
 MAX_SPANS = 1 << 14  # how many spans of units one push may name
 
 
-def next_units(state: DurableRun, count: int, until_epoch: int | None = None) -> tuple[Span, ...]:
+def next_units(
+    state: DurableRun, count: int, until_epoch: int | None = None, group: int = 1, held: int = 0
+) -> tuple[Span, ...]:
     """Choose up to `count` units that no learner holds: returned units first, then new ones.
 
     `until_epoch`: the last data epoch from which to choose; None: any. Near the end of the data or of this epoch, a learner
     gets fewer units than it asks for, so that all learners finish together.
+    The number is then rounded up, so that these units and the `held` units of the learner make whole groups of `group`.
     """
     assert state.dataset is not None
     until = math.inf if until_epoch is None else until_epoch
     count = min(count, _half_share(state, until) or count)
+    count += -(held + count) % group
     ready = [unit.id for unit in state.unit_table.in_state(TaskState.READY) if unit.id[0] <= until]
     chosen = ready[:count]
     epoch, index = state.data_epoch, state.cursor

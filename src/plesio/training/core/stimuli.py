@@ -69,12 +69,14 @@ class AskUnits(FromLearner, frozen=True):
     """A learner requests up to `count` units. `request`: the request's number; a repeated request gets the same answer.
 
     `until_epoch`: the learner wants no units of later data epochs; None: it takes all.
+    `group`: how many units the learner uses for one optimizer step. It may get more than `count`, to complete a group.
     """
 
     request: int
     count: int
     dataset: Dataset
     until_epoch: int | None = None
+    group: int = 1
 
 
 class Leave(FromLearner, frozen=True):

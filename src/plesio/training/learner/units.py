@@ -22,6 +22,7 @@ class LeasedUnits:
         self.seed = 0  # the seed with which all learners shuffle the samples
         self.epochs = 0  # if not 0, a late learner's script must end after this many epochs; see SetFirst
         self.dealt = 0  # see GrantUnits
+        self.group = 1  # see AskUnits
         self.open_request: int | None = None
         self._requests = 0
 
@@ -29,7 +30,7 @@ class LeasedUnits:
         """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""
         self._requests += 1
         self.open_request, self.over, self.none_free = self._requests, None, False
-        return s.AskUnits(name, generation, self._requests, count, dataset, until_epoch)
+        return s.AskUnits(name, generation, self._requests, count, dataset, until_epoch, self.group)
 
     def grant(self, message: e.GrantUnits) -> bool:
         """Add the units that the coordinator has granted. Returns whether this message ends the open request."""

@@ -6,6 +6,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
+from itertools import cycle, islice
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import succeeded
 from plesio.records import Dataset
 from plesio.training.core.units import UnitId
+from plesio.training.prepared.accumulation import Accumulation
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import BatchOrder, load
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
@@ -33,18 +35,11 @@ REPLAY_ADVICE = (
     "model does not change until the run's current one. If the script stops early, add `if run.replaying: continue` "
     "before it checks for that. If it skips epochs because of a checkpoint, load the optimizer's state, too"
 )
-LEFT_OVER = (
-    "the script accumulates gradients, and an epoch ended without an optimizer step for its last batches. A learner can get "
-    "more or fewer batches than len(loader), so `step + 1 == len(loader)` does not find the last one. These gradients go "
-    "into the next epoch's first step, or are lost after `zero_grad` or the last epoch. Find the last batch with "
-    '`getattr(loader, "last", step + 1 == len(loader))`'
-)
 BEHIND = (
     "the other learners have trained a whole epoch while the first learner (`run.first`) paused, because they wait for it "
     "only for a limited time. Until this learner has caught up, it measures and saves later weights under the numbers of "
     "earlier epochs, and its `run.step` is too low. Do slow work, such as an upload, in a thread or in another process"
 )
-ACCUMULATES = 0.75  # a script with fewer optimizer steps per batch than this accumulates gradients
 
 
 class DealtLoader(PreparedLoader):
@@ -70,7 +65,7 @@ class DealtLoader(PreparedLoader):
         self._trained_passes = 0
         self._holds = False  # whether the script has left the last pass with a batch that it may still train on
         self._replays = False  # whether this loader has printed REPLAY_BEGINS, but not yet REPLAY_ENDS
-        self._warned = False  # see LEFT_OVER
+        self.accumulation = Accumulation(script)
         self._behind = False  # whether this loader has printed BEHIND
         self._steps_before = 0, 0  # (steps of all learners, steps of this one) when the newest pass began
 
@@ -98,6 +93,7 @@ class DealtLoader(PreparedLoader):
 
         The pass can still go on: if another learner dies, its batches are free again.
         """
+        self.accumulation.finds_last = True
         if self._divided and self._has_share():
             return True
         if not self._divided or self._drawn.units:
@@ -109,6 +105,7 @@ class DealtLoader(PreparedLoader):
         script, engine = self._script, self._script.engine
         if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
+        self.accumulation.warn_of_left_over()
         if not script.replaying and not script.equal_parts:
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
             engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
@@ -137,20 +134,11 @@ class DealtLoader(PreparedLoader):
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
-        with closing(self._pass()) as batches:
+        with closing(self._pass()) as dealt, closing(self.accumulation.observe(dealt)) as batches:
             for batch in batches:
                 self._left_after += 1
                 yield batch
         self._left_after = 0
-        self._check_last_step(self._script.own_steps - self._steps_before[1])
-
-    def _check_last_step(self, steps: int) -> None:
-        """Warn once if the script has looked for its last batch with `len`, and missed it. `steps`: those of this pass."""
-        script, batches = self._script, self._got[0]
-        missed = script.lacks_step and self._measured_at == batches != self._share and steps < ACCUMULATES * batches
-        if missed and not (self._warned or script.engine.arrivals.run_over):
-            self._warned = True
-            logs.warn(LEFT_OVER)
 
     def _tell_replay(self, replays: bool) -> None:
         """Print a line where a replay begins, and one where it ends."""
@@ -235,8 +223,19 @@ class DealtLoader(PreparedLoader):
                     if self._has_share() or (len(seen) >= UNUSED and unused()):
                         return
             unit = None
+            most = self.accumulation.fillers_allowed(len(self._loader))
+            if most and not engine.has_next(dataset, self._until) and not engine.arrivals.run_over:
+                yield from self.accumulation.fill(self._fillers(most))
         if not seen:  # the run is over
             yield from self._untrained_batches(1, seen)
+
+    def _fillers(self, count: int) -> Iterator[Any]:
+        """Yield batches for `Accumulation.fill`. They count for `len`, because the script adds up their losses."""
+        order = list(islice(cycle(self._batches(self._epoch)), count))
+        for index, batch in enumerate(load(self._loader, [self._own_part(samples) for samples in order])):
+            self._got = self._got[0] + 1, self._got[1] + self._size((self._epoch, index))
+            self._script.begin_batch()
+            yield batch
 
     def _wait_for_unit(self, dataset: Dataset) -> UnitId | None:
         """Return the next unit; None at the end of the pass or of the run."""

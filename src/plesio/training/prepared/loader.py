@@ -46,7 +46,6 @@ class PreparedLoader:
         self._optimizers_made = 0  # value of `PreparedScript.optimizers_made` when the newest training loop began
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
-        self._measured_at = 0  # how many batches of this pass the script had got when it last called `len`
         self._epoch = 0
         self._missed = script.steps // script.learners if script.late else 0  # how many batches a late learner skips
         self.trains = False  # whether the script is known to train with this loader
@@ -58,7 +57,6 @@ class PreparedLoader:
         return getattr(self._loader, name)
 
     def __len__(self) -> int:
-        self._measured_at = self._got[0]
         before_loop = not self._passing and self._ended_at is not None and self._ended_at.is_ahead()
         return self._length(len(self._loader), 0 if self._script.equal_parts or before_loop else self._got[0])
 
@@ -102,7 +100,7 @@ class PreparedLoader:
 
     def _divided_pass(self) -> Generator[Any, None, None]:
         former, before = (self._divided, self._got), self._script.activity
-        self._passing, self._divided, self._got, self._measured_at = True, True, (0, 0), 0
+        self._passing, self._divided, self._got = True, True, (0, 0)
         self._optimizers_made = self._script.optimizers_made
         with self._script.passing(), closing(self._part()) as part:
             try:

@@ -115,6 +115,7 @@ class PreparedScript:
         self._trained = {id(p) for p in engine.replica.parameters}
         self._made: list[Optimizer] = []  # new optimizers; the next loop over training data adds them to the run
         self.own_steps = 0
+        self.optimizer_steps = 0  # unlike `own_steps`, this counts each optimizer of an iteration
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = False
         self.handles_end = False  # whether the script itself checks that the run is over
@@ -123,7 +124,7 @@ class PreparedScript:
         # The number of steps that all learners had taken when this learner joined.
         self._first_step = engine.arrivals.steps
         self._step: tuple[int, int] | None = None  # (the last result of `step`, `own_steps` at that time)
-        self._samples = 0  # number of samples (for texts: tokens) since the last optimizer step
+        self.samples = 0  # number of samples (for texts: tokens) since the last optimizer step
         self.passes = 0  # how many loops over training data are under way: several, if the script zips loaders
         self._activity_before = 0  # `activity` when the script got its last batch
         self._stepped: list[Optimizer] = []  # the optimizers that have stepped in this iteration of the script's loop
@@ -205,11 +206,6 @@ class PreparedScript:
         return self._hooked.skipping
 
     @property
-    def lacks_step(self) -> bool:
-        """Whether the script has computed gradients for its last batch, but no optimizer has stepped since."""
-        return bool(self._samples) and self.activity != self._activity_before and not self._stepped
-
-    @property
     def rejoins(self) -> int:
         """How often this learner has joined the run again."""
         return self.engine.participant.rejoins
@@ -220,7 +216,7 @@ class PreparedScript:
         while self._made:  # add new optimizers now, because other learners may already have stepped theirs
             self._hooked.adopt(self._made.pop(0))
         if not self.passes:
-            self._samples = 0
+            self.samples = 0
         self.passes += 1
         self.between_passes, self.kept.due = False, True
         self.engine.meter.phase = "training"
@@ -261,7 +257,7 @@ class PreparedScript:
 
     def count(self, samples: int) -> None:
         """Count the samples (for texts: the tokens) that the script uses for its next step."""
-        self._samples += samples
+        self.samples += samples
 
     def begin_batch(self) -> None:
         """Record that the script gets a batch from its loader."""
@@ -327,6 +323,7 @@ class PreparedScript:
     def _after_step(self, optimizer: Optimizer, closure_loss: Any) -> None:
         """Count a step, and let the learner push and wait as the run's strategy requires."""
         self.activity += 1
+        self.optimizer_steps += 1
         self._check_sources()
         if self.originals:
             if not (self.passes or self.between_passes):  # the script has not used a prepared loader yet
@@ -339,10 +336,10 @@ class PreparedScript:
         self._stepped.append(optimizer)
         if closure_loss is not None:
             self._loss = closure_loss
-        weight, counts = self._samples or self._weight, len(self._stepped) == self._steps_per_iteration
+        weight, counts = self.samples or self._weight, len(self._stepped) == self._steps_per_iteration
         if counts:
             self.own_steps += 1
-            self._samples, self._weight = 0, weight
+            self.samples, self._weight = 0, weight
         if self._hooked.skipping:
             self.kept.due = True
             if self.zips:  # another loader skips this step, so the dealt batch must come again

@@ -1,0 +1,129 @@
+"""Keeps the batches of a script that accumulates gradients from being lost at the end of an epoch.
+
+A *group* is the batches of one optimizer step. The coordinator deals whole groups once their size is known. If a learner's
+last group is still incomplete, the script gets *fillers*: batches whose gradients are zero. So the script itself takes the
+step, with its own clipping and loss scaling.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from plesio.processes import logs
+from plesio.training.prepared.script import PreparedScript
+from plesio.training.tensors.shards import local_gradient
+
+MAX_FILLERS = 64  # the most fillers in a row, unless the script is known to have larger groups
+LEFT_OVER = (
+    "the script has computed gradients for the last batches of an epoch, but went on without an optimizer step for them. "
+    "These batches are not in the model, even if the run's summary counts them as applied. Step on the last batch, too: "
+    '`if (step + 1) % accumulated == 0 or getattr(loader, "last", step + 1 == len(loader))`'
+)
+
+
+class Accumulation:
+    """Observes how many batches of the dealt loader a script uses for one step. Owned by the main thread.
+
+    `fills`: whether the script may get fillers. `finds_last`: whether the script asks the loader for its last batch.
+    """
+
+    def __init__(self, script: PreparedScript) -> None:
+        self._script = script
+        self.fills = script.learners > 1  # one learner must compute what the script computes alone
+        self.finds_last = False
+        self._sizes: Counter[int] = Counter()  # size of a group -> how many steps had that size
+        self._pending = 0  # how many batches have computed gradients since the last step
+        self._samples = 0  # the samples (for texts: tokens) in these batches
+        self._noted = script.optimizer_steps, script.rejoins  # when `_pending` was counted
+        self._warned = False
+
+    @property
+    def _group(self) -> int:
+        """The usual size of a group; 0 before the first step. A step that GradScaler skips does not change it."""
+        return self._sizes.most_common(1)[0][0] if self._sizes else 0
+
+    @property
+    def _left_over(self) -> bool:
+        """Whether the script has begun a group, and has not stepped."""
+        script = self._script
+        return self._pending > 0 and self._group != 1 and self._noted == (script.optimizer_steps, script.rejoins)
+
+    def _has_gradients(self) -> bool:
+        gradients = map(local_gradient, self._script.engine.replica.parameters)
+        return any(gradient is not None and bool(gradient.any()) for gradient in gradients)
+
+    def observe(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
+        """Yield the batches of one pass, and count those between two steps."""
+        script, reads_ahead = self._script, False
+        self._carry_over()
+        for index, batch in enumerate(batches):
+            activity, steps, counts = script.activity, script.optimizer_steps, not script.ignores_steps
+            try:
+                yield batch
+            finally:
+                used = script.activity != activity
+                reads_ahead = reads_ahead if index else not used
+                if reads_ahead and used:  # the script would train on a real batch while a filler's gradient is ignored
+                    self.fills = False
+                self._pending = self._pending + used if counts else 0
+                if self._pending and script.optimizer_steps != steps:
+                    self._end_group()
+                self._samples, self._noted = script.samples, (script.optimizer_steps, script.rejoins)
+
+    def _end_group(self) -> None:
+        self._sizes[self._pending] += 1
+        self._pending = 0
+        whole = not (self.finds_last or self._script.equal_parts)
+        self._script.engine.participant.units.group = self._group if whole else 1
+
+    def _carry_over(self) -> None:
+        """Before a pass, count left-over batches for the next step. If their gradients are gone, repeat them or warn."""
+        script, units = self._script, self._script.engine.participant.units
+        if self._left_over and self._has_gradients():
+            script.count(max(0, self._samples - script.samples))
+            return
+        if self._left_over and units.working and not units.lost:
+            script.put_back([], untrained=True)
+        else:
+            self.warn_of_left_over()
+        self._pending = 0
+
+    def warn_of_left_over(self) -> None:
+        """Warn once if the script has not stepped on its last batches."""
+        if self._left_over and not self._warned:
+            self._warned = True
+            logs.warn(LEFT_OVER)
+
+    def fillers_allowed(self, batches: int) -> int:
+        """Return how many fillers the script may get now, if no batch is free. `batches`: the length of an epoch."""
+        engine = self._script.engine
+        if not (self.fills and self._left_over and engine.participant.units.working) or engine.participant.units.lost:
+            return 0
+        if engine.replica.layout.places:  # the hooks of `fill` do not see the gradients of sharded parameters
+            return 0
+        return max(self._group, min(batches, MAX_FILLERS)) - 1
+
+    def fill(self, fillers: Iterable[Any]) -> Iterator[Any]:
+        """Yield fillers until the script steps or drops its gradients. If it does neither, it never gets fillers again."""
+        script, steps = self._script, self._script.own_steps
+
+        def ignore(gradient: Tensor) -> Tensor:
+            return torch.zeros_like(gradient) if script.own_steps == steps else gradient
+
+        if not self._has_gradients():
+            return
+        with ExitStack() as hooks:
+            for parameter in script.engine.replica.parameters:
+                if parameter.requires_grad:
+                    hooks.enter_context(parameter.register_hook(ignore))  # type: ignore[no-untyped-call]
+            for batch in fillers:
+                yield batch
+                if not (self._left_over and self._has_gradients()):
+                    return
+        self.fills = False
