@@ -7,6 +7,7 @@ import json
 import os
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,8 @@ import pytest
 
 from chaos.processes import children, log_file
 from chaos.waiting import wait_for
+from plesio.ingress.rabbitmq import RabbitIngress, read_url
+from plesio.ingress.route import AmqpMessage, IngressRoute
 from plesio.pool.address import running_pool
 from plesio.pool.client.embedded import attach
 from tests.background import plesio
@@ -180,6 +183,63 @@ def test_a_publisher_cannot_choose_functions_or_queues_or_stop_the_ingress(pool:
     assert (body, properties.expiration, set(properties.headers)) == (b"\xff{", None, {"tenant", "plesio-error"})
     assert broker.state("private")[0] == 1, "only the copy that the publisher itself has sent"
     assert not (pool / "owned").exists()
+
+
+class RepeatedHeader(dict[str, Any]):
+    """The broker reads the first CC, and pika reads the last one."""
+
+    def items(self) -> Any:
+        return [("CC", []), ("CC", "x"), ("tenant", "a")]
+
+
+def test_a_reply_that_the_broker_refuses_fails_only_its_own_message(pool: Path, broker: Broker) -> None:
+    broker.declare("forged")
+    broker.declare("amq-full", {"x-max-length": 0, "x-overflow": "reject-publish"})
+    odd = [
+        ("not json", {"message_id": "twice", "headers": RepeatedHeader(a=1)}),
+        ("1", {"message_id": "forged", "reply_to": "amq.rabbitmq.reply-to.AAAA.BBBB"}),
+        *(("1", {"message_id": name, "reply_to": name}) for name in ("amq-full", "amq-gone")),
+    ]
+    broker.publish("forged", [*numbered(10)[:5], *odd, *numbered(10)[5:]])
+    replies: dict[str, Any] = {}
+    with ingress(pool, broker, "forged jobs:work --reply-to 'amq*'") as running:
+        while len(replies) < 12:  # a reply can arrive twice
+            replies |= by_id(broker.take("forged.replies", 12 - len(replies)))
+        for name in ("amq-full", "amq-gone"):
+            running.wait_for(f"a reply to queue '{name}' is dropped", running.output)
+        stop(running)
+    assert [replies.pop(id)["error"]["kind"] for id in ("twice", "forged")] == ["invalid", "unsendable"]
+    assert replies == {str(n): {"result": n} for n in range(10)}
+    copies = {x.message_id: x.headers for x, _ in broker.take("forged.failed", broker.state("forged.failed")[0])}
+    assert copies.keys() == {"twice", "forged"} and copies["twice"].keys() == {"tenant", "plesio-error"}
+    assert "the broker has refused" in copies["forged"]["plesio-error"]
+
+
+def test_a_message_is_rejected_with_a_note_if_the_broker_refuses_every_copy(broker: Broker) -> None:
+    class RefusedCopies(IngressRoute):
+        def on_failure(self, message: AmqpMessage, kind: str, reason: str) -> list[AmqpMessage]:
+            copy, reply = super().on_failure(message, kind, reason)
+            copy.properties["user_id"] = "another" if message.body == b"refused" else None
+            return [copy, reply]
+
+    broker.declare("dead")
+    broker.declare("odd", {"x-queue-type": "quorum", "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"})
+    broker.publish("odd", [(body, {"message_id": body}) for body in ("before", "refused", "after")])
+    said: list[str] = []
+    route = RefusedCopies(source="odd", fn="", replies="odd.replies", failed="odd.failed")
+    running = RabbitIngress(route, read_url(broker.url), said.append)
+    with ThreadPoolExecutor(1) as thread:
+        ended = thread.submit(running.run, None)  # type: ignore[arg-type]  # no body is JSON, so no task is submitted
+        try:
+            assert broker.take("dead", 1)[0][1] == b"refused"
+            replies: dict[str, Any] = {}
+            while len(replies) < 2:
+                replies |= by_id(broker.take("odd.replies", 1))
+        finally:
+            running.stopping = True
+        ended.result(WAIT_S)
+    assert {id: reply["error"]["kind"] for id, reply in replies.items()} == {"before": "invalid", "after": "invalid"}
+    assert any("message 'refused' is rejected" in line for line in said)
 
 
 def test_messages_stay_in_the_broker_while_the_pool_or_the_reply_queue_is_full(pool: Path, broker: Broker) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import pika
 
 from plesio.errors import CannotSend, PlesioError, QueueFull, TaskFailed, UserError
+from plesio.ingress.refusals import ALONE, BARE, REJECTED, BrokerRefusals
 from plesio.ingress.route import INVALID, AmqpMessage, IngressRoute, short_reason
 from plesio.pool import traces
 from plesio.pool.client import Client, Future
@@ -20,14 +21,19 @@ from plesio.pool.core import failures
 TICK_S = 0.1
 RETRY_S = 1.0  # seconds until a message that the broker has refused is published again
 SETUP_FAILURES = (failures.NOT_FOUND, "refused")  # every other message would fail in the same way
+DIRECT_REPLY = "amq.rabbitmq.reply-to."  # the broker returns each mandatory message to such a name, even a delivered one
 
 
 @dataclass
 class AmqpDelivery:
-    """A message that is not acked yet. `outgoing`: the messages that the broker must confirm first."""
+    """A message that is not acked yet. `outgoing`: the messages that the broker must confirm first.
+
+    `alone`: whether no other publication may be unconfirmed together with these; see BrokerRefusals.
+    """
 
     tag: int
     message: AmqpMessage
+    alone: bool = False
     future: Future | None = None
     outgoing: list[AmqpMessage] = field(default_factory=list)
 
@@ -45,18 +51,21 @@ class AmqpConsumer:
         client: Client,
         parameters: Any,
         kept: deque[Future],
+        refusals: BrokerRefusals,
         note: Callable[[str, str], None],
     ) -> None:
         self.route = route
         self.client = client
         self.parameters = parameters
         self.kept = kept
+        self.refusals = refusals
         self.note = note
         self._loop: Any = None
         self._connection: Any = None
         self._channel: Any = None
         self._unacked: dict[int, AmqpDelivery] = {}  # by delivery tag
         self._unsubmitted: deque[AmqpDelivery] = deque()
+        self._unpublished: deque[AmqpDelivery] = deque()
         self._unconfirmed: dict[int, AmqpDelivery] = {}  # by the number of the published message
         self._published = 0
         self._error: BaseException | None = None
@@ -96,20 +105,40 @@ class AmqpConsumer:
 
     def _on_channel(self, channel: Any) -> None:
         self._channel, route = channel, self.route
-        channel.add_on_close_callback(lambda _, error: self._close(error))
+        channel.add_on_close_callback(self._on_channel_closed)
         channel.add_on_cancel_callback(lambda _: self._close(PlesioError(f"queue {route.source!r} is gone")))
         # The broker also confirms a message that has reached no queue, but it returns that message first.
-        channel.add_on_return_callback(lambda _, to, *__: self._close(PlesioError(f"queue {to.routing_key!r} is gone")))
+        channel.add_on_return_callback(lambda _, to, *__: self._on_returned(to.routing_key))
         channel.confirm_delivery(self._on_confirm)
         channel.basic_qos(prefetch_count=route.window)
         ready = f"consuming {route.source!r}; replies go to {route.replies!r}, and failed messages to {route.failed!r}"
         channel.basic_consume(route.source, self._on_message, callback=lambda _: self.note("", ready))
 
+    def _on_channel_closed(self, _: Any, error: Any) -> None:
+        if isinstance(error, pika.exceptions.ChannelClosedByBroker | pika.exceptions.ConnectionClosedByBroker):
+            self.refusals.add((x.message for x in self._unconfirmed.values()), error.reply_code, error.reply_text)
+        self._close(error)
+
+    def _on_returned(self, queue: str) -> None:
+        if self._is_required(queue):
+            self._close(PlesioError(f"queue {queue!r} is gone"))
+        else:
+            self.note("gone", f"a reply to queue {queue!r} is dropped, because that queue does not exist")
+
     def _on_message(self, _: Any, method: Any, properties: Any, body: bytes) -> None:
-        delivery = AmqpDelivery(method.delivery_tag, AmqpMessage(self.route.source, body, vars(properties)))
-        self._unacked[delivery.tag] = delivery
-        self._unsubmitted.append(delivery)
-        self._submit()
+        message = AmqpMessage(self.route.source, body, vars(properties))
+        closures, reason = self.refusals.of(message)
+        if closures >= REJECTED:
+            self.note("", f"message {properties.message_id!r} is rejected, because the broker refuses its copy: {reason!r}")
+            self._channel.basic_reject(method.delivery_tag, requeue=False)
+            self.refusals.forget(message)
+            return
+        delivery = self._unacked[method.delivery_tag] = AmqpDelivery(method.delivery_tag, message, closures >= ALONE)
+        if closures >= BARE:
+            self._fail(delivery, failures.UNSENDABLE, f"the broker has refused the reply or the copy: {reason}", bare=True)
+        else:
+            self._unsubmitted.append(delivery)
+            self._submit()
 
     def _submit(self) -> None:
         """Submit the received messages. Never wait for a full queue, because this thread must send heartbeats."""
@@ -161,10 +190,10 @@ class AmqpConsumer:
             else:
                 self._advance(delivery)
 
-    def _fail(self, delivery: AmqpDelivery, kind: str, text: str) -> None:
+    def _fail(self, delivery: AmqpDelivery, kind: str, text: str, bare: bool = False) -> None:
         reason, task = short_reason(text), "" if delivery.future is None else f", task {delivery.future.name}"
         self.note(kind, f"a message goes to queue {self.route.failed!r} ({kind}{task}): {reason!r}")
-        delivery.outgoing = self.route.on_failure(delivery.message, kind, reason)
+        delivery.outgoing = self.route.on_failure(delivery.message.bare() if bare else delivery.message, kind, reason)
         self._advance(delivery)
 
     def _advance(self, delivery: AmqpDelivery) -> None:
@@ -172,29 +201,43 @@ class AmqpConsumer:
         if self._error is not None or not self._channel.is_open:
             return
         if delivery.outgoing:
-            message = delivery.outgoing[0]
-            self._published += 1
-            self._unconfirmed[self._published] = delivery
-            properties = pika.BasicProperties(**message.properties)
-            self._channel.basic_publish("", message.queue, message.body, properties, self._is_required(message))
+            # A message that is published alone goes first, so that it is acked before another one closes the channel.
+            self._unpublished.insert(0 if delivery.alone else len(self._unpublished), delivery)
+            self._publish()
             return
         self._channel.basic_ack(delivery.tag)
+        self.refusals.forget(delivery.message)
         del self._unacked[delivery.tag]
         if delivery.future is not None and delivery.message.properties.get("message_id"):
             delivery.future.drop_result()
             self.kept.append(delivery.future)
 
-    def _is_required(self, message: AmqpMessage) -> bool:
-        """Must the message reach its queue? A publisher's own queue may be gone or full, and must not stop the others."""
-        return message.queue in (self.route.replies, self.route.failed)
+    def _publish(self) -> None:
+        """Publish the waiting messages in order, until one of them must wait for confirmations."""
+        while self._unpublished and self._error is None and self._channel.is_open:
+            if self._unconfirmed and (self._unpublished[0].alone or next(iter(self._unconfirmed.values())).alone):
+                return
+            self._published += 1
+            delivery = self._unconfirmed[self._published] = self._unpublished.popleft()
+            message = delivery.outgoing[0]
+            properties, mandatory = pika.BasicProperties(**message.properties), not message.queue.startswith(DIRECT_REPLY)
+            self._channel.basic_publish("", message.queue, message.body, properties, mandatory)
+
+    def _is_required(self, queue: str) -> bool:
+        """Must messages reach this queue? A publisher's own queue may be gone or full, and must not stop the others."""
+        return queue in (self.route.replies, self.route.failed)
 
     def _on_confirm(self, frame: Any) -> None:
         last = frame.method.delivery_tag
         for number in [n for n in self._unconfirmed if n <= last] if frame.method.multiple else [last]:
             delivery = self._unconfirmed.pop(number)
-            if isinstance(frame.method, pika.spec.Basic.Nack) and self._is_required(delivery.outgoing[0]):
-                self.note("nack", f"waiting for room in queue {delivery.outgoing[0].queue!r}; consume its messages")
+            queue, full = delivery.outgoing[0].queue, isinstance(frame.method, pika.spec.Basic.Nack)
+            if full and self._is_required(queue):
+                self.note("nack", f"waiting for room in queue {queue!r}; consume its messages")
                 self._loop.call_later(RETRY_S, partial(self._advance, delivery))
-            else:
-                del delivery.outgoing[0]
-                self._advance(delivery)
+                continue
+            if full:
+                self.note("dropped", f"a reply to queue {queue!r} is dropped, because that queue is full")
+            del delivery.outgoing[0]
+            self._advance(delivery)
+        self._publish()

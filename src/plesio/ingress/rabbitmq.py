@@ -14,6 +14,7 @@ from pika.adapters.utils.connection_workflow import AMQPConnectorException
 
 from plesio.errors import AccessRefused, UserError
 from plesio.ingress.consumer import AmqpConsumer
+from plesio.ingress.refusals import BrokerRefusals
 from plesio.ingress.route import IngressRoute
 from plesio.pool.client import Client, Future
 
@@ -45,6 +46,7 @@ class RabbitIngress:
         self.say = say
         self.stopping = False
         self._kept: deque[Future] = deque(maxlen=KEPT + route.window)
+        self._refusals = BrokerRefusals()
         self._noted_s: dict[str, float] = {}
 
     def run(self, client: Client) -> None:
@@ -57,7 +59,7 @@ class RabbitIngress:
         while not self.stopping:
             try:
                 self._declare_queues()
-                consumer = AmqpConsumer(self.route, client, self.parameters, self._kept, self._note)
+                consumer = AmqpConsumer(self.route, client, self.parameters, self._kept, self._refusals, self._note)
                 error = consumer.run(lambda: self.stopping)
             except (pika.exceptions.AMQPError, AMQPConnectorException, OSError) as raised:
                 error = raised

@@ -17,6 +17,7 @@ INVALID = "invalid"  # the kind of failure of a message that cannot become a tas
 PERSISTENT = 2
 MAX_TEXT = 1000  # characters in the reason for a failure, and in a header that is copied
 MAX_HEADERS = 20
+ROUTING = ("CC", "BCC")  # the broker sends a message to the queues in these headers, so a copy has none of them
 # The copy of a failed message has no `expiration`, and no `user_id`, which the broker would refuse.
 COPIED = ("message_id", "correlation_id", "reply_to", "content_type", "content_encoding", "type", "app_id", "timestamp")
 
@@ -32,6 +33,15 @@ class AmqpMessage:
     @property
     def headers(self) -> dict[str, Any]:
         return self.properties.get("headers") or {}
+
+    def fingerprint(self) -> bytes:
+        """Return a digest that is the same in each delivery. It leaves out the headers, which the broker changes."""
+        return hashlib.sha256(ascii([self.properties.get(name) for name in COPIED]).encode() + self.body).digest()
+
+    def bare(self) -> AmqpMessage:
+        """Return the message with only its body and its ids."""
+        ids = {name: self.properties.get(name) for name in ("message_id", "correlation_id")}
+        return AmqpMessage(self.queue, self.body, ids)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,8 +97,8 @@ class IngressRoute:
             (name, value)
             for name, value in message.headers.items()
             if (isinstance(value, str) and len(value) <= MAX_TEXT) or (isinstance(value, int) and abs(value) < 1 << 63)
-        ]  # excludes the lists CC and BCC, with which a publisher could send the copy to other queues
-        headers = dict(plain[:MAX_HEADERS]) | {"plesio-error": f"{kind}: {reason}"}
+        ]
+        headers = dict([x for x in plain if x[0] not in ROUTING][:MAX_HEADERS]) | {"plesio-error": f"{kind}: {reason}"}
         copied = {name: message.properties.get(name) for name in COPIED}
         copy = AmqpMessage(self.failed, message.body, copied | {"headers": headers, "delivery_mode": PERSISTENT})
         return [copy, self._reply(message, {"error": {"kind": kind, "message": reason}})]
