@@ -77,11 +77,12 @@ def test_a_killed_trainer_continues_at_the_step_of_the_run(tmp_path: Path) -> No
 def test_a_trainer_that_takes_over_keeps_the_best_checkpoint_and_no_epoch_is_added(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("KILL_FIRST", "1")
     best = ("metric_for_best_model='loss'", "greater_is_better=True", "save_total_limit=2")  # so the first epoch is the best
-    restarted, _ = train(tmp_path, "trainer.py", str(tmp_path), "num_train_epochs=5", *best, strategy="sync")
+    restarted, survivor = train(tmp_path, "trainer.py", str(tmp_path), "num_train_epochs=5", *best, strategy="sync")
     kept = Path(json.loads((tmp_path / "1.json").read_text())["best"])
     assert json.loads((kept / "trainer_state.json").read_text())["epoch"] == 1
     assert json.loads((tmp_path / "runs/run/summary.json").read_text())["units"]["applied"] == 5 * 24
     assert "plesio: " not in restarted
+    assert "eval_loss" in survivor and "train_runtime" in survivor
 
 
 @pytest.mark.slow

@@ -14,9 +14,15 @@ from transformers import EarlyStoppingCallback, Trainer
 from transformers.trainer_callback import DefaultFlowCallback
 
 from plesio.errors import UserError
+from plesio.processes import logs as messages
 from plesio.training.prepared.accelerated import number_process
 from plesio.training.prepared.schedules import set_scale
 from plesio.training.run import Run, join
+
+SILENT_CALLBACKS = (
+    "this learner has become the first one during the training, so it prints the Trainer's logs as plain lines. Callbacks "
+    "that log only in the main process, such as those of TensorBoard and wandb, get no further values; the run's report does"
+)
 
 
 def attach(trainer: Trainer, run: Run | None = None) -> Run:
@@ -139,6 +145,7 @@ class RunFlow(DefaultFlowCallback):
         self.stepped = False  # whether the model was trained in this epoch
         self.needs_result = False  # whether every learner needs the results of evaluations, e.g. to stop early
         self.knows_best = False  # whether the Trainer's state names the best checkpoint that any learner has saved
+        self.warned = False  # whether this learner has printed SILENT_CALLBACKS
 
     @property
     def evaluates(self) -> bool:
@@ -193,6 +200,11 @@ class RunFlow(DefaultFlowCallback):
         values = {name: value for name, value in (logs or {}).items() if isinstance(value, (int, float))}
         values.pop("loss", None)  # AttachedTrainer logs it after each step
         self.run.log(**values)
+        if self.run.first and not state.is_world_process_zero:  # it stays false, because callbacks have skipped their setup
+            if args.report_to and not self.warned:
+                self.warned = True
+                messages.warn(SILENT_CALLBACKS)
+            print(logs, flush=True)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **kwargs: Any) -> None:
         if self.run.script is not None and self.run.first and "eval_loss" in (metrics or {}):

@@ -100,6 +100,8 @@ class Run(StateKeeper):
         If this learner dies, the one that has been in the run longest takes its place at once. So read it before each use.
         """
         self._seen_first = self._engine.participant.first.held if self._engine is not None else self._first
+        if self.script is not None:
+            self._seen_first = self.script.kept.follow_role()
         return not self.rank and self._seen_first
 
     @property

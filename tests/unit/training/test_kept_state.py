@@ -14,6 +14,7 @@ import torch
 
 import plesio
 from plesio.errors import UserError
+from plesio.training.core.effects import SetFirst
 from plesio.training.learner.first import FirstRole
 from tests.unit.training.test_prepared_loader import Dealer, Learner
 from tests.unit.training.test_prepared_surprises import loader_of
@@ -116,3 +117,44 @@ def test_a_script_that_trains_alone_learns_of_its_mistakes_too() -> None:
     run.prepare(model, torch.optim.SGD(model.parameters()))
     with pytest.raises(UserError, match="cannot restore a float"):
         run.register_for_checkpointing(0.5)
+
+
+class Best:
+    def __init__(self) -> None:
+        self.files: list[str] = []
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"files": self.files}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.files = state["files"]
+
+
+@pytest.mark.parametrize("then", ["reads run.first", "trains", "ends"])
+def test_the_next_first_learner_gets_what_only_the_dead_one_has_changed(then: str) -> None:
+    def registered(learner: Learner) -> tuple[dict[str, Any], Best]:
+        learner.script.kept.register(objects := (new_state() | {"losses": {"best": math.inf, "last": 0}}, Best()))
+        return objects
+
+    dead, survivor = started(Dealer()), started(Dealer(), name="learner-1")
+    (first_state, first_best), (state, best) = registered(dead), registered(survivor)
+    first_state.update(best=1.0, new=2, losses={"best": 1.0, "last": 5})
+    first_best.files.append("a.pt")
+    train(dead, 2, first_state)
+    train(survivor, 3, state)
+    state["losses"]["last"] = 7
+    run = plesio.join()
+    run.script, run._engine = survivor.script, survivor.script.engine
+    assert not run.first and state["best"] == math.inf
+    run._engine.participant.first.on_arrival(SetFirst("learner-1", 1, True, died=True), False, False)
+    if then == "reads run.first":
+        assert run.first
+    elif then == "trains":
+        next(iter(survivor.loaders[0]))
+    else:
+        run._engine.exit_requested = True
+        survivor.script.kept.at_exit()
+    assert (state["best"], state["new"], state["losses"], best.files) == (1.0, 2, {"best": 1.0, "last": 7}, ["a.pt"])
+    assert state["step"] == 30
+    state["best"] = math.inf
+    assert run.first and state["best"] == math.inf  # only once

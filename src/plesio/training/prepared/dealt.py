@@ -70,10 +70,6 @@ class DealtLoader(PreparedLoader):
         self._steps_before = 0, 0  # (steps of all learners, steps of this one) when the newest pass began
 
     @property
-    def _share(self) -> int:
-        return -(-len(self._loader) // self._script.learners)
-
-    @property
     def _until(self) -> int | None:
         """The last epoch from which this pass takes batches; None: any epoch."""
         return None if self._script.equal_parts else self._epoch

@@ -1,10 +1,13 @@
 """Saves and restores the state that a script gives to `run.register_for_checkpointing`, such as an EMA or a best score.
 
 The first learner saves each object in a file of its own. A learner that joins late loads these files.
+A learner that becomes the first one loads only the entries that it has never changed: `if run.first:` guards their updates.
 """
 
 from __future__ import annotations
 
+import copy
+import hashlib
 import os
 import sys
 import time
@@ -47,6 +50,7 @@ class KeptObject:
     saved_s: float = 0.0  # when the last save ended
     took_s: float = 0.0
     warned: bool = False
+    digests: Any = None  # `_digests` of the state when this learner last loaded it, registered it or stopped being first
 
 
 def check_objects(objects: Sequence[Any]) -> None:
@@ -70,11 +74,13 @@ class KeptState:
         self._objects: list[KeptObject] = []
         self.addresses: set[int] = set()
         self.due = False
+        self._first = False  # whether this learner was the first one at the last call of `follow_role`
 
     def register(self, objects: Sequence[Any]) -> None:
         """Keep these objects from now on. In a learner that has joined late, restore them at once."""
         script, spec = self._script, self._script.engine.arrivals.spec
         assert spec is not None
+        self.follow_role()
         run = round(spec.started_unix_s * 1000)  # the folder of `plesio join` can serve several runs
         of_models = {p.data_ptr() for p in script.engine.replica.parameters if p.numel()}
         for found in (x for x in objects if not self._follows_run(unwrap(x))):
@@ -88,6 +94,7 @@ class KeptState:
             kept = KeptObject(found, Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{run}-{len(self._objects)}"))
             self._objects.append(kept)
             self._encode(kept)  # refuse now what a later save would refuse
+            kept.digests = _digests(_state_of(found))
             if script.replaying and (steps := self._restore(kept)) is not None:
                 print(
                     f"plesio: restored the script's {type(found).__name__}, which was saved after {steps} of the "
@@ -102,8 +109,28 @@ class KeptState:
             return not parameters_of(optimizer).isdisjoint(map(id, self._script.engine.replica.parameters))
         return any(found is model for model in self._script.models)
 
+    def follow_role(self) -> bool:
+        """Return whether this learner is the first one. If it has just become that, continue the former one's state."""
+        former, self._first = self._first, self._script.engine.participant.first.held
+        for kept in self._objects if former != self._first else ():
+            if self._first:
+                self._take_over(kept)
+            else:
+                kept.digests = _digests(_state_of(kept.value))
+        return self._first
+
+    def _take_over(self, kept: KeptObject) -> None:
+        if not (self._script.engine.arrivals.steps or kept.path.exists()):  # the run has only just begun
+            return
+        if (saved := self._read(kept, "lacks the changes of the former first learner")) is not None:
+            own = _state_of(kept.value)
+            merged = _merged(own, saved[1], kept.digests)
+            if _digests(merged) != _digests(own):
+                _load(kept.value, merged)
+
     def update(self) -> None:
         """Before a batch or a step that counts: undo the changes of a replay, or save the objects if it is time."""
+        self.follow_role()
         if not self._objects or self._script.ignores_steps:
             return
         due, self.due = self.due, False
@@ -116,6 +143,7 @@ class KeptState:
 
     def at_exit(self) -> None:
         """Save the objects, unless the script has failed."""
+        self.follow_role()
         for kept in self._objects:
             if succeeded.is_set() or self._script.engine.exit_requested:
                 self._save(kept)
@@ -127,7 +155,7 @@ class KeptState:
             raise UserError(f"plesio cannot save the state of the script's {type(kept.value).__name__}: {error}") from error
 
     def _save(self, kept: KeptObject) -> None:
-        if self._script.replaying or not self._script.engine.participant.first.held:
+        if self._script.replaying or not self._first:
             return
         began_s, part = time.monotonic(), kept.path.with_suffix(f".{self._script.engine.settings.name}.part")
         try:
@@ -144,22 +172,51 @@ class KeptState:
 
     def _restore(self, kept: KeptObject) -> int | None:
         """Load the saved state. Returns the number of all learners' steps at that save; None if there is no such state."""
+        if (saved := self._read(kept, "begins anew")) is None:
+            return None
+        _load(kept.value, saved[1])
+        kept.digests = _digests(_state_of(kept.value))
+        return saved[0]
+
+    def _read(self, kept: KeptObject, otherwise: str) -> tuple[int, Any] | None:
+        """Return the steps and the state of the last save. `otherwise`: what the warning says if there is no such save."""
         try:
             steps, kind, state = values.decode(bytearray(kept.path.read_bytes()))
         except (OSError, PlesioError) as error:
-            _warn_once(kept, f"begins anew, because this machine has no saved state of it ({error})")
+            _warn_once(kept, f"{otherwise}, because this machine has no saved state of it ({error})")
             return None
         if kind != type(kept.value).__name__:
             raise UserError(
                 f"the run has saved a {kind} where the script now registers a {type(kept.value).__name__}; register the "
                 f"objects in the same order as before, or delete {kept.path.parent}"
             )
-        if isinstance(kept.value, dict):
-            devices = {key: x.device for key, x in kept.value.items() if isinstance(x, Tensor)}
-            kept.value.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
-        else:
-            kept.value.load_state_dict(state)
-        return int(steps)
+        return int(steps), state
+
+
+def _load(found: Any, state: Any) -> None:
+    if isinstance(found, dict):
+        devices = {key: x.device for key, x in found.items() if isinstance(x, Tensor)}
+        found.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
+    else:
+        found.load_state_dict(state)
+
+
+def _digests(state: Any) -> Any:
+    """Return a digest of the value; for a dict, a dict with the digests of its entries."""
+    if isinstance(state, dict):
+        return {key: _digests(x) for key, x in state.items()}
+    return hashlib.sha256(to_tensor([state]).numpy().data).digest()
+
+
+def _merged(own: Any, saved: Any, digests: Any) -> Any:
+    """Return the saved state, but with the own entries that have changed since `digests` was computed."""
+    if not all(isinstance(x, dict) for x in (own, saved, digests)):
+        return saved if _digests(own) == digests else own
+    merged = copy.copy(own)  # keeps the class, such as defaultdict, and the versions that torch notes in a state
+    for key, x in saved.items():
+        if key in own or key not in digests:  # else this learner has deleted the entry
+            merged[key] = _merged(own[key], x, digests.get(key)) if key in own else x
+    return merged
 
 
 def _warn_once(kept: KeptObject, problem: str) -> None:

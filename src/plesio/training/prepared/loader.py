@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.training.prepared.batches import size_of, tokens_in
+from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
 from plesio.training.prepared.order import BatchOrder, is_endless, load
 from plesio.training.prepared.place import ScriptPlace
 from plesio.training.prepared.script import PreparedScript
@@ -57,8 +58,14 @@ class PreparedLoader:
         return getattr(self._loader, name)
 
     def __len__(self) -> int:
+        if engine_in(sys._getframe(1)) is not None:  # see `as_epoch`
+            return self._share
         before_loop = not self._passing and self._ended_at is not None and self._ended_at.is_ahead()
         return self._length(len(self._loader), 0 if self._script.equal_parts or before_loop else self._got[0])
+
+    @property
+    def _share(self) -> int:
+        return -(-len(self._loader) // self._script.learners)
 
     @property
     def dataset(self) -> Any:
@@ -81,6 +88,13 @@ class PreparedLoader:
         return got if got and after_pass else -(-whole // self._script.learners)
 
     def __iter__(self) -> Generator[Any, None, str | None]:
+        if (ignite := engine_in(sys._getframe(1))) is None:
+            return (yield from self._any_pass())
+        sized = hasattr(self._loader.dataset, "__len__") and not is_endless(self._loader)
+        yield from as_epoch(ignite, self._any_pass(), self._share if sized else 0, self._script)
+        return None
+
+    def _any_pass(self) -> Generator[Any, None, str | None]:
         if not torch.is_grad_enabled():
             self._divided = False
             yield from self._loader

@@ -22,6 +22,7 @@ from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.batches import size_of, tokens_in
+from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import KeepState, is_of_this_run
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.plateaus import Plateaus
@@ -137,7 +138,7 @@ class PreparedScript:
         base = engine.push_log.base
         self.late = self.replaying = base is not None and base.number > 0
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
-        self.plateaus, self.kept = Plateaus(self), KeptState(self)
+        self.plateaus, self.kept, self._changes = Plateaus(self), KeptState(self), ModelChanges(models)
         self.checkpoints = KeepState(lambda: self.late)
         self._copies = StaleCopies(models if self.late else [])
         if self.late:
@@ -218,7 +219,7 @@ class PreparedScript:
         if not self.passes:
             self.samples = 0
         self.passes += 1
-        self.between_passes, self.kept.due = False, True
+        self.between_passes, self.kept.due, self._changes.due = False, True, True
         self.engine.meter.phase = "training"
         try:
             yield
@@ -356,6 +357,7 @@ class PreparedScript:
             self.dealt.check_step()
         self.replaying = False
         self.plateaus.check()
+        self._changes.check()
         if counts and self.own_steps == 1 and self.learners > 1:
             warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)
         if counts and not self.resumed:

@@ -70,9 +70,14 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
 
 
 def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
-    """Return the configurations of models from the library transformers, as the bytes of files, named 'file.<file name>'."""
+    """Return the configurations of models from the library transformers, as the bytes of files, named 'file.<file name>'.
+
+    A model that only contains such a model gets none. Its tensors have other names, so `from_pretrained` would load none.
+    """
     found = {}
     for number, model in enumerate(models):
+        if not hasattr(type(getattr(model, "_orig_mod", model)), "base_model_prefix"):
+            continue
         for kind in ("config", "generation_config"):
             to_json = getattr(getattr(model, kind, None), "to_json_string", None)
             if to_json is None:
