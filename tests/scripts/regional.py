@@ -63,7 +63,7 @@ elif mode == "shares":
         time.sleep(0.02)
         if saw_others():
             Path(f"saw-{name}").touch()
-    result["saw_others"] = saw_others()
+    result["saw_others"] = Path(f"saw-{name}").exists()  # later steps can outweigh the work of a slow learner
     torch.save(result, f"result-{name}")
     while len(list(Path().glob("result-*"))) < 3:  # its last push would make a version
         time.sleep(0.02)
