@@ -47,8 +47,10 @@ def stop_listening(listener: socket.socket) -> None:
     """Refuse connections, as a standby must, but keep the port of this TCP socket. Raises PortInUse."""
     address = listener.getsockname()
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)  # with this option, any user could listen on the port
-    with contextlib.suppress(OSError):  # the socket does not listen
-        listener.shutdown(socket.SHUT_RD)
+    with contextlib.suppress(OSError):  # only Linux can do this
+        # A socket that does not listen would remember the shutdown, and pass it on to all of its later connections.
+        if listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            listener.shutdown(socket.SHUT_RD)
     try:
         listener.bind(address)  # the socket has lost its port only if the system chose the port
     except OSError as error:

@@ -146,6 +146,16 @@ def test_no_other_program_can_listen_on_a_standbys_port(host: str, chosen: bool)
     asyncio.run(asyncio.wait_for(scenario(), 120))
 
 
+def test_a_standby_whose_coordinator_was_restarted_keeps_its_connections_when_it_leads() -> None:
+    with socket.create_server(("127.0.0.1", free_port())) as listener:
+        for _ in range(2):  # each coordinator of a standby does this
+            addresses.stop_listening(listener)
+        addresses.start_listening(listener)
+        with socket.create_connection(listener.getsockname(), 60), listener.accept()[0] as accepted:
+            with pytest.raises(BlockingIOError):  # no data yet, and not the end of the stream
+                accepted.recv(1, socket.MSG_DONTWAIT)
+
+
 def test_a_standby_that_has_lost_its_port_says_so() -> None:
     with socket.create_server(("127.0.0.1", free_port())) as listener:
         listener.shutdown(socket.SHUT_RD)
