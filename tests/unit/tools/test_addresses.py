@@ -152,8 +152,9 @@ def test_a_standby_whose_coordinator_was_restarted_keeps_its_connections_when_it
             addresses.stop_listening(listener)
         addresses.start_listening(listener)
         with socket.create_connection(listener.getsockname(), 60), listener.accept()[0] as accepted:
+            accepted.setblocking(False)
             with pytest.raises(BlockingIOError):  # no data yet, and not the end of the stream
-                accepted.recv(1, socket.MSG_DONTWAIT)
+                accepted.recv(1)
 
 
 def test_a_standby_that_has_lost_its_port_says_so() -> None:
