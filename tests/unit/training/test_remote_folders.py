@@ -31,7 +31,9 @@ def machine(root: Path, name: str, in_store: bool = False) -> RemoteSnapshots:
     """Take the run over in an empty folder."""
     folder, owner = root / name, None if in_store else owners.acquire(shared(root), take_over=True)
     folder.mkdir()
-    if owner is not None:
+    if owner is None:
+        shared(root).write(f"{owners.FOLDER}/1", b"")
+    else:
         journal_copies.restore(shared(root), folder)
         store = SqliteStore(folder / "journal.db")
         run_inline(store.open())
@@ -109,11 +111,37 @@ def test_old_snapshots_are_deleted_and_an_earlier_one_replaces_a_damaged_one(tmp
         machine(tmp_path, "d")
 
 
-def test_nothing_is_committed_to_a_folder_that_was_unmounted(tmp_path: Path) -> None:
-    first = machine(tmp_path, "a")
+@pytest.mark.parametrize("in_store", [False, True])
+def test_nothing_is_written_to_a_folder_that_was_unmounted(tmp_path: Path, in_store: bool) -> None:
+    first = machine(tmp_path, "a", in_store)
+    report = commit(first, 0, b"first")
+    second = machine(tmp_path, "b", in_store)
+    copy = WorkingCopy(shared(tmp_path), second.path, print)
+    (second.path / "run.json").touch()
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(copy.keep_current(), 0.01))
     (tmp_path / "shared").rename(tmp_path / "away")
-    with pytest.raises(StoreError, match="deleted or unmounted"):
-        commit(first, 0, b"first")
+    second.files.patience_s = 0.0
+    for use in (lambda: commit(second, 1, b"second"), lambda: load(second, report), copy.close):
+        with pytest.raises(StoreError, match="deleted or unmounted"):
+            use()
+        assert not (tmp_path / "shared").exists()
+
+
+def test_a_leader_says_that_its_folder_is_unmounted_and_continues_when_it_is_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files, "RETRY_S", 0.0)
+    leader = machine(tmp_path, "a", in_store=True)
+    (tmp_path / "shared").rename(tmp_path / "away")
+
+    def mount(text: str) -> None:
+        if "deleted or unmounted" in text:
+            (tmp_path / "away").rename(tmp_path / "shared")
+
+    leader.files.say = mount
+    report = commit(leader, 0, b"first")
+    assert not (tmp_path / "away").exists() and load(machine(tmp_path, "b", in_store=True), report) == b"first"
 
 
 def test_a_living_owner_keeps_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,6 +177,7 @@ def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyP
         (tmp_path / "a" / name).write_text("key-of-the-cloud and token-of-the-run, 1 hunter2 hunt p%40ss p@ss")
     copy = WorkingCopy(shared(tmp_path), tmp_path / "a", print)
     copy.secrets = ["token-of-the-run"]
+    (tmp_path / "shared" / owners.FOLDER).mkdir(parents=True)
     with pytest.raises(TimeoutError):
         asyncio.run(asyncio.wait_for(copy.keep_current(), 0.01))
     copy.close()

@@ -49,12 +49,14 @@ class RemoteFiles:
     """Reads and writes whole files. Several threads may call it. Every method blocks, and may raise StoreError.
 
     `say`: gets messages about waits. `patience_s`: for how long a call that fails is repeated.
+    `marker`: an entry of the folder. While it is missing, all calls fail, because the path then leads to another disk.
     """
 
-    def __init__(self, url: str, say: Callable[[str], None], patience_s: float = 0.0) -> None:
+    def __init__(self, url: str, say: Callable[[str], None], patience_s: float = 0.0, marker: str = "") -> None:
         self.url = url.rstrip("/")
         self.say = say
         self.patience_s = patience_s
+        self.marker = marker
         self.before_change: Callable[[], object] = lambda: None  # may block or raise; precedes each attempt of a change
         self._opened: tuple[Any, str] | None = None
 
@@ -136,9 +138,16 @@ class RemoteFiles:
         try:
             fs, root = self._opened = self._opened or _open(self.url)
             fs.invalidate_cache()  # other processes change the folder
-            result.set_result(work(fs, f"{root}/{name}".rstrip("/")))
+            self._check_marker(fs, root)
+            value = work(fs, f"{root}/{name}".rstrip("/"))
+            self._check_marker(fs, root)  # the mount may have ended meanwhile
+            result.set_result(value)
         except Exception as error:  # each file system has its own exceptions; `_call` reports them
             result.set_exception(error)
+
+    def _check_marker(self, fs: Any, root: str) -> None:
+        if self.marker and not _has_objects(fs) and not fs.exists(f"{root}/{self.marker}"):
+            raise StoreError("the run's folder was deleted or unmounted on this machine; mount it again, or restore it")
 
 
 def _open(url: str) -> tuple[Any, str]:
@@ -155,9 +164,13 @@ def _open(url: str) -> tuple[Any, str]:
     return fs, root
 
 
+def _has_objects(fs: Any) -> bool:
+    return bool({"s3", "gs", "abfs"} & {fs.protocol, *fs.protocol})
+
+
 def _put(fs: Any, path: str, data: bytes, exclusive: bool) -> None:
     options = {"mode": "create"} if exclusive else {}
-    if {"s3", "gs", "abfs"} & {fs.protocol, *fs.protocol}:  # an object appears whole; `makedirs` would create a bucket
+    if _has_objects(fs):  # an object appears whole; `makedirs` would create a bucket
         fs.pipe_file(path, data, **options)
         return
     fs.makedirs(path.rpartition("/")[0], exist_ok=True)
@@ -186,6 +199,8 @@ def _put_on_mount(temporary: Path, path: Path, data: bytes, exclusive: bool) -> 
 def _explain(error: BaseException) -> str:
     """Return an error and the advice for it. Passwords and queries, which may contain signatures, are removed from URLs."""
     reason = re.sub(r"(?<=://)[^/\s]*@|\?[^\s\"']+", "", str(error)).rstrip(".") or type(error).__name__
+    if isinstance(error, StoreError):
+        return reason
     if isinstance(error, PermissionError) or "Credential" in type(error).__name__:
         return f"{reason}; check the credentials (for S3: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY) and their rights"
     if isinstance(error, FileNotFoundError):

@@ -39,7 +39,7 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
 
     def __init__(self, path: Path, keep: snapshots.Keep, origin: Origin) -> None:
         super().__init__(path, keep)
-        self.files = RemoteFiles(origin.url, self._say, PATIENCE_S)
+        self.files = RemoteFiles(origin.url, self._say, PATIENCE_S, marker=owners.FOLDER)
         self.files.before_change = LeaseFile(path).wait  # a displaced synchronizer waits until its command kills it
         self.owner = origin.owner
         self._committed = m.Committed("")

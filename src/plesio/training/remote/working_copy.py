@@ -63,7 +63,7 @@ class WorkingCopy:
         self.leads: Callable[[], bool] = lambda: True
         self.secrets: list[str] = []
         self.owner: owners.FolderOwner | None = None
-        self._quiet = RemoteFiles(files.url, lambda words: None)  # nobody waits for the background threads
+        self._quiet = RemoteFiles(files.url, lambda words: None, marker=owners.FOLDER)  # for the background threads
         self._uploaded: dict[str, tuple[int, int]] = {}  # file -> its time of change and its size
         self._closed = threading.Event()
         self._threads: list[threading.Thread] = []
@@ -113,6 +113,7 @@ class WorkingCopy:
             if thread.is_alive():
                 self.say(f"waiting for an upload to {self.files.url}")
                 thread.join()
+        self.files.marker = owners.FOLDER
         if self._used:
             led = (self.run_dir / journal_copies.EVENTS).exists() and not (
                 self.run_dir / journal_copies.PENDING
