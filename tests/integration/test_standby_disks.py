@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -20,8 +22,12 @@ from chaos.postgres import Postgres
 from chaos.processes import send_signal, with_environment
 from chaos.run_processes import Command, EventWatcher
 from chaos.waiting import free_port, wait_for
+from plesio.errors import PlesioError
 from plesio.pool.core.facts import TasksSubmitted
-from tests.integration.test_run_standby import pin_lease, says
+from plesio.training.launch.joiner import Joiner, Joining
+from plesio.training.launch.process_group import ManagedProcess
+from plesio.wire import token_file
+from tests.integration.test_run_standby import pin_lease, says, until
 from tests.integration.test_s3_folders import WAIT_S, ended
 from tests.integration.test_standby import host
 from tests.pages import ROOT
@@ -37,7 +43,7 @@ class SmallMachine:
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.output = folder, folder / "small.out"
-        (folder / "disk").mkdir()
+        (folder / "disk").mkdir(parents=True)
 
     def start(self, words: str, setup: str = "") -> None:
         program = f"{setup}\nimport runpy; runpy.run_module('plesio', run_name='__main__')"
@@ -59,12 +65,33 @@ class SmallMachine:
         with pytest.raises(OSError, match="No space"):
             self.filler.write_bytes(bytes(33 << 20))
 
+    def fill_until_it_ends(self) -> str:
+        """Also take the space that deleted snapshots free. Return what the command has printed."""
+
+        def has_ended() -> bool:
+            with contextlib.suppress(OSError), self.filler.open("ab", buffering=0) as file:
+                file.write(bytes(33 << 20))
+            return self.process.poll() is not None
+
+        wait_for(has_ended, "the command ends", WAIT_S)
+        return self.output.read_text()
+
+    def kill(self) -> None:
+        for pid in with_environment(f"SMALL_MACHINE={self.folder}"):
+            send_signal(pid, signal.SIGKILL)
+
+
+class IdleJoiner(Joiner):
+    """`plesio join` without its learners' processes, which would take seconds to import torch."""
+
+    async def start(self, child: ManagedProcess) -> None:
+        pass
+
 
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[SmallMachine]:
-    yield SmallMachine(tmp_path)
-    for pid in with_environment(f"SMALL_MACHINE={tmp_path}"):
-        send_signal(pid, signal.SIGKILL)
+    yield (machine := SmallMachine(tmp_path))
+    machine.kill()
 
 
 @pytest.fixture
@@ -117,6 +144,45 @@ def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_ro
     assert small.process.wait(WAIT_S) == 0, small.output.read_text()
     units = json.loads((tmp_path / "shared/room/summary.json").read_text())["units"]
     assert [units[key] for key in ("applied", "lost", "duplicated")] == [600, 0, 0]
+
+
+@pytest.mark.slow
+def test_a_leader_with_a_full_disk_hands_the_run_over_and_the_last_one_fails_the_joined_machines(
+    postgres: Postgres, tmp_path: Path, small: SmallMachine, request: pytest.FixtureRequest
+) -> None:
+    spare, port = SmallMachine(tmp_path / "spare"), free_port()
+    request.addfinalizer(spare.kill)
+    for machine in (small, spare):
+        (machine.folder / "hold").touch()
+    (spare.folder / "token").symlink_to(tmp_path / "token")
+    options = f"--runs disk --store {postgres.url} --dir {tmp_path}/shared/filled --strategy localsgd(every=1) {HELD}"
+    small.start(f"run --listen 127.0.0.1:{port} {options}")
+    wait_for(lambda: list(tmp_path.glob("shared/filled/snapshots/snapshot-*")), "the first snapshot", WAIT_S)
+    pin_lease(postgres, "filled")
+    spare.start(f"run --standby {options}")
+    small.says("standbys of this run: 127.0.0.1")
+    joining = Joining(
+        coordinator=("127.0.0.1", port), token=token_file.read(tmp_path / "token"), folder=tmp_path / "guest",
+        names=("guest",), script="train.py",
+    )  # fmt: skip
+    joiner = IdleJoiner(joining, lambda status: None, print)
+
+    async def fill_both() -> None:
+        joined = asyncio.create_task(joiner.run())
+        await until(lambda: joiner.status)
+        first = joiner.channel
+        said = await asyncio.to_thread(small.fill_until_it_ends)
+        assert small.process.returncode == 1 and "handing the run over" in said and "plesio resume" not in said, said
+        await asyncio.to_thread(spare.says, "has taken over the run")
+        await until(lambda: first and joiner.channel and joiner.channel.epoch > first.epoch)
+        joiner.status = None
+        await until(lambda: joiner.status)
+        said = await asyncio.to_thread(spare.fill_until_it_ends)
+        assert spare.process.returncode == 1 and "free some space" in said, said
+        with pytest.raises(PlesioError, match="the run has ended with an error"):
+            await asyncio.wait_for(joined, WAIT_S)
+
+    asyncio.run(fill_both())
 
 
 def test_a_run_whose_database_is_restored_continues_with_rewind(

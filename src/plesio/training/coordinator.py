@@ -286,7 +286,7 @@ class RunCoordinator:
             self.standbys[channel] = (channel.peer if message.host in LOOPBACK else message.host, message.port)
             self._send_standbys(*self.viewers, *(other for other in self.channels if other.role == "learner"))
         elif isinstance(message, m.Stopping):
-            self.board.stopping = True
+            self.board.stopping, self.board.failed = True, message.failed
             self._send_status()
         elif isinstance(message, m.Probe):
             self._answer_probe(channel, message)

@@ -98,6 +98,8 @@ class WatchStatus(WireMessage, frozen=True):
 class Stopping(WireMessage, frozen=True):
     """Launcher to coordinator: the user stops the run, so tell the learners of `plesio join` that they must leave now."""
 
+    failed: bool = False  # whether an error ends the run, and not the user
+
 
 class Probe(WireMessage, frozen=True):
     """Viewer to coordinator: asks for an answer with `size_bytes` of payload. The viewer measures how long this takes.
@@ -176,6 +178,7 @@ class Status(WireMessage, frozen=True):
     parameters: int = 0
     owners: dict[str, str] = {}  # only in the answer to WatchStatus: the owners of its names whose learners are absent
     synchronizer: SynchronizerStatus = SynchronizerStatus()
+    failed: bool = False  # whether an error is the reason for `stopping`
 
 
 class SubscribeVersions(WireMessage, frozen=True):

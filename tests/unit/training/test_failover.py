@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from plesio.errors import Fenced
+from plesio.errors import Fenced, UserError
 from plesio.journal.memory import MemoryStore
 from plesio.records import Version
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
+from plesio.training.failover import checks
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
 from plesio.training.remote.uploads import RemoteSnapshots
@@ -49,6 +50,7 @@ def test_the_store_has_every_complete_line_of_a_file_that_grows_and_is_thinned(t
 def test_a_synchronizer_without_the_lease_neither_writes_nor_deletes(tmp_path: Path) -> None:
     shared, lease = tmp_path / "shared", LeaseFile(tmp_path)
     folder = RemoteSnapshots(tmp_path, snapshots.DEFAULT, Origin(f"file://{shared}"))
+    (shared / "owners").mkdir(parents=True)
     folder.files.write("old", b"")
     lease.create()
     lease.write(1, 1.0)
@@ -58,11 +60,31 @@ def test_a_synchronizer_without_the_lease_neither_writes_nor_deletes(tmp_path: P
     for thread in threads:
         thread.start()
         thread.join(0.15)
-    assert [path.name for path in shared.iterdir()] == ["old"]
+    assert {path.name for path in shared.iterdir()} == {"owners", "old"}
     lease.write(1, math.inf)
     for thread in threads:
         thread.join(60)
-    assert {path.name for path in shared.iterdir()} == {"snapshots", "model.safetensors"}
+    assert {path.name for path in shared.iterdir()} == {"owners", "snapshots", "model.safetensors"}
+
+
+def test_a_standby_waits_while_no_coordinator_leads_and_blames_the_firewall_only_if_one_does(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(checks, "HEAD_S", 0.001)
+    monkeypatch.setattr(checks, "IDLE_S", 0.02)
+
+    async def check() -> None:
+        store, said = MemoryStore(), asyncio.Queue[str]()
+        epoch = await store.elect("lost", 3600.0)
+        standby = asyncio.create_task(checks.check_reach(store, "own", "a:1", 0.005, lambda: False, said.put_nowait))
+        assert "no coordinator leads the run" in await said.get() and not standby.done()
+        while not standby.done():
+            await store.renew(epoch, 3600.0)
+            await asyncio.sleep(0)
+        with pytest.raises(UserError, match="cannot reach the leader at a:1; check the firewall"):
+            await standby
+
+    asyncio.run(asyncio.wait_for(check(), 60))
 
 
 @pytest.mark.parametrize(("moved", "seconds", "ends"), [(True, 3, True), (False, 3, False), (False, 11, True)])

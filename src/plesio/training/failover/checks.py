@@ -21,6 +21,8 @@ from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.uploads import FOLDER
 from plesio.training.reports.eventlog import THIN_BYTES
 
+HEAD_S = 0.5  # how often a command asks the store which machine leads
+IDLE_S = 2.5 * LEASE_S  # a leader that has changed nothing in the store for this long is gone
 Say = Callable[[str], None]
 
 
@@ -92,6 +94,25 @@ async def check_standby(url: str, spec: RunSpec, files: RemoteFiles, token: str,
     files.write(probe, b"A standby checks whether it may write here.\n")
     files.delete(probe)
     return note
+
+
+async def check_reach(store: Store, name: str, where: str, reach_s: float, is_over: Callable[[], bool], say: Say) -> None:
+    """Wait until `is_over`. Raises UserError if a leader has been active for `reach_s` before that.
+
+    `name`: this standby's name in the store. `where`: the address at which it looks for the leader.
+    """
+    head, active_s, idle_s = await store.head(), 0.0, 0.0
+    while not is_over():
+        if active_s > reach_s:
+            raise UserError(
+                f"this machine cannot reach the leader at {where}; check the firewall, or resume the leader with an "
+                "address in --listen that this machine can reach"
+            )
+        await asyncio.sleep(HEAD_S)
+        if head != (head := await store.head()) and head.holder != name:
+            active_s, idle_s = active_s + HEAD_S, 0.0
+        elif idle_s <= IDLE_S < (idle_s := idle_s + HEAD_S) and head.holder != name:
+            say(f"no coordinator leads the run; this standby waits for the end of the last leader's lease ({head.holder})")
 
 
 @contextlib.asynccontextmanager

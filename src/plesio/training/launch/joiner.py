@@ -116,7 +116,7 @@ class Joiner(ProcessGroup):
             self.say(f"the run at {where} " + ("does not answer; trying again" if self._told else "answers again"))
 
     async def _end(self) -> None:
-        """Let the learners leave if they still run, and say why this command ends."""
+        """Let the learners leave if they still run, and say why this command ends. Raises PlesioError if the run failed."""
         several = self.coordinators is not None and len(self.coordinators.all()) > 1
         host = self.channel.peer if several and self.channel is not None else self.joining.coordinator[0]
         if self.stop_requested.is_set():
@@ -128,6 +128,8 @@ class Joiner(ProcessGroup):
             if self.ranks.token and self.channel is not None:  # the last snapshot needs this machine's fragments
                 with contextlib.suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(self.channel.wait_closed(), GRACE_S)
+            if self.status is not None and self.status.failed:
+                raise PlesioError(f"the run has ended with an error; see its output on {host}, resume it, then join again")
             self.say(f"the run is stopped; continue it on {host} with `plesio resume`, then join again")
         else:
             with contextlib.suppress(asyncio.TimeoutError):

@@ -140,6 +140,10 @@ class ProcessGroup:
     def on_all_done(self) -> None:
         """Called when all learners of this group have ended and none will be restarted."""
 
+    def how_to_continue(self) -> str:
+        """Return what the user must do after this command has ended with an error."""
+        return "continue with `plesio resume`"
+
     # -- processes
 
     @property
@@ -333,10 +337,8 @@ class ProcessGroup:
             tail = printable_lines(logs.last_line(log))
             last = f" ({tail})" if tail else ""
             if shutil.disk_usage(self.run_dir).free < FULL_BYTES:  # a full disk explains why `path` is missing or incomplete
-                advice = "free some space, then continue with `plesio resume`"
-                return PlesioError(
-                    f"{child.name} ended with an error{last}: the disk of {self.run_dir} is full; {advice}"
-                )
+                advice = f"free some space, then {self.how_to_continue()}"
+                return PlesioError(f"{child.name} ended with an error{last}: the disk of {self.run_dir} is full; {advice}")
             if child.learner:
                 return UserError(f"{child.name}: the script ended with an error{last}; see {log}")
             return PlesioError(tail or f"{child.name} ended with an error; see {log}")

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from plesio.errors import Fenced, JournalRewound, UserError
+from plesio.errors import Fenced, JournalRewound, PlesioError
 from plesio.journal.leadership import LEASE_S
 from plesio.journal.outages import report_outages
 from plesio.journal.urls import store_of
@@ -25,7 +25,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import Exit
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
-from plesio.training.failover.checks import room_to_lead
+from plesio.training.failover.checks import HEAD_S, check_reach, room_to_lead
 from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, lack_of_room
 from plesio.training.failover.lease_file import LeaseFile
@@ -36,7 +36,6 @@ from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, stop_listening
 
 CHECK_S = 0.1
-HEAD_S = 0.5  # how often the command asks the store which machine leads
 TAKEN_OVER = "another machine has taken over the run; to train here again, use `plesio run --standby`"
 
 
@@ -65,6 +64,10 @@ class FailoverSupervisor(Supervisor):
 
     def leads(self) -> bool:
         return not self.displaced and self.lease_file.epoch() > 0
+
+    def how_to_continue(self) -> str:
+        goes_on = not self.leads() or self.standbys
+        return "start this machine again with `plesio run --standby`" if goes_on else super().how_to_continue()
 
     async def run(self) -> None:
         self.lease_file.create()
@@ -108,21 +111,17 @@ class FailoverSupervisor(Supervisor):
         await super().connect()
 
     async def _wait_to_lead(self, where: str) -> None:
-        waited_s, lack = 0.0, ""
+        self.spawn(check_reach(self.store, self.name, where, REACH_S, lambda: bool(self.status) or self.leads(), self.say))
+        lack = ""
         while not self.leads():
             await asyncio.sleep(CHECK_S)
-            waited_s += CHECK_S
             if lack != (lack := lack_of_room(self.plan.run_dir, self.room_bytes)):
                 self.say(f"warning: {lack}; free some space" if lack else "this standby has room to take over again")
-                waited_s = 0.0
-            if self.status is None and waited_s > REACH_S and not lack:
-                raise UserError(
-                    f"this machine cannot reach the leader at {where}; check the firewall, or resume the leader with an "
-                    "address in --listen that this machine can reach"
-                )
             if self.status is not None and self.status.stopping and not self.ending and not self.finished.is_set():
                 self.say("the leader is stopping the run; after `plesio resume`, start this standby again")
                 self.ending = True
+                if self.status.failed:
+                    self.give_up(PlesioError("the run has ended with an error; see the leader's output"))
                 self.stop_requested.set()
 
     def _on_connected(self, channel: wire.Channel) -> None:
@@ -131,7 +130,8 @@ class FailoverSupervisor(Supervisor):
             channel.send(m.encode(m.StandbyListening(*self.sockets["coordinator"].getsockname()[:2])))
             self.say(f"this machine is a standby for the leader on {channel.peer}")
         elif self._stops_run and self.ending and not self.finished.is_set():
-            self.send(m.Stopping())  # a restarted coordinator must know it, or a standby would continue the run
+            # A restarted coordinator must know this, or a standby would continue the run.
+            self.send(m.Stopping(failed=self.error is not None))
 
     def send(self, message: msgspec.Struct) -> None:
         if isinstance(message, m.MAY_SEND[self.role]):

@@ -206,7 +206,7 @@ class Supervisor(ProcessGroup):
     async def shut_down(self) -> None:
         """Stop the learners first and the coordinator last."""
         if not self.finished.is_set() and self.plan.local:  # a pool stops its learners itself
-            self.send(m.Stopping())
+            self.send(m.Stopping(failed=self.error is not None))
         if not self.finished.is_set() and self.error is None:
             if self.status is not None and self.status.learners:
                 await self._drain()

@@ -33,6 +33,7 @@ class StatusBoard:
         self._resuming = False  # whether the run was resumed after such a stop, and its synchronizer is not back yet
         self.closed_control_bytes = 0
         self.stopping = False  # whether the user is stopping the run
+        self.failed = False  # whether an error is the reason for `stopping`
         self.trouble = ""  # why files in the run's folder are incomplete; '' if they are complete
         self._synchronizer_s = 0.0  # when the synchronizer's newest counters arrived
 
@@ -109,6 +110,7 @@ class StatusBoard:
             faults=self.faults,
             warnings=(*data_warnings(durable.identical, durable.other_samples), *setbacks),
             stopping=self.stopping,
+            failed=self.failed,
             trouble=self.trouble,
             saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
             regions=durable.regions.regions,
