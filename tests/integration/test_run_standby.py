@@ -29,6 +29,7 @@ from plesio.training import coordinator
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
+from plesio.training.failover.checks import check_resume
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.reports.events import read_events
 from plesio.training.reports.history import fold
@@ -153,8 +154,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 @contextlib.asynccontextmanager
 async def leading(postgres: Postgres, folder: Path) -> AsyncIterator[tuple[coordinator.RunCoordinator, int]]:
-    """Run a coordinator in a new folder. Yield it and its port."""
-    folder.mkdir()
+    """Run a coordinator in this folder. Yield it and its port."""
+    folder.mkdir(exist_ok=True)
     remember_store(folder, postgres.url, folder.parent.name)
     LeaseFile(folder).create()
     leader = coordinator.RunCoordinator(folder, RunSpec(run="r", learners=1, schedule=parse("sync")), "t", SystemClock())
@@ -205,6 +206,22 @@ def test_a_take_over_by_a_machine_with_a_wrong_clock_does_not_change_how_long_a_
     asyncio.run(lead("b", skew_s))
     history = fold(read_events(tmp_path / "b"))
     assert history.jumped_s == pytest.approx(86400.0 + skew_s, abs=60) and 0 < history.wall_s < 3600
+
+
+def test_after_a_resume_a_learner_that_has_survived_must_join_again(postgres: Postgres, tmp_path: Path) -> None:
+    """A restored database may lack pushes that the learner has forgotten. Their units would stay leased forever."""
+
+    async def check() -> None:
+        async with leading(postgres, tmp_path / "a") as (leader, _):
+            leader.inbox.put_nowait(s.Join("guest", "x", "model", 1))
+            await until(lambda: "guest" in leader.state.durable.members and leader.events.written == leader.journal.seq)
+        for resumed in (False, True):
+            if resumed:
+                await check_resume(f"{postgres.url}?journal={tmp_path.name}", leader.spec, tmp_path / "a", False, print)
+            async with leading(postgres, tmp_path / "a") as (leader, _):
+                assert leader.state.durable.members["guest"].live is not resumed
+
+    asyncio.run(check())
 
 
 def test_only_the_secret_in_the_database_makes_a_standby(postgres: Postgres, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import RUN, DurableRun
 from plesio.training.failover import restores
 from plesio.training.failover.leader import LeaderNote, read_note, token_digest
+from plesio.training.remote import journal_copies
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.uploads import FOLDER
 from plesio.training.reports.eventlog import THIN_BYTES
@@ -50,6 +51,7 @@ async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say
             await restores.rewind(store, epoch, run_dir, say)
         else:
             await restores.check_match(store, run_dir, say)
+    journal_copies.mark_restored(run_dir)  # any resume may follow a restore of the database
 
 
 async def _elect(store: Store) -> int:

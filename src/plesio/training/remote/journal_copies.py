@@ -29,7 +29,7 @@ from plesio.training.reports.events import last_seq
 from plesio.training.synchronizer import snapshots
 
 FOLDER, JOURNAL, EVENTS = "journal", "journal.db", "events.jsonl"
-PENDING = "pending.json"  # the report; this file exists from `restore` until a coordinator has handled it
+PENDING = "pending.json"  # the report; this file exists from a restore until a coordinator has handled it
 _NAME = re.compile(r"(\d+)-(\d+)\.zip")  # the owner's term, and the number of the journal's last entry
 
 
@@ -61,6 +61,11 @@ def restore(files: RemoteFiles, run_dir: Path) -> None:
         (run_dir / part).unlink(missing_ok=True)
     for part, data in contents.items():
         snapshots.write(run_dir, part, data)
+
+
+def mark_restored(run_dir: Path) -> None:
+    """Make the next coordinator end all learners; see `pending`. Raises StoreError."""
+    snapshots.write(run_dir, PENDING, msgspec.json.encode(None))
 
 
 def pending(run_dir: Path, state: DurableRun) -> tuple[list[s.Stimulus], list[s.Stimulus]]:
