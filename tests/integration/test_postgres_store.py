@@ -13,6 +13,7 @@ from chaos.waiting import wait_for
 from plesio.errors import Fenced, UserError
 from plesio.journal.store import Store
 from plesio.journal.urls import open_store
+from plesio.training.failover import checks
 
 pytestmark = pytest.mark.engines
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
@@ -141,6 +142,10 @@ def test_a_lost_leader_is_replaced_although_the_databases_clock_was_set_back(
                 with pytest.raises(Fenced, match="still the leader"):
                     await standby.elect("b", 2)
             assert await standby.elect("b", 2) == 2
+            await standby.elect("b", 2, await leader.now_s() + 3600)
+            monkeypatch.setattr("plesio.journal.postgres.UNTOUCHED_S", 4.0)
+            monkeypatch.setattr(checks, "UNTOUCHED_S", 4.0, raising=False)
+            assert await checks._elect(leader, print) == 4, "`plesio resume` waits for such a lease, too"
 
     asyncio.run(scenario())
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from plesio.errors import Fenced, InternalError, JournalRewound
 
 LEASE_S = 2.0  # a standby takes over when the leader of a shared journal has not renewed its lease for this long
+UNTOUCHED_S = 60.0  # a lease ends if its leader writes nothing for this long, even if the database's clock was set back
 
 
 @dataclass(frozen=True)

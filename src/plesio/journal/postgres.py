@@ -11,12 +11,11 @@ from dataclasses import replace
 from typing import Any
 
 from plesio.errors import Fenced, UserError
-from plesio.journal.leadership import LEASE_S, Head, last_deleted
+from plesio.journal.leadership import LEASE_S, UNTOUCHED_S, Head, last_deleted
 from plesio.journal.postgres_session import PostgresSession, Rows
 from plesio.journal.sqlite import APPLICATION_ID, LAYOUT
 
 GRACE_S = 3.0  # after trouble with the database, the leader has this long to renew; connecting again takes up to 2.2 s
-UNTOUCHED_S = 60.0  # a lease ends if its leader writes nothing for this long, even if the database's clock was set back
 NOW = "extract(epoch FROM clock_timestamp())::float8"
 # A database that has lost an election grants its epoch again, so the holder is compared, too.
 LEADS = "name = %(name)s AND epoch = %(epoch)s AND holder = %(holder)s AND epoch > 0"

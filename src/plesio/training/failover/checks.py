@@ -10,7 +10,7 @@ from pathlib import Path
 
 from plesio.errors import Fenced, UserError
 from plesio.journal.journal import Journal
-from plesio.journal.leadership import LEASE_S
+from plesio.journal.leadership import LEASE_S, UNTOUCHED_S
 from plesio.journal.store import Store
 from plesio.journal.urls import open_store, redact
 from plesio.training.core.spec import RunSpec
@@ -46,7 +46,7 @@ async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say
     """
     async with _opened(url, spec, say) as store:
         await _load(store, url, spec, bool(restores.saved_files(run_dir, say)))
-        epoch = await _elect(store)
+        epoch = await _elect(store, say)
         if rewind:
             await restores.rewind(store, epoch, run_dir, say)
         else:
@@ -54,8 +54,13 @@ async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say
     journal_copies.mark_restored(run_dir)  # any resume may follow a restore of the database
 
 
-async def _elect(store: Store) -> int:
-    for pause_s in (0.0, 1.5 * LEASE_S):  # a leader that was killed has not released its lease
+async def _elect(store: Store, say: Say) -> int:
+    head = await store.head()
+    for attempt, pause_s in enumerate((0.0, 1.5 * LEASE_S, UNTOUCHED_S)):  # a killed leader has not released its lease
+        if attempt == 2:
+            if head != await store.head():
+                break
+            say(f"waiting {pause_s:.0f} s for the lease of {head.holder}; the database's clock may have been set back")
         await asyncio.sleep(pause_s)
         with contextlib.suppress(Fenced):  # only an election compares the lease with the store's clock
             return await store.elect("plesio resume", 0.001)
