@@ -12,7 +12,7 @@ PUBLISHED_EVERY, PUBLISHED_LEARNERS, USUAL_EVERY = 500, 8, 32
 FEWEST_ROUNDS = 20
 EVIDENCE = {
     "exact": "the result is that of ordinary data parallel training",
-    "few steps": "a small GPT ended 4 % (2 learners) to 11 % (8) above sync in plesio's measurements; "
+    "few steps": "a small GPT ended 4 % (2 learners) to 12 % (8) above sync in plesio's measurements; "
     "larger models lose less (arXiv 2503.09799)",
     "many steps": "up to 500 local steps on 8 learners matched sync (arXiv 2311.08105), but only in a long, tuned run",
     "unpublished": "the published match with sync is for at most 500 local steps and 8 learners (arXiv 2311.08105)",
