@@ -17,7 +17,7 @@ from plesio.pool.core.lock_table import thaw as thaw_locks
 from plesio.pool.core.options import MESSAGE, QueueSettings, Recipe, task_id
 from plesio.pool.core.tasks import TaskRecord, TaskTable
 
-TERMS_KEPT = 1000  # a client that was away for more leaderships than this is told that the journal was rewound
+TERMS_KEPT = 1000  # the pool remembers this many leaderships; it tells older clients that the journal was rewound
 
 
 class ClientRecord(msgspec.Struct):
