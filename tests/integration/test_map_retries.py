@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -89,3 +90,19 @@ def test_a_retry_refuses_an_edited_output(client: Client, tmp_path: Path, name: 
     with pytest.raises(UserError, match=f"{name} was changed or removed"):
         run(client, tmp_path, 0, retry_failed=True)
     assert files(tmp_path) == before
+
+
+def test_an_edit_of_the_input_that_keeps_its_size_is_noticed(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run_with(last: str, out: str) -> Summary:
+        (tmp_path / "in.txt").write_text("x" * 100_000 + f"\n{last}\n")
+        os.utime(tmp_path / "in.txt", (ord(last), ord(last)))
+        return map_records("builtins:len", tmp_path / "in.txt", tmp_path / out, pool=client)
+
+    run_with("a", "small")
+    with pytest.raises(UserError, match="an input that has changed since"):
+        run_with("b", "small")
+    monkeypatch.setattr("plesio.batch.inputs.HASHED_BYTES", 1000)
+    assert [run_with("a", "large").resumed_from for _ in range(2)] == [0, 2] and "again" not in capsys.readouterr().err
+    assert run_with("b", "large").resumed_from == 2 and "was written again after" in capsys.readouterr().err

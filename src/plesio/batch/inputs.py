@@ -34,6 +34,8 @@ FORMS = {format: format for format in FORMATS} | {
 BUFFER_BYTES = 1 << 20
 CHUNK_BYTES = 1 << 20  # `Input.read` yields the rows or files read so far when their total size reaches this limit
 HEAD_BYTES = 1 << 16  # how much of the first file the fingerprint covers
+HASHED_BYTES, HASHED_FILES = 1 << 28, 10_000  # `Input.content` reads an input that is not larger than this
+WRITTEN = "written "  # `Input.content` begins with this if it has only the files' dates
 OTHER_STDIN = (
     "stdin has other records than in the run that wrote this output; replace the output with --restart, or choose "
     "another --out"
@@ -210,10 +212,27 @@ class Input:
             digest.update(file.read(HEAD_BYTES))
         return digest.hexdigest()[:16]
 
+    def content(self) -> str:
+        """Return a hash of all bytes, or the files' dates if that takes too long. For stdin and URLs, return ''."""
+        if self.fs is not None or not all(map(os.path.isfile, self.paths)) or self.name == "-":
+            return ""
+        if sum(self.sizes) > HASHED_BYTES or len(self.paths) > HASHED_FILES:
+            return f"{WRITTEN}{self._written_ns()}"
+        digest = hashlib.sha256()
+        for path in self.paths:
+            try:
+                with open(path, "rb") as file:
+                    digest.update(hashlib.file_digest(file, "sha256").digest())
+            except OSError as error:
+                raise UserError(f"{path} cannot be read: {error.strerror}; make it readable, or move it away") from error
+        return digest.hexdigest()[:16]
+
     def stamp(self) -> str:
         """Return a text that changes with the fingerprint, and also if a file on this machine is written again."""
-        written_ns = [os.stat(path).st_mtime_ns for path in self.paths] if self.fs is None else []
-        return f"{self.fingerprint()} {sum(written_ns)}"
+        return f"{self.fingerprint()} {self._written_ns() if self.fs is None else 0}"
+
+    def _written_ns(self) -> int:
+        return sum(os.stat(path).st_mtime_ns for path in self.paths)
 
 
 def find(name: str, format: str = "") -> Input:

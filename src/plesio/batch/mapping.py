@@ -100,7 +100,7 @@ def map_records(
     if source.fs is None and Path(out).resolve().is_relative_to(Path(source.name).resolve()):
         raise UserError(f"the output {out} is inside the input, so it would be read as input; choose another --out")
     second = "" if then is None else stages[1].fn
-    header = Header("", stages[0].fn, batched, source.name, source.format, source.fingerprint(), second)
+    header = Header("", stages[0].fn, batched, source.name, source.format, source.fingerprint(), second, source.content())
     id = output.resume(header, restart).id
     resumed_from = output.completed.records
     if retry_failed and source.name == "-" and not output.completed.ended:

@@ -19,8 +19,9 @@ from typing import BinaryIO
 import msgspec
 
 from plesio import formats
-from plesio.batch.inputs import Position
+from plesio.batch.inputs import WRITTEN, Position
 from plesio.errors import OutputFailed, UserError
+from plesio.processes import logs
 
 MANIFEST, DEAD, OPEN_PART = "manifest.jsonl", "dead.jsonl", "part.tmp"
 RETRIED = ".retried"  # a folder with complete files that must replace those of the output; see retries.py
@@ -29,7 +30,7 @@ PART_NAME = re.compile(r"part-(\d{5,})\.jsonl")
 
 
 class Header(msgspec.Struct, frozen=True, tag="map"):
-    """The first line of a manifest: what the run computes. `input`: the input's name. `fingerprint`: see `Input`."""
+    """The first line of a manifest: what the run computes. `input`: its name. `fingerprint`, `content`: see `Input`."""
 
     id: str  # The run's queue in the pool is called map-ID.
     fn: str
@@ -38,6 +39,7 @@ class Header(msgspec.Struct, frozen=True, tag="map"):
     format: str
     fingerprint: str
     then: str = ""  # the name of the second function, if there is one
+    content: str = ""
     plesio_format: int = formats.MAP_MANIFEST
 
 
@@ -142,10 +144,18 @@ class Output:
             self.completed = Completed()
         before = self.completed.header
         header = msgspec.structs.replace(header, id=before.id if before is not None else secrets.token_hex(4))
+        dated = before is not None and before.content.startswith(WRITTEN) and before.content != header.content
+        if before is not None and (dated or not before.content):
+            header = msgspec.structs.replace(header, content=before.content)
         if before is not None and before != header:
             raise UserError(
                 f"{self.folder} holds the output of {_difference(before, header)}; replace it with --restart, or choose "
                 "another --out"
+            )
+        if dated:
+            logs.warn(
+                f"{header.input} was written again after this map began, and is too large to compare. If its records have "
+                f"changed, {self.folder} has results of the old ones; replace them with --restart"
             )
         self.completed.header = header
         return header
