@@ -21,7 +21,7 @@ import plesio
 from chaos.waiting import free_port, wait_for
 from plesio.cli import checks as c
 from plesio.cli import doctor
-from plesio.errors import ProtocolRefused, UserError, WireError
+from plesio.errors import ProtocolRefused, WireError
 from plesio.pool.address import running_pool
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
@@ -306,8 +306,20 @@ def test_doctor_recognises_a_pool(tmp_path: Path) -> None:
         checks: list[c.Check] = []
         asyncio.run(doctor.check_connection(pool.host, pool.port, Path(pool.token_file), checks.append, print))
     assert checks[-1].name == "pool" and {check.state for check in checks} == {"ok"}
-    with pytest.raises(UserError, match="one address at a time"):
-        doctor.examine(("a:1,b", 2), None, tmp_path, False)
+
+
+def test_doctor_checks_the_leader_of_several_addresses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(doctor, "check_machine", lambda *_: None)
+    with plesio.connect(folder=tmp_path, workers=1):
+        pool = running_pool(tmp_path)
+        assert pool is not None
+        assert doctor.examine((f"127.0.0.1:1,{pool.host}", pool.port), Path(pool.token_file), tmp_path, False)
+        assert f"{pool.host}:{pool.port}" in capsys.readouterr().out
+        assert not doctor.examine(("127.0.0.1:1,127.0.0.1", 2), Path(pool.token_file), tmp_path, False)
+    said = capsys.readouterr().out
+    assert "127.0.0.1:1" in said and "127.0.0.1:2" in said
 
 
 def test_a_peer_gives_up_if_it_cannot_read_the_messages_of_its_server() -> None:

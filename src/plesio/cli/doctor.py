@@ -29,7 +29,7 @@ from plesio.training import probe
 from plesio.training.viewer import Target, connect
 from plesio.version import VERSION
 from plesio.wire import token_file as tokens
-from plesio.wire.addresses import is_list
+from plesio.wire.addresses import split
 from plesio.wire.tls import Tls, load
 
 TORCH_S = 120.0
@@ -42,8 +42,7 @@ def examine(
     address: tuple[str, int] | None, token_file: Path | None, runs: Path, as_json: bool, tls: str | None = None
 ) -> bool:
     """Print checks of this machine and, if `address` is given, of the connection to a run. Return False if one failed."""
-    if address is not None and is_list(address[0]):
-        raise UserError("doctor checks one address at a time; name only the HOST:PORT of the leader")
+    addresses = [] if address is None else split(*address) if "," in address[0] else [address]
     checks: list[c.Check] = []
     links: list[probe.LinkMeasurement] = []
 
@@ -53,13 +52,22 @@ def examine(
             print(as_text(check), flush=True)
 
     check_machine(runs, report)
-    if address is not None:
-        asyncio.run(check_connection(*address, token_file, report, links.append, load(tls) if tls else None))
+    if len(addresses) > 1:  # a standby refuses connections, so it is no failure if one of the addresses accepts them
+        addresses = [one for one in addresses if _accepts(*one)] or addresses
+    for host, port in addresses:
+        asyncio.run(check_connection(host, port, token_file, report, links.append, load(tls) if tls else None))
     good = all(check.state != "failed" for check in checks)
     if as_json:
         measured = msgspec.structs.asdict(links[0]) if links else None
         print_json({"ok": good, "checks": [msgspec.structs.asdict(x) for x in checks], "measured": measured})
     return good
+
+
+def _accepts(host: str, port: int) -> bool:
+    with contextlib.suppress(OSError, UnicodeError):
+        asyncio.run(probe.reach(host, port))
+        return True
+    return False
 
 
 def as_text(check: c.Check) -> str:

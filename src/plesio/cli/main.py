@@ -291,7 +291,7 @@ for watch in (watching.log, watching.report, watching.top, watching.web):
 
 @app.command()
 def doctor(
-    address: Annotated[Optional[str], typer.Argument(help="HOST:PORT of a run, to check the connection.")] = None,
+    address: Annotated[Optional[str], typer.Argument(help="HOST:PORT[,HOST:PORT] of a run or a pool to check.")] = None,
     token_file: Annotated[Optional[Path], typer.Option(help=watching.RUN_TOKEN_HELP)] = None,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
     runs: Annotated[Path, typer.Option(help="Folder that will hold the runs.")] = Path("runs"),
