@@ -156,6 +156,18 @@ def test_wrong_uses_are_refused_without_the_password(
     assert "--standby needs" in typed_in(tmp_path, "up", "--standby", code=2)
 
 
+def test_a_host_that_starts_again_waits_for_its_database(postgres: Postgres, tmp_path: Path) -> None:
+    postgres.sql("CREATE DATABASE boots OWNER plesio")
+    url = f"{postgres.url.rpartition('/')[0]}/boots"
+    with host(tmp_path, "a", url, "leads the pool") as first:
+        first.terminate()
+        first.wait(WAIT_S)
+    postgres.sql("ALTER DATABASE boots SET default_transaction_read_only = on")
+    with host(tmp_path, "a", url, "waiting: cannot use the database"):
+        postgres.sql("ALTER DATABASE boots RESET default_transaction_read_only")
+        wait_for(lambda: "leads the pool (epoch 2)" in (tmp_path / "a.out").read_text(), "the host leads", WAIT_S)
+
+
 def test_a_pool_waits_for_a_database_that_hangs_and_says_so(postgres: Postgres, tmp_path: Path) -> None:
     with host(tmp_path, "a", f"{postgres.url}?journal=hangs", "joined the pool"), attach(tmp_path / "a") as client:
         postgres.signal(0, signal.SIGSTOP)

@@ -34,7 +34,7 @@ from plesio.pool.address import (
     withdraw,
 )
 from plesio.pool.host import PoolHost
-from plesio.pool.standby import derived, prepare
+from plesio.pool.standby import derived, prepare, wait_for_database
 from plesio.pool.worker.modules import record_imports
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
@@ -74,6 +74,8 @@ def serve(
     given_folder, folder = folder, folder.absolute()
     token_path = (token_file or folder / "token").absolute()
     url = _read_store(store, standby, folder)
+    if url_of(folder):  # at the first start, a database that does not answer is probably a typing error
+        wait_for_database(url, say)
     with writing_to(given_folder, "choose another --dir"):
         folder.mkdir(parents=True, exist_ok=True)
         with folder_lock(folder):

@@ -87,6 +87,8 @@ class PostgresSession:
                         hangs = late or isinstance(error, psycopg.errors.LockNotAvailable)
                         reason = "a statement does not finish" if hangs else _reason(error)
                         advice = "check its primary, its disk and its synchronous standby"
+                        if any(part in reason for part in REFUSALS):
+                            advice = "check that the user and the password of --store are still valid"
                         print(f"{WAITING} {redact(self._url)}: {reason}; {advice}", file=sys.stderr, flush=True)
                 again = True
                 await asyncio.sleep(PAUSE_S)

@@ -36,6 +36,17 @@ def derived(token: str, purpose: str) -> str:
     return hmac.new(token.encode(), f"plesio {purpose}".encode(), "sha256").hexdigest()[:32]
 
 
+def wait_for_database(url: str, say: Callable[[str], None]) -> None:
+    """Wait until the database answers, as a host must after a power cut. Raises UserError if it refuses this host."""
+
+    async def wait() -> None:
+        store = open_store(url, JOURNAL)
+        await wait_for_store(store, say)
+        await store.close()
+
+    asyncio.run(wait())
+
+
 def prepare(folder: Path, url: str, token_path: Path, standby: bool, say: Callable[[str], None]) -> None:
     """Check the database and the token, and record the URL in the folder. Raises UserError or StoreError."""
 
@@ -100,13 +111,15 @@ async def track_leader(folder: Path, token: str, own: Candidate, local: str, say
 
 
 async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], None]) -> None:
-    said = ""
+    said = addresses = ""
     while True:
         await asyncio.sleep(STANDBYS_S)
         if (await store.head()).holder != own.name:
             said = ""
             continue
-        addresses = ", ".join(dict.fromkeys(name.partition(" ")[0] for name in await store.standbys()))
+        before, addresses = addresses, ", ".join(dict.fromkeys(name.partition(" ")[0] for name in await store.standbys()))
+        if before and not addresses:  # after an outage of the database, a standby needs a moment to connect again
+            continue
         alone = "this pool has no standby; to survive the loss of this machine, run `plesio up --standby` on another one"
         if said != (said := f"standbys of this pool: {addresses}" if addresses else alone):
             say(said)
