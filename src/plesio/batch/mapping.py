@@ -199,7 +199,7 @@ class _Run:
         return msgspec.structs.replace(call, stages=tuple(stages))
 
     def retry(self, call: MapCall, sort_by_length: bool) -> None:
-        """Call the functions on the dead records of a finished output. After an error, the output is unchanged."""
+        """Compute the failed records of a finished output again, and insert the results. An error changes nothing."""
         with self.output.replacing():
             try:
                 self.client.remove_queue(call.queue)

@@ -44,7 +44,7 @@ from plesio.training.reports.files import replace
 from plesio.training.reports.log import plural
 from plesio.training.reports.summary import prediction_text
 from plesio.training.strategies.codec_advice import codec_fields
-from plesio.training.strategies.text import Every
+from plesio.training.strategies.text import Every, unused_every
 from plesio.training.strategies.text import parse as parse_schedule
 from plesio.training.synchronizer import snapshots
 from plesio.wire import token_file as tokens
@@ -90,8 +90,8 @@ def make_spec(
     if over_network and learners == 1 and start_rounds is None:
         start_rounds = 0  # a single learner gains nothing from synchronous rounds
     schedule = parse_schedule(strategy, every, start_rounds)
-    if every is not None and all(phase.strategy.kind != "local" for phase in schedule.phases):
-        say(f"--every has no effect, because {strategy} exchanges gradients at every step")
+    if unused := unused_every(schedule, every, strategy):
+        say(unused)
     codecs, message = codec_fields(codec, schedule, over_network, every == "auto")
     if message:
         say(message)

@@ -48,7 +48,8 @@ def _by_role(text: str, arguments: list[str]) -> Codec:
         role, _, codec = argument.partition("=")
         if role.strip() not in roles or role.strip() in codecs:
             raise UserError(
-                f"codec {text!r} takes only {', '.join(roles)}, each once, as in byrole(norms=bf16, rest=int4)"
+                f"codec {text!r}: {role.strip()!r} is not a role, or is given twice; the roles are {', '.join(roles)}, "
+                "as in byrole(norms=bf16, rest=int4)"
             )
         codecs[role.strip()] = parse(codec)
     found: Codec = by_role(**codecs)

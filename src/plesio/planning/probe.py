@@ -1,4 +1,4 @@
-"""Measures what a plan needs: a script's steps, with a short real run, and the link to a run on another machine."""
+"""Measures two things for a plan: a script's steps (in a short real run), and the link to a run on another machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Training: learners push changes, and a synchronizer merges them into versions. Scripts use it through `plesio.join`."""
+"""Training: learners push changes, and a synchronizer merges them into versions. Scripts use it through `plesio.join`.
+
+docs/concepts/journey.md follows one push through this code.
+"""
 
 from __future__ import annotations
 

@@ -245,9 +245,9 @@ class Run(StateKeeper):
     def evaluate_on(self, loader: Any, measure: Callable[[Any], Any]) -> Any:
         """Measure held-out data together with the other learners: each one measures a part, and all get the whole result.
 
-        `measure`: called with each batch; returns a number, or a dict of numbers. The result is their mean over all samples.
-        A value named `loss` is also the held-out loss in the run's table and report.
-        Call it equally often in every learner, best after a loop over a prepared loader: there, all models are equal.
+        `measure(batch)` returns the batch's mean: a number, or a dict of numbers. The result is the mean over all samples.
+        If the dict has the key `loss`, the run's table and report show this value as the held-out loss.
+        Call `evaluate_on` equally often in every learner, ideally after a training loop, when all models are equal.
         """
         from plesio.training.prepared.evaluation import evaluate
 

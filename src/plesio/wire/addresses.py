@@ -108,7 +108,7 @@ class LeaderSearch:
         if refusals := [error for error in errors.values() if isinstance(error, AccessRefused)]:
             refusals[0].partial = len(refusals) < len(errors)
             raise refusals[0]
-        raise WireError(f"none leads: {reasons}")
+        raise WireError(f"no leading coordinator answers: {reasons}")
 
     def watch(self, leader: HostPort, epoch: int, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
         """Call `leave` from another thread when a successor of this leader answers. Stop when `closed()` is true."""

@@ -42,7 +42,7 @@ def test_peers_leave_a_leader_with_an_open_connection_only_for_a_higher_epoch() 
         host, _, port = ",".join(f"127.0.0.1:{s.getsockname()[1]}" for s in listeners).rpartition(":")
         for listener in listeners:
             addresses.stop_listening(listener)
-        with pytest.raises(WireError, match="none leads"):
+        with pytest.raises(WireError, match="no leading coordinator"):
             blocking.connect(host, int(port), TOKEN, "client")
         servers = [await lead(listeners[1], 2)]
         with pytest.raises(TokenRefused):

@@ -114,4 +114,4 @@ def test_a_learner_can_look_for_the_leader_after_the_end_of_its_script() -> None
         "import asyncio, atexit, concurrent.futures.thread; from plesio.wire.channel import connect\n"
         "atexit.register(asyncio.run, connect('127.0.0.1:1,127.0.0.1', 2, 't', 'learner', 'control', print, print))"
     )
-    assert "none leads" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
+    assert "no leading coordinator" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr

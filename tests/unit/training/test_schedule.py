@@ -13,7 +13,7 @@ from plesio import strategies
 from plesio.errors import UserError
 from plesio.registry import STRATEGIES
 from plesio.training.strategies.schedule import Timeline
-from plesio.training.strategies.text import parse
+from plesio.training.strategies.text import Every, parse, unused_every
 
 
 def names(text: str, **settings: int) -> list[tuple[str, int, int | None, int | None]]:
@@ -55,6 +55,24 @@ def test_a_composed_strategy_is_the_same_in_code_in_toml_and_as_text(tmp_path: P
     assert parse(f"{tmp_path}/plan.py:own").phases == expected.phases[1:]
     with pytest.raises(UserError, match="Expected `int`"):
         parse(f"{tmp_path}/plan.py:wrong")
+
+
+def test_a_subclass_in_a_strategy_file_is_refused_because_its_methods_would_be_ignored(tmp_path: Path) -> None:
+    (tmp_path / "plan.py").write_text(
+        "from plesio.strategies import *\nclass Slow(Outer):\n    pass\n"
+        "plan = Schedule((Phase(Strategy(every=4, outer=Slow())),))"
+    )
+    with pytest.raises(UserError, match="your own class Slow"):
+        parse(f"{tmp_path}/plan.py:plan")
+
+
+@pytest.mark.parametrize(
+    ("text", "every", "says"),
+    [("diloco(every=4)", 20, "every=4"), ("sync", 20, "at every step"), ("diloco", 20, ""), ("decoupled", "auto", "")],
+)
+def test_the_option_every_says_when_it_has_no_effect(text: str, every: Every, says: str) -> None:
+    message = unused_every(parse(text, every), every, text)
+    assert says in message and bool(message) == bool(says)
 
 
 def test_each_preset_has_its_name_of_the_papers_too_and_is_explained() -> None:

@@ -104,7 +104,7 @@ def test_learners_that_have_left_are_not_said_to_be_unprepared() -> None:
     saving = Waiting().printed(10.0, *gone, prepared=BOTH, saving=True)
     assert saving == [(5.5, "the training is over, and the run is writing its model")]
     assert [line for _, line in Waiting().printed(10.0, *gone, prepared=BOTH[:1])] == [
-        "learner-0 is no longer in the run, but has not ended yet", "learner-1 has not called `run.prepare` yet"
+        "learner-0 has left the run; waiting for the end of the script", "learner-1 has not called `run.prepare` yet"
     ]  # fmt: skip
 
 

@@ -33,7 +33,7 @@ class ClientLocks:
         self._renewed_s = 0.0  # when the client last renewed the lease of its locks
 
     def acquire(self, kind: str, name: str, owner: str, shared: bool, limit: int, wait: bool) -> Acquire:
-        """Create a request for a lock, or a request that waits for an event or a barrier. Parameters: see `Acquire`."""
+        """Create an `Acquire` request: to take a lock, to wait for an event, or to wait at a barrier."""
         check_type(str, name=name)
         check_type(int, n=limit)
         return self._await(Acquire(self.session, self._number(), kind, name, owner, shared, limit, wait))
@@ -100,7 +100,7 @@ class ClientLocks:
         return release
 
     def expire(self) -> list[Acquire]:
-        """Forget all locks, because the lease expired. Return the waiting requests: the caller must send them again."""
+        """Forget the held locks, because their lease has expired. Return the unanswered requests, to be sent again."""
         self._held.clear()
         return self._waits()
 

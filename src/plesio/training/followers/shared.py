@@ -150,7 +150,7 @@ class SharedWeights:
         self.write(stream, msgspec.json.encode(label).ljust(LABEL_BYTES), image)
 
     def label(self, stream: Stream) -> WeightsLabel | None:
-        """Return the label of a stream's weights; None if there are none yet."""
+        """Return which version a stream's weights are; None if the stream has no weights yet."""
         head = self.head(stream)
         return msgspec.json.decode(head, type=WeightsLabel) if head else None
 

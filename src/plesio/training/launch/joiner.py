@@ -116,7 +116,7 @@ class Joiner(ProcessGroup):
             self.say(f"the run at {where} " + ("does not answer; trying again" if self._told else "answers again"))
 
     async def _end(self) -> None:
-        """Let the learners leave if they still run, and say why this command ends. Raises PlesioError if the run failed."""
+        """Let the learners send their last work, and say why this command ends. Raises PlesioError if the run failed."""
         several = self.coordinators is not None and len(self.coordinators.all()) > 1
         host = self.channel.peer if several and self.channel is not None else self.joining.coordinator[0]
         if self.stop_requested.is_set():

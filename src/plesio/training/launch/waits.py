@@ -123,7 +123,7 @@ def _find(
         if name not in prepared:
             yield Reason(name, "not prepared", "{names} {have} not called `run.prepare` yet")
         elif status is not None and not status.saving:
-            yield Reason(name, "left", "{names} {are} no longer in the run, but {have} not ended yet")
+            yield Reason(name, "left", "{names} {have} left the run; waiting for the end of the script")
     idle = [x.epoch for x in rows if x.state == "idle"]
     for x in rows:
         if x.state in STATES:

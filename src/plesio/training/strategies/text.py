@@ -56,6 +56,15 @@ def parse(text: str, every: Every = None, start_rounds: int | None = None) -> Sc
     return Schedule.of(main, start if main.name != start.name else None, rounds, start_rounds is None)
 
 
+def unused_every(schedule: Schedule, every: Every, text: str) -> str:
+    """Return a message if the option `--every` has no effect on the schedule of this text; otherwise ''."""
+    local = [phase.strategy.every for phase in schedule.phases if phase.strategy.kind == "local"]
+    if every is None or (local and every in (*local, "auto")):
+        return ""
+    reason = f"sets every={local[0]} itself" if local else "exchanges gradients at every step"
+    return f"--every has no effect, because {text} {reason}"
+
+
 def explain() -> list[dict[str, str]]:
     """Describe each named strategy: its name, settings, purpose, cost and source."""
     found = []
@@ -110,13 +119,27 @@ def _from_python(text: str) -> list[Phase]:
         raise UserError(f"--strategy {text!r} must name a file and a variable in it, such as plans.py:mine")
     try:
         found = runpy.run_path(path, run_name="strategy").get(name)
+        subclass = _subclass_in(found)
         if isinstance(found, Strategy | Schedule):  # checks the types, because other processes will decode it
             found = msgspec.json.decode(msgspec.json.encode(found), type=type(found))
     except Exception as error:  # the user's file may raise anything
         raise UserError(f"{path} raised {type(error).__name__}: {error}") from error
     if not isinstance(found, Strategy | Schedule):
         raise UserError(f"{path} has no Strategy or Schedule named {name!r}; define one, e.g. {name} = DiLoCo(every=16)")
+    if subclass:
+        raise UserError(
+            f"{name} in {path} uses your own class {subclass}, but a run keeps only a strategy's settings, and would ignore "
+            "your methods; use the classes of plesio.strategies"
+        )
     return list(found.phases) if isinstance(found, Schedule) else [Phase(found)]
+
+
+def _subclass_in(value: object) -> str:
+    """Return the name of a class in a strategy or a schedule that is not plesio's own; '' if there is none."""
+    if isinstance(value, msgspec.Struct):
+        own = type(value).__module__.startswith("plesio.")
+        return _subclass_in(msgspec.structs.astuple(value)) if own else type(value).__name__
+    return next(filter(None, map(_subclass_in, value)), "") if isinstance(value, tuple | list) else ""
 
 
 def _from_toml(path: Path) -> str:
