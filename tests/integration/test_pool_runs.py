@@ -7,6 +7,7 @@ import http.client
 import json
 import shutil
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,15 @@ from plesio.clock import SystemClock
 from plesio.errors import UserError
 from plesio.pool.client.client import open_client
 from plesio.pool.client.dial import Address
-from plesio.pool.client.embedded import connect
+from plesio.pool.client.embedded import attach, connect
 from plesio.pool.coordinator import PoolCoordinator
+from plesio.pool.core.options import CodeOrigin
+from plesio.pool.worker import modules
+from plesio.pool.worker.concurrent import ConcurrentTasks
+from plesio.pool.worker.node import HOST_TAG
+from plesio.pool.worker.settings import QueuedTask, SlotSettings
+from plesio.pool.worker.slot import WorkerSlot
+from plesio.pool.worker.status import SlotStatus
 from plesio.runs import requests
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -148,8 +156,6 @@ def test_a_mistake_is_reported_in_one_line(
 
 
 def test_unknown_runs_and_files_are_refused(pool: PoolCommand, typed_in: Callable[..., str]) -> None:
-    from plesio.pool.client.embedded import attach
-
     stderr = typed_in(pool.code, "runs", "show", "nothing", "--dir", str(pool.folder), code=2)
     assert "no run 'nothing'; it has: " in stderr
     with attach(pool.folder) as client:
@@ -160,6 +166,34 @@ def test_unknown_runs_and_files_are_refused(pool: PoolCommand, typed_in: Callabl
         for run in ("../..", ".", "a/../..", ""):
             error = client.submit("plesio.runs.storage:files", run, requires=own).exception(60)
             assert error is not None and "is not a valid name" in str(error)
+
+
+@pytest.mark.parametrize(
+    "function",
+    ["os:mkdir", "plesio.runs.storage:os.mkdir", "plesio.runs.storage:write_whole", "plesio.runs.learner_task:learner"],
+)
+def test_the_slot_for_runs_calls_only_its_own_functions(pool: PoolCommand, tmp_path: Path, function: str) -> None:
+    with attach(pool.folder) as client:
+        error = client.submit(function, str(tmp_path / "made"), requires={"@host": 1.0}).exception(60)
+    assert "only manages training runs" in str(error) and not (tmp_path / "made").exists()
+
+
+def test_the_slot_for_runs_imports_nothing_from_a_clients_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(modules, "on_unload", [])
+    monkeypatch.setattr(modules, "_task_folders", ())
+    slot = WorkerSlot(SlotSettings("", 0, "", "", "", "", HOST_TAG, str(tmp_path)), SlotStatus(), None, ConcurrentTasks)
+    task = QueuedTask(1, "plesio.runs.storage:rows", 0.0, b"", (), 0, origin=CodeOrigin((str(tmp_path),)))
+    assert slot.load(task) and str(tmp_path) not in sys.path
+
+
+def test_no_command_prints_the_control_characters_of_a_task(pool: PoolCommand, typed_in: Callable[..., str]) -> None:
+    folder, hostile = ("--dir", str(pool.folder)), "raise ValueError('\\x1b]0;TITLE\\x07\\x9b')"
+    failure = typed_in(pool.code, "submit", "--wait", "builtins:exec", hostile, *folder, code=1)
+    name = failure.partition("task ")[2].split()[0]
+    commands = [("tasks", "dead", *folder), ("tasks", "show", name, *folder), ("log", str(pool.folder))]
+    for text in (failure, *(typed_in(pool.code, *words) for words in commands)):
+        assert "?]0;TITLE??" in text and "\x1b" not in text
 
 
 def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) -> None:

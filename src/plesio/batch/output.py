@@ -18,7 +18,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from plesio import formats
+from plesio import formats, permissions
 from plesio.batch.inputs import WRITTEN, Position
 from plesio.errors import OutputFailed, UserError
 from plesio.processes import logs
@@ -188,7 +188,7 @@ class Output:
     def begin(self) -> None:
         """Lock the folder, and delete unfinished parts. Raises UserError if it is locked, OutputFailed if a write fails."""
         with _explained(self.folder):
-            self.folder.mkdir(parents=True, exist_ok=True)
+            permissions.make_folder(self.folder)
             self._manifest = _locked_manifest(self.folder)
             self._manifest.truncate(self.completed.size_bytes)
             for path in self.folder.iterdir():

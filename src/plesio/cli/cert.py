@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from plesio import permissions
 from plesio.cli.options import writing_to
 from plesio.errors import UserError
 
@@ -41,6 +42,7 @@ def make(folder: Path, hosts: list[str], nodes: list[str], days: int) -> None:
     ca = _ca(ca_key, days)
     with writing_to(folder, "choose another folder"):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        permissions.check(folder)
         _write(folder, "ca", ca, ca_key)
         for stem in (*hosts, *nodes):
             key = ec.generate_private_key(ec.SECP256R1())

@@ -11,6 +11,7 @@ from typing import Annotated, Optional
 
 import typer
 
+from plesio import permissions
 from plesio.cli.options import Tls, writing_to
 from plesio.cli.output import print_json, say
 from plesio.errors import PlesioError, UserError
@@ -42,7 +43,7 @@ def follow(
 
     advice = "free some space, or choose another --out"
     with writing_to(out, advice):
-        out.mkdir(parents=True, exist_ok=True)
+        permissions.make_folder(out)
         for path in out.iterdir():
             if (path.name == LATEST or FILES.fullmatch(path.name)) and not path.is_symlink():
                 raise UserError(f"{path} exists, and `plesio follow` would replace it; choose another --out")

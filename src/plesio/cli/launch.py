@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from plesio import extras
+from plesio import extras, permissions
 from plesio.cli import scripts
 from plesio.cli.options import check_folder, is_loopback, read_address, writing_to
 from plesio.cli.output import print_json, say
@@ -120,7 +120,7 @@ def read_spec(run_dir: Path, url: str = "") -> RunSpec:
             return read_spec(folder)
     check_folder(run_dir, "a run's folder", SPEC_FILE)
     try:
-        return decode_spec((run_dir / SPEC_FILE).read_bytes(), run_dir / SPEC_FILE)
+        return decode_spec(permissions.read(run_dir / SPEC_FILE), run_dir / SPEC_FILE)
     except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
         raise UserError(f"{run_dir / SPEC_FILE} cannot be read ({error}); {snapshots.RESTORE}") from error
 
@@ -197,7 +197,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     if copy is not None and new:
         remote.create(copy, encode_spec(spec), bool(store))
     with writing_to(run_dir, "make it writable" if resume else "choose another folder with --runs"):
-        run_dir.mkdir(parents=True, exist_ok=True)
+        permissions.make_folder(run_dir)
         stack.enter_context(run_lock.holding(run_dir, options.listen if address[1] else "", say, options.take_over))
         if copy is not None:
             stack.enter_context(remote.using(copy, resume, options.take_over, bool(store)))

@@ -28,7 +28,7 @@ from plesio.cli.options import (
     read_address,
     read_every,
 )
-from plesio.cli.output import print_json
+from plesio.cli.output import print_json, say
 from plesio.cli.planning import plan, simulate
 from plesio.cli.scripts import ScriptCommand
 from plesio.cli.watching import commands as watching
@@ -345,7 +345,7 @@ def main() -> None:
     except PlesioError as error:
         if debug:
             raise
-        print(f"plesio: {error}", file=sys.stderr)
+        say(str(error))
         sys.exit(error.exit_code)
     except OSError as error:
         if debug:

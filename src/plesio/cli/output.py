@@ -1,4 +1,7 @@
-"""How commands print: notes on stderr; tables, records and JSON on stdout. Imports nothing heavy."""
+"""How commands print: notes on stderr; tables, records and JSON on stdout. Imports nothing heavy.
+
+A worker or a task may have written a text, so its control characters are replaced.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,8 @@ import json
 import sys
 from typing import Any
 
+from plesio.core.refusals import printable_lines
+
 Row = dict[str, Any]
 UNBROKEN = ("id", "state", "slot", "name")  # columns whose cells stay on one line
 
@@ -14,7 +19,7 @@ UNBROKEN = ("id", "state", "slot", "name")  # columns whose cells stay on one li
 def say(words: str) -> None:
     """Print a note on stderr. If stderr is closed, do nothing."""
     with contextlib.suppress(OSError):
-        print(f"plesio: {words}", file=sys.stderr, flush=True)
+        print(printable_lines(f"plesio: {words}"), file=sys.stderr, flush=True)
 
 
 def print_json(value: Any) -> None:
@@ -27,7 +32,7 @@ def show_rows(what: str, rows: list[Row], columns: tuple[str, ...], as_json: boo
     if as_json:
         print_json({what: rows})
         return
-    table = [[_cell(row.get(column)) for column in columns] for row in rows]
+    table = [[printable_lines(_cell(row.get(column))) for column in columns] for row in rows]
     if not sys.stdout.isatty():
         print("\n".join("\t".join(cells) for cells in [list(columns), *table]))
         return
@@ -50,7 +55,7 @@ def show_record(record: Row, as_json: bool) -> None:
         return
     width = max(14, *(len(key) + 2 for key in record))
     for key, value in record.items():
-        print(f"{key:{width}}{value if isinstance(value, str) else _cell(value)}")
+        print(printable_lines(f"{key:{width}}{value if isinstance(value, str) else _cell(value)}"))
 
 
 def _cell(value: Any) -> str:

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 from typing import Literal
 
-from plesio import extras, registry
+from plesio import extras, permissions, registry
 from plesio.cli.listeners import open_listener, url_of_listener
 from plesio.cli.options import read_address, read_amounts, writing_to
 from plesio.cli.output import print_json, say
@@ -77,7 +77,7 @@ def serve(
     if url_of(folder):  # at the first start, a database that does not answer is probably a typing error
         wait_for_database(url, say)
     with writing_to(given_folder, "choose another --dir"):
-        folder.mkdir(parents=True, exist_ok=True)
+        permissions.make_folder(folder)
         with folder_lock(folder):
             _check_free(folder, given_folder)
             check_disk(folder)
@@ -194,6 +194,8 @@ def join(
     for module in modules:
         _import(module)
     folder = runs / f"joined-{name}" / "logs"
+    with writing_to(folder, "choose another folder with --runs"):
+        permissions.make_folder(folder.parent)
     settings = NodeSettings(
         host=host, port=port, token=token, name=name, slots=slots or usable_cores(), folder=str(folder.absolute()),
         tags=tuple(sorted(amounts.items())), memory_bytes=memory_mb << 20,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, BinaryIO, Literal, Optional
 
 import typer
 
-from plesio import extras
+from plesio import extras, permissions
 from plesio.cli.options import AsJson, Requires, client_maker, is_loopback, read_address, read_amounts, writing_to
 from plesio.cli.output import print_json, say
 from plesio.errors import UserError
@@ -91,7 +91,7 @@ def serve(
     files, address = load(tls, serves=True) if tls else None, read_address(listen, "--listen")
     listener, key_file = open_listener(address), folder / "api-key"
     with writing_to(folder, "choose another --dir"):
-        folder.mkdir(parents=True, exist_ok=True)
+        permissions.make_folder(folder)
         key, lock = tokens.read_or_create(key_file), _lock(folder)
     placement = _placement(settings, replicas * stages, folder, to, token_file, tls, read_amounts(require, "--require"))
     name = name or (model.rpartition(":")[2] if is_code(model) else Path(model).absolute().name)
@@ -116,7 +116,7 @@ def _lock(folder: Path) -> BinaryIO:
     """Return an open file that keeps other servers out of the folder. Raises UserError if another server uses it."""
     from plesio.training.launch import run_lock
 
-    file = (folder / "serve.lock").open("ab")
+    file = permissions.open_lock(folder / "serve.lock")
     if not run_lock.acquire(file, run_lock.BUSY_S):
         file.close()
         raise UserError(f"another `plesio serve` uses the folder {folder}; end it, or give this one its own with --dir")

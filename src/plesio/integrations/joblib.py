@@ -20,6 +20,7 @@ from typing import Any
 import cloudpickle
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
+from plesio import permissions
 from plesio.pool.client import Client, connect
 from plesio.pool.core.options import RESERVED, SPARE
 from plesio.pool.worker.functions import NotImportable
@@ -68,6 +69,7 @@ class PoolBackend(AutoBatchingMixin, ParallelBackendBase):
             weakref.finalize(self, _remove, self._folder, os.getpid())
         call = Path(self._folder, f"{os.getpid()}-{next(self._numbers)}").absolute()  # forks share the folder
         try:
+            permissions.check(call.parent)
             call.write_bytes(cloudpickle.dumps(func))
             future: Future = self.client.submit(run_jobs, str(call))
         except Exception as error:  # joblib also submits in callbacks; an exception there would make it wait for ever

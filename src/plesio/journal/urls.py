@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 from urllib.parse import quote, unquote, urlsplit
 
-from plesio import extras, registry
+from plesio import extras, permissions, registry
 from plesio.errors import UserError
 from plesio.journal.store import Store
 from plesio.wire import token_file
@@ -82,7 +82,7 @@ def own_host(url: str) -> str:
 def url_of(folder: Path) -> str:
     """Return the URL that `remember_store` wrote into the folder; '' if the folder has its own journal."""
     try:
-        return (folder / POINTER).read_text().strip()
+        return permissions.read(folder / POINTER).decode().strip()
     except (FileNotFoundError, NotADirectoryError):
         return ""
     except OSError as error:

@@ -6,18 +6,22 @@ import contextlib
 import fcntl
 import os
 import socket
+import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import StoreError
 
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
 SOCKET = "socket"  # the pool's Unix socket, in the same folder; it is three times as fast as TCP
 LEADER = "leader"  # the file that names the leader of a pool whose journal is in a database, see standby.py
 BACKLOG = 128
+QUIET_S = 5.0  # a process that has waited this long for the lock of a folder says so
 MIN_FREE_BYTES = 1 << 18  # a disk with less free space than this counts as full
 MAX_PATH_BYTES = 100  # if the path of the Unix socket would be longer, the pool uses only TCP
 
@@ -107,8 +111,19 @@ def bind_socket(folder: Path) -> socket.socket | None:
 @contextlib.contextmanager
 def folder_lock(folder: Path) -> Iterator[None]:
     """Lock this folder during the `with` block, so that no other process starts a pool in it. Wait if it is locked."""
-    with (folder / "lock").open("a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    path = folder / "lock"
+    with permissions.open_lock(path) as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            words = f"waiting for the lock {path}; a program holds it while it starts the pool; `fuser -v {path}` names it"
+            notice = threading.Timer(QUIET_S, lambda: print(f"plesio: {words}", file=sys.stderr, flush=True))
+            notice.start()
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            finally:
+                notice.cancel()
+                notice.join()
         yield
 
 

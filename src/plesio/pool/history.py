@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
+from plesio.core.refusals import printable_lines
 from plesio.core.shared_facts import LeaderElected, PeerRefused
 from plesio.errors import UserError
 from plesio.journal.journal import Batch, Journal
@@ -76,7 +77,7 @@ def lines(
             for fact in facts:
                 text = _describe_for(fact, task) if task else describe(fact)
                 if text:
-                    yield f"{clock} {text}"
+                    yield printable_lines(f"{clock} {text}")
 
 
 def describe(fact: Any) -> str:

@@ -86,6 +86,7 @@ def _code_file(digest: str) -> Path:
 
 
 # Clients submit the following coroutines as tasks. Only the slot with the tag in OWN_SLOT runs them.
+# That slot refuses a coroutine that is not in RESERVED_FUNCTIONS of pool/worker/functions.py.
 
 
 async def add(record: dict[str, Any], spec: bytes) -> None:

@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+from plesio import permissions
 from plesio.errors import PlesioError, TlsRefused, UserError, WireError
 
 VARIABLE = "PLESIO_TLS"  # environment variable for child processes: the absolute paths 'cert,key,ca'
@@ -187,8 +188,7 @@ def _first_certificate(path: Path) -> bytes:
 
 def _must_be_readable(path: Path) -> None:
     try:
-        with path.open("rb"):
-            pass
+        permissions.read(path)
     except OSError as error:
         raise UserError(f"cannot read --tls file {path}: {error.strerror}; check the path and its owner") from error
 

@@ -10,6 +10,7 @@ import secrets
 import stat
 from pathlib import Path
 
+from plesio import permissions
 from plesio.errors import UserError
 
 MIN_CHARACTERS = 16
@@ -17,6 +18,7 @@ MIN_CHARACTERS = 16
 
 def read_or_create(path: Path) -> str:
     """Return the token in this file. Create the file with a new token if it does not exist. Raises UserError."""
+    permissions.check(path)
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
@@ -42,7 +44,7 @@ def write(path: Path, token: str) -> None:
 def read(path: Path) -> str:
     """Return the token in this file. Raises UserError, whose message never contains the token."""
     try:
-        token = path.read_text().strip()
+        token = permissions.read(path).decode().strip()
         others = stat.S_IMODE(path.stat().st_mode) & 0o077
     except (OSError, UnicodeDecodeError) as error:
         raise UserError(f"cannot read token file {path}: {error}; copy it from the coordinator's machine") from error

@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import UserError, WireError
 from plesio.journal.urls import url_of
 from plesio.pool.address import (
@@ -110,6 +111,7 @@ def attach(folder: str | Path, *, patient: bool = True) -> Client:
     """
     refuse_during_import()
     found = running_pool(Path(folder))
+    permissions.check(Path(folder))
     if found is None:
         raise UserError(
             f"no pool runs in {folder}; start one with `plesio up --dir {folder}`, or choose another with --to HOST:PORT"
@@ -160,7 +162,7 @@ class EmbeddedPool:
     def start(self) -> RunningPool:
         """Return the pool that runs in this folder. If none runs, start one."""
         try:
-            self.folder.mkdir(parents=True, exist_ok=True)
+            permissions.make_folder(self.folder)
             with folder_lock(self.folder):
                 self.address = running_pool(self.folder) or self._start()
         except OSError as error:

@@ -23,6 +23,9 @@ from plesio.pool.worker.settings import QueuedTask
 CHECK_S = 0.1  # for a function that was submitted by name, a slot checks this often whether files were edited
 MAX_CHECKED = 10_000
 GUARD = 'move that code under `if __name__ == "__main__":`'
+# A reserved slot calls only these functions. A prefix would not do, because a name can be a path of attributes.
+_STORAGE = ("add", "set_task", "has_code", "save_code", "load_code", "rows", "show", "files", "read_chunk")
+RESERVED_FUNCTIONS = frozenset({"plesio.runs.run_task:host_run", *(f"plesio.runs.storage:{x}" for x in _STORAGE)})
 
 _importing = threading.local()  # `module`: the name of the module that this thread imports for a task
 
@@ -32,9 +35,10 @@ class NotImportable(UserError):
 
 
 class Functions:
-    """The functions that this process has imported so far, by name."""
+    """The functions that this process has imported so far, by name. `reserved`: allow only RESERVED_FUNCTIONS."""
 
-    def __init__(self) -> None:
+    def __init__(self, reserved: bool = False) -> None:
+        self._reserved = reserved
         self._known: dict[str, Callable[..., Any]] = {}
         self._checked: dict[tuple[int, str, CodeOrigin], tuple[str, ...]] = {}  # (client, function, origin) -> folders
         self._checked_s = 0.0
@@ -43,6 +47,12 @@ class Functions:
 
     def select_code(self, item: QueuedTask) -> None:
         """Import the code that the task's client means, for `get`. Raises NotImportable if this worker lacks that code."""
+        if self._reserved:
+            if item.fn not in RESERVED_FUNCTIONS:
+                raise NotImportable(
+                    f"this slot only manages training runs, and does not call {item.fn!r}; require no tag that begins with @"
+                )
+            item.origin = CodeOrigin()  # the client must not choose the folders from which this slot imports
         if item.origin is not self._last_origin or item.id != self._last_id + 1 or item.fn not in self._known:
             self._last_id = 0
             self._select(item)  # only once for the tasks of one client in one batch

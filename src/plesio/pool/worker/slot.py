@@ -23,6 +23,7 @@ from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.options import RESERVED
 from plesio.pool.segments import shares_in
 from plesio.pool.transfers.remote import RemoteShares
 from plesio.pool.worker import context, modules, submitted
@@ -74,7 +75,7 @@ class WorkerSlot:
         self.settings = settings
         self.status = status
         self.tls = tls
-        self.functions = Functions()
+        self.functions = Functions(reserved=any(tag.startswith(RESERVED) for tag, _ in settings.tags))
         self.queue: deque[QueuedTask] = deque()
         self.sending = threading.RLock()  # protects the next five attributes, which two threads use
         self.result_ids: list[int] = []  # ids of the tasks whose results are not sent yet

@@ -23,6 +23,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import OutputFailed, UserError
 from plesio.training.followers.messages import STREAMS, Stream, WeightsLabel
 
@@ -46,7 +47,7 @@ os.register_at_fork(after_in_child=_close_inherited_locks)
 
 def try_lock(path: Path, mode: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> BinaryIO | None:
     """Return an open file that holds a lock until it is closed; None if another file holds the lock."""
-    file = path.open("ab", buffering=0)
+    file = permissions.open_lock(path)
     _locks.add(file)
     try:
         fcntl.flock(file, mode)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import PlesioError, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
@@ -64,6 +65,7 @@ class Joiner(ProcessGroup):
         """Start the learners and wait for their end. Raises UserError if the run cannot be reached or refuses them."""
         for signum in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signum, self.stop_requested.set)
+        permissions.check(self.run_dir)  # before the command waits for the run
         try:
             self.spawn(self.stay_connected(*self.joining.coordinator, self.token))
             await self._reach()
@@ -144,12 +146,12 @@ class Joiner(ProcessGroup):
 
     def _read_secret(self) -> str:
         """Return the secret of this command's names. Create it at the first join from this folder."""
-        if self.joining.ranks.chosen:  # the learner's ranks in other commands share no other secret with this one
-            return self.token
         try:
-            self.run_dir.mkdir(parents=True, exist_ok=True)
+            permissions.make_folder(self.run_dir)
         except OSError as error:
             raise UserError(f"cannot create {self.run_dir}: {error.strerror}; choose another folder with --runs") from error
+        if self.joining.ranks.chosen:  # the learner's ranks in other commands share no other secret with this one
+            return self.token
         return token_file.read_or_create(self.run_dir / SECRET_FILE)
 
     def _own_name(self, name: str) -> str:

@@ -14,6 +14,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import UserError
 
 FILE = "run.lock"
@@ -35,7 +36,7 @@ def holding(run_dir: Path, address: str, say: Callable[[str], None], take_over: 
 
     If another command holds the lock, raise UserError. With `take_over`, stop that command instead.
     """
-    with (run_dir / FILE).open("a+b", buffering=0) as file:
+    with permissions.open_lock(run_dir / FILE) as file:
         if not acquire(file, BUSY_S):
             _displace(run_dir, file, say, take_over)
         file.truncate(0)
@@ -44,7 +45,7 @@ def holding(run_dir: Path, address: str, say: Callable[[str], None], take_over: 
 
 
 def is_abandoned(run_dir: Path) -> bool:
-    """Return whether the command that ran this training has ended. False if that is unknown."""
+    """Return whether the command that ran this training has ended. False if that is unknown, as for other users."""
     try:
         with (run_dir / FILE).open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -60,16 +61,40 @@ def _displace(run_dir: Path, file: BinaryIO, say: Callable[[str], None], take_ov
         raise UserError(f"another command is starting {run_dir}; watch it with `plesio top {run_dir}`") from None
     where = f"process {owner.pid} on {owner.machine}" + (f", listening at {owner.address}" if owner.address else "")
     running = f"{run_dir} is still running ({where})"
+    is_local = owner.machine == socket.gethostname()
+    if is_local and not _holds(owner.pid, file):
+        _wait_for_unknown_holder(run_dir / FILE, file, say, STOP_S if take_over else 0.0)
+        return
     if not take_over:
         raise UserError(f"{running}; watch it with `plesio top {run_dir}`, or replace it with --take-over")
-    if owner.machine == socket.gethostname():
+    if is_local:
         say(f"{running}; waiting until it has committed its work and stopped")
         for signum in (signal.SIGTERM, signal.SIGKILL):
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(owner.pid, signum)
+                if _holds(owner.pid, file):
+                    os.kill(owner.pid, signum)
             if acquire(file, STOP_S):
                 return
     raise UserError(f"{running}, and cannot be stopped from here; stop that process, then resume again")
+
+
+def _holds(pid: int, file: BinaryIO) -> bool:
+    """Return whether a process holds the lock of this file. The id of an ended command can belong to any process."""
+    with contextlib.suppress(OSError):
+        for descriptor in os.listdir(f"/proc/{pid}/fd"):
+            with contextlib.suppress(OSError):
+                is_same = os.path.samestat(os.stat(f"/proc/{pid}/fd/{descriptor}"), os.fstat(file.fileno()))
+                if is_same and " WRITE " in Path(f"/proc/{pid}/fdinfo/{descriptor}").read_text():
+                    return True
+    return False
+
+
+def _wait_for_unknown_holder(path: Path, file: BinaryIO, say: Callable[[str], None], timeout_s: float) -> None:
+    locked = f"{path} is locked by a process that plesio cannot identify, perhaps by the run in another container"
+    if timeout_s:
+        say(f"{locked}; waiting up to {timeout_s:.0f} s for the lock")
+    if not acquire(file, timeout_s):
+        raise UserError(f"{locked}; find that process with `fuser -v {path}`, stop it, then resume again")
 
 
 def acquire(file: BinaryIO, timeout_s: float) -> bool:

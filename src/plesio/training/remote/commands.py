@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from plesio import permissions
 from plesio.errors import Fenced, StoreError, UserError
 from plesio.training.remote import journal_copies, owners
 from plesio.training.remote.files import RemoteFiles, check_url, is_url
@@ -26,6 +27,8 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
 
     `new`: whether --dir has named it. Then a path counts as a URL: it may be a network mount, where SQLite cannot work.
     """
+    if not is_url(folder) or folder.startswith("file://"):
+        permissions.check(Path(folder.removeprefix("file://")))
     if not is_url(folder):
         path = Path(folder).resolve()
         if not (path.parent != runs.resolve() if new else owners.is_shared(folder)):
@@ -35,6 +38,7 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
     check_url(folder)
     url = folder.rstrip("/")
     run_dir = runs / (name or url.rpartition("/")[2])
+    permissions.check(run_dir)
     origin = origin_of(run_dir)
     other = origin.url != url if origin is not None else any(x.name != "run.lock" for x in run_dir.glob("*"))
     if other or (url.startswith("file://") and Path(url.removeprefix("file://")).resolve() == run_dir.resolve()):

@@ -1,0 +1,89 @@
+"""Keep the other users of a machine out of plesio's folders and locks.
+
+Any user can create a path in a public folder such as /tmp, before the user who wants that path does. The files in the
+folder of a pool or a run decide which code plesio runs, so plesio refuses such a path.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+import stat
+from pathlib import Path
+from typing import BinaryIO
+
+from plesio.errors import UserError
+
+VARIABLE = "PLESIO_TRUSTED_USERS"  # names or ids of users whose paths are accepted, separated by commas
+UNMAPPED = 65534  # in a user namespace, all users from outside appear with this id
+MAX_LINKS = 40
+
+
+def check(path: Path) -> None:
+    """Raise UserError if another user has created a part of this path, or an entry of it, in a public folder."""
+    with contextlib.suppress(OSError):  # the caller reports a missing path when it uses the path
+        _check_parts(path)
+        if path.stat().st_mode & stat.S_IWOTH:
+            for entry in path.iterdir():
+                with contextlib.suppress(FileNotFoundError):
+                    _check_owner(entry.absolute())
+
+
+def make_folder(folder: Path) -> None:
+    """Create a folder if it is missing. Raises UserError as `check` does, and OSError."""
+    check(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    check(folder)  # another user may have been faster
+
+
+def read(path: Path) -> bytes:
+    """Return the content of a file. Raises UserError as `check` does, and OSError."""
+    with contextlib.suppress(PermissionError):  # a relative path can be readable although a parent folder is not
+        _check_parts(path)
+    return path.read_bytes()
+
+
+def open_lock(path: Path) -> BinaryIO:
+    """Open a lock file for its owner only, because every user who can read a file can also lock it."""
+    descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+    with contextlib.suppress(OSError):  # some file systems have no permissions
+        os.fchmod(descriptor, 0o600)  # the file may be a copy with other permissions
+    return open(descriptor, "a+b", buffering=0)
+
+
+def _check_parts(path: Path) -> None:
+    """Check each folder and each link on the way to a path. Raises OSError if one is missing."""
+    reached, parts, links = Path("/"), list(path.absolute().parts), 0
+    while parts and links <= MAX_LINKS and reached != Path("/proc"):  # a link in /proc can name a pipe
+        part = Path(os.path.normpath(reached / parts.pop(0)))
+        _check_owner(part)
+        if part.is_symlink():
+            parts[:0], links = part.readlink().parts, links + 1
+        else:
+            reached = part
+
+
+def _check_owner(path: Path) -> None:
+    uid = path.lstat().st_uid
+    if uid in (0, os.geteuid()) or not (parent := path.parent.stat()).st_mode & stat.S_IWOTH:
+        return
+    if uid == parent.st_uid != UNMAPPED or os.path.ismount(path):  # the same owner as before, or a container's volume
+        return
+    name = str(uid)
+    with contextlib.suppress(KeyError):
+        name = pwd.getpwuid(uid).pw_name
+    if not {name, str(uid)} & set(os.environ.get(VARIABLE, "").split(",")) and uid != _owner_of_new_files(path.parent):
+        raise UserError(
+            f"{path} belongs to the user {name}, and any user can create files in {path.parent}, so {name} could make "
+            f"plesio run code as you; choose another folder, or set {VARIABLE}={name} if you trust that user"
+        )
+
+
+def _owner_of_new_files(folder: Path) -> int:
+    """Return who owns the files that this process creates in a folder. NFS, SMB and WSL can give them to another user."""
+    import tempfile
+
+    with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
+        return os.fstat(file.fileno()).st_uid
+    return os.geteuid()

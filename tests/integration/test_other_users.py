@@ -1,0 +1,160 @@
+"""Another Unix user can neither plant a folder or a file that plesio trusts, nor hold plesio's locks."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import plesio
+from plesio import permissions
+from plesio.errors import UserError
+from plesio.journal.urls import url_of
+from plesio.pool import address
+from plesio.training.followers.shared import try_lock
+from plesio.training.launch import run_lock
+from plesio.wire import token_file
+
+STRANGER, COLLEAGUE, NOBODY = 60001, 60002, 65534
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+
+
+def made(folder: Path, mode: int, uid: int = 0) -> Path:
+    folder.mkdir()
+    folder.chmod(mode)
+    os.chown(folder, uid, uid)
+    return folder
+
+
+@pytest.fixture
+def public(tmp_path: Path) -> Path:
+    """Return a folder like /var/tmp, in which a stranger has created `planted`."""
+    made(made(tmp_path / "public", 0o1777) / "planted", 0o777, STRANGER)
+    return tmp_path / "public"
+
+
+@as_root
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize(
+    "command",
+    [
+        "up --workers 0 --listen 127.0.0.1:0 --dir public/planted",
+        "up --workers 0 --listen 127.0.0.1:0 --dir public/planted/deeper/pool",
+        "up --workers 0 --listen 127.0.0.1:0 --token-file public/planted/token",
+        "up --workers 0 --listen 127.0.0.1:0 --tls public/planted/a.pem,public/planted/a-key.pem",
+        "submit --dir public/planted math:gcd",
+        "worker --join 127.0.0.1:1 --token-file token --runs public/planted",
+        "join 127.0.0.1:1 --token-file token --runs public/planted script.py",
+        "run --runs public/planted script.py",
+        "run --dir public/planted/shared script.py",
+        "resume public/planted",
+        "resume file://{}/public/planted",
+        "serve script.py:Model --listen 127.0.0.1:0 --dir public/planted",
+        "follow 127.0.0.1:1 --token-file token --out public/planted",
+        "map json:dumps records.jsonl --out public/planted",
+        "cert public/planted --host localhost",
+    ],
+)
+def test_no_command_uses_a_folder_that_a_stranger_has_planted(
+    public: Path, command: str, typed_in: Callable[..., Any]
+) -> None:
+    (public.parent / "script.py").write_text("import plesio\nclass Model: ...\nplesio.join()\n")
+    (public.parent / "records.jsonl").write_text("1\n")
+    token_file.read_or_create(public.parent / "token")
+    refusal = typed_in(public.parent, *command.format(public.parent).split(), code=2)
+    assert f"{public}/planted belongs to the user {STRANGER}" in refusal and f"PLESIO_TRUSTED_USERS={STRANGER}" in refusal
+    assert not list((public / "planted").iterdir())
+
+
+@as_root
+def test_a_planted_file_or_link_is_refused_also_in_an_own_folder(public: Path) -> None:
+    own = made(public / "own", 0o777)
+    token_file.write(own / "store", "postgresql://stranger@localhost/tasks")
+    os.chown(own / "store", STRANGER, STRANGER)
+    (public / "own-link").symlink_to("own/../planted")
+    (public / "link").symlink_to(made(public / "private", 0o700))
+    os.lchown(public / "link", STRANGER, STRANGER)
+    for name, culprit in {"planted": "planted", "own": "own/store", "own-link": "planted", "link": "link"}.items():
+        with pytest.raises(UserError, match=f"{public / culprit} belongs to the user"):
+            plesio.connect(folder=public / name, workers=1).close()
+    for read in (lambda: url_of(own), lambda: token_file.read(own / "store")):
+        with pytest.raises(UserError, match="store belongs to the user"):
+            read()
+
+
+@as_root
+def test_shared_folders_and_volumes_stay_usable(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    project = made(public.parent / "project", 0o2775, COLLEAGUE)
+    drive = made(public.parent / "drive", 0o777, COLLEAGUE)  # as in WSL, or a volume of the container's host
+    empty_dir = made(public.parent / "empty-dir", 0o2777)
+    for folder in (made(project / "runs", 0o2775, STRANGER), made(drive / "runs", 0o777, COLLEAGUE), empty_dir, public):
+        permissions.make_folder(folder / "pool")
+        assert token_file.read_or_create(folder / "pool/token") == token_file.read(folder / "pool/token")
+    permissions.check(drive)
+    monkeypatch.setenv("PLESIO_TRUSTED_USERS", f"nobody,{STRANGER}")
+    for folder in (public / "planted", made(public / "named", 0o755, NOBODY)):
+        permissions.make_folder(folder / "pool")
+
+
+@as_root
+def test_unmapped_users_of_a_container_do_not_count_as_one_user(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="planted belongs to the user nobody"):
+        permissions.check(made(made(tmp_path / "public", 0o1777, NOBODY) / "planted", 0o777, NOBODY))
+
+
+def test_only_the_owner_can_open_a_lock_file_even_an_old_one(tmp_path: Path) -> None:
+    from plesio.cli.serve import _lock
+
+    for _ in ("new", "old"):
+        follower = try_lock(tmp_path / ".lock")
+        assert follower is not None
+        with address.folder_lock(tmp_path), run_lock.holding(tmp_path, "", print, False), _lock(tmp_path), follower:
+            assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600] * 4
+        for path in tmp_path.iterdir():
+            path.chmod(0o644)
+
+
+def test_a_program_that_waits_for_a_pools_lock_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def wait() -> None:
+        with address.folder_lock(tmp_path):
+            pass
+
+    monkeypatch.setattr(address, "QUIET_S", 0.01, raising=False)
+    waiter, until_s = threading.Thread(target=wait), time.monotonic() + 30
+    with (tmp_path / "lock").open("a") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        waiter.start()
+        while f"waiting for the lock {tmp_path / 'lock'}" not in capsys.readouterr().err:
+            assert time.monotonic() < until_s
+            time.sleep(0.02)
+        assert waiter.is_alive()
+    waiter.join(30)
+    assert not waiter.is_alive()
+
+
+@pytest.mark.parametrize("take_over", [False, True])
+def test_a_process_that_does_not_hold_a_runs_lock_is_not_blamed_or_signalled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, take_over: bool
+) -> None:
+    monkeypatch.setattr(run_lock, "BUSY_S", 0.0)
+    monkeypatch.setattr(run_lock, "STOP_S", 0.2)
+    lock = tmp_path / run_lock.FILE
+    with run_lock.holding(tmp_path, "", print, False), lock.open("rb") as unlocked:
+        words = [sys.executable, "-c", "input()"]
+        with subprocess.Popen(words, stdin=subprocess.PIPE, pass_fds=[unlocked.fileno()]) as bystander:
+            lock.write_text(lock.read_text().replace(f'"pid":{os.getpid()}', f'"pid":{bystander.pid}'))
+            with pytest.raises(UserError) as refusal, run_lock.holding(tmp_path, "", print, take_over):
+                pass
+            bystander.communicate(b"\n", timeout=60)
+    assert bystander.returncode == 0
+    assert f"fuser -v {lock}" in str(refusal.value) and "--take-over" not in str(refusal.value)
