@@ -75,7 +75,7 @@ def _check_owner(path: Path) -> None:
         name = pwd.getpwuid(uid).pw_name
     if not {name, str(uid)} & set(os.environ.get(VARIABLE, "").split(",")) and uid != _owner_of_new_files(path.parent):
         raise UserError(
-            f"{path} belongs to the user {name}, and any user can create files in {path.parent}, so {name} could make "
+            f"{path} belongs to the user {name} and lies in a folder that all users can write to, so that user could make "
             f"plesio run code as you; choose another folder, or set {VARIABLE}={name} if you trust that user"
         )
 
