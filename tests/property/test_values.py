@@ -8,6 +8,7 @@ import tracemalloc
 from typing import Any
 
 import hypothesis.extra.numpy as hnp
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -15,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plesio.errors import ValueRefused
-from plesio.values import Ref, decode, decode_call, encode, encode_call, refs, segments
+from plesio.values import Ref, decode, decode_call, encode, encode_call, layout, refs, segments
 from plesio.values.encoding import INLINE_BYTES
 
 KNOWN_BYTES = 4 << 20  # memory that is not counted: imported modules, messages, hypothesis
@@ -180,3 +181,28 @@ def test_ten_thousand_mutated_values_are_refused_or_bounded() -> None:
 def test_any_bytes_are_a_value_or_refused(data: bytes) -> None:
     bounded(data)
     bounded(b"\xc1" + data)
+
+
+def structure(field: Any, offset: int) -> list[Any]:
+    """Describe a structure of 8 bytes with one field."""
+    return [["a"], [field], [offset], 8, [None]]
+
+
+@pytest.mark.parametrize(
+    "dtype",
+    [
+        structure("<i8", 2**31 - 4), structure(["|u1", [2**31 - 1]], 1), structure("|S999999999", 2**31 - 1),
+        structure(structure("<i8", 2**31 - 4), 0), [structure("<i8", 2**31 - 4), [1]], "<M8[0s]", "<m8[00D]",
+    ],
+    ids=str,
+)  # fmt: skip
+def test_a_dtype_that_would_crash_numpy_is_refused(dtype: Any) -> None:
+    """numpy's own check of a field's end overflows, and numpy divides by the length of a time unit."""
+
+    def sent(spec: Any) -> bytes:
+        array = msgspec.msgpack.encode(layout.EncodedArray(0, spec, (1,), bytes(8)))
+        return msgspec.msgpack.encode(msgspec.msgpack.Ext(layout.ARRAY, array))
+
+    assert decode(sent(structure("<i4", 4)))["a"] == 0 and decode(sent("<M8[10s]")).dtype == "M8[10s]"
+    with pytest.raises(ValueRefused):
+        decode(sent(dtype))

@@ -28,7 +28,8 @@ MAX_DIMENSIONS = 64
 DtypeSpec = str | list[Any]
 ArrayParts = tuple[int, DtypeSpec, tuple[int, ...], memoryview]
 
-_SPEC = r"[<>|][biufcSUVmM][0-9]{1,9}(\[[0-9A-Za-z]{1,16}\])?"  # compiled when first used, to keep the import fast
+# Compiled when first used, to keep the import fast. A time unit of length 0 would make numpy divide by zero.
+_SPEC = r"[<>|][biufcSUVmM][0-9]{1,9}(\[[1-9A-Za-z][0-9A-Za-z]{0,15}\])?"
 _TENSOR_ITEM_BYTES = {
     "bool": 1, "uint8": 1, "int8": 1, "uint16": 2, "int16": 2, "uint32": 4, "int32": 4, "uint64": 8, "int64": 8,
     "float16": 2, "bfloat16": 2, "float32": 4, "float64": 8, "complex32": 4, "complex64": 8, "complex128": 16,
@@ -123,6 +124,9 @@ def _dtype(np: Any, spec: DtypeSpec) -> Any:
     if not {str, type(None)}.issuperset(map(type, titles)):
         raise ValueError("the title of a field is not text")
     formats = [_dtype(np, part) for part in specs]
+    for offset, field in zip(offsets, formats, strict=True):  # numpy's own check overflows near 2 GiB
+        if not 0 <= offset <= size_bytes - field.itemsize:
+            raise ValueError(f"a field of {field.itemsize} bytes at offset {offset} is outside of its {size_bytes} bytes")
     rest = {"titles": titles} if any(titles) else {}
     return np.dtype({"names": names, "formats": formats, "offsets": offsets, "itemsize": size_bytes, **rest})
 

@@ -19,6 +19,7 @@ from plesio.training.learner.clipping import Clipping, clip_mean
 from plesio.training.learner.optimizer_objects import same_random_numbers, stand_in, with_inner
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.optimizers import (
+    IMPLEMENTATION,
     NEEDS_STATE,
     MeanStep,
     export_state,
@@ -359,7 +360,7 @@ class UserOptimizers:
         for optimizer, before, after in zip(self.steppers, initial, now, strict=False):
             for group, old, new in zip(optimizer.param_groups, before, after, strict=False):
                 own = settings_of(group)
-                fixed = SCHEDULED if "initial_lr" in new else ()
+                fixed = ("params", *IMPLEMENTATION, *(SCHEDULED if "initial_lr" in new else ()))
                 group.update(
                     {k: v for k, v in new.items() if k not in fixed and own.get(k) == old.get(k) and v != old.get(k)}
                 )

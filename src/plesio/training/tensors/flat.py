@@ -18,7 +18,7 @@ from plesio.codecs import Codec, for_flat_parameters
 from plesio.errors import CodecError, UserError
 from plesio.records import WHOLE, Fragment
 from plesio.training.tensors.shards import Place, local
-from plesio.training.tensors.tensor_files import Parts, TensorFile, to_parts
+from plesio.training.tensors.tensor_files import DTYPES, Parts, TensorFile, to_parts
 
 Range = tuple[int, int]  # the values from start to stop - 1 of a flat vector
 Copy = tuple[slice, Tensor]
@@ -84,12 +84,14 @@ class Layout:
 
     @classmethod
     def from_json(cls, text: str) -> Layout:
-        """Read a layout from the text of `to_json`."""
+        """Read a layout from the text of `to_json`. Raises ValueError for a quantized dtype, which can crash torch."""
         raw = json.loads(text)
+        if (dtype := getattr(torch, raw["dtype"])) not in (*DTYPES.values(), torch.complex32, torch.complex128):
+            raise ValueError(f"parameters cannot have the dtype {raw['dtype']}")
         return cls(
             raw["names"],
             [tuple(s) for s in raw["shapes"]],
-            getattr(torch, raw["dtype"]),
+            dtype,
             raw["buffers"],
             raw["aliases"],
             raw.get("untrained", ()),

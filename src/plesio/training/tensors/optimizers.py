@@ -20,6 +20,7 @@ from plesio.training.tensors.shards import like, local
 from plesio.values import decode, encode
 
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")  # settings that do not change a step's result
+FUSED_STATES = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")  # torch does not check their sizes
 Setting = bool | int | float | tuple[float, ...]
 NEEDS_STATE = "optim.needs_state"  # names a tensor that marks optimizers which have a state before their first step
 LARGEST_LIMIT, MOST_CLIPS = 1e30, 8  # the largest limit of a Clip, and how often a step may clip one parameter
@@ -155,8 +156,10 @@ def load_state(
 ) -> None:
     """Replace the optimizers' states by tensors from `export_state`. Tensors with other names are ignored.
 
-    `first`: the index of the first optimizer whose state is replaced.
+    `first`: the index of the first optimizer whose state is replaced. Raises CodecError if a fused optimizer would write
+    outside of a state.
     """
+    fused = {id(p) for o in optimizers for g in o.param_groups if g.get("fused") for p in g["params"]}
     on_device = {
         id(p) for o in optimizers for g in o.param_groups if g.get("fused") or g.get("capturable") for p in g["params"]
     }
@@ -173,10 +176,14 @@ def load_state(
             continue
         parameter = parameters[int(place)]
         if key.endswith("#"):
-            state[parameter][key[:-1]] = _moved(from_tensor(value), parameter.device)
+            key, value = key[:-1], _moved(from_tensor(value), parameter.device)
         else:  # torch's optimizers keep this counter on the CPU, except those that need it on the device
             on_host = key == "step" and id(parameter) not in on_device
-            state[parameter][key] = value.clone() if on_host else like(parameter, value.clone())
+            value = value.clone() if on_host else like(parameter, value.clone())
+        if id(parameter) in fused and key in FUSED_STATES and isinstance(value, Tensor) and value.shape != parameter.shape:
+            shapes = f"the shape {tuple(value.shape)}, but its parameter has {tuple(parameter.shape)}"
+            raise CodecError(f"the received or loaded optimizer state {key!r} has {shapes}")
+        state[parameter][key] = value
 
 
 def to_tensor(value: Any) -> Tensor:

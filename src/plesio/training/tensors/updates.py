@@ -42,7 +42,8 @@ class Rows(NamedTuple):
         return cls(merged.indices()[0].clone(), merged.values().clone())
 
     def to_sparse(self, shape: tuple[int, ...]) -> Tensor:
-        return torch.sparse_coo_tensor(self.indices[None], self.values, shape, is_coalesced=True, check_invariants=False)
+        """Raises RuntimeError if the rows do not fit. Without this check, torch would write outside of the parameter."""
+        return torch.sparse_coo_tensor(self.indices[None], self.values, shape, is_coalesced=True, check_invariants=True)
 
 
 NO_ROWS: Mapping[int, Rows] = MappingProxyType({})

@@ -1,0 +1,60 @@
+"""torch does not check some of its inputs, and then writes outside of their memory. plesio refuses these inputs first."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from plesio.errors import CodecError
+from plesio.training.learner.user_optimizers import SETTINGS, UserOptimizers
+from plesio.training.tensors import optimizers
+from plesio.training.tensors.flat import Layout
+from plesio.training.tensors.updates import Rows, Update
+
+
+@pytest.mark.parametrize("index", [4, -1, 1 << 36])
+def test_a_row_outside_of_its_parameter_becomes_no_gradient(index: int) -> None:
+    layout = Layout(["table"], [(4, 2)], torch.float32, sparse=["table"])
+    sent = Update({}, {0: Rows(torch.tensor([index]), torch.ones(1, 2))}).to_bytes()
+    with pytest.raises(RuntimeError, match="found .*index"):
+        Update.from_bytes(sent).decode(layout).gradients(layout)
+
+
+@pytest.mark.parametrize("dtype", ["qint8", "quint4x2", "load"])
+def test_a_layout_has_only_a_dtype_of_plain_numbers(dtype: str) -> None:
+    text = Layout(["weight"], [(4,)], torch.float32).to_json()
+    with pytest.raises(ValueError, match=dtype):
+        Layout.from_json(text.replace("float32", dtype))
+
+
+@pytest.mark.parametrize("as_value", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "options", "key"),
+    [
+        ("AdamW", {}, "exp_avg"), ("Adam", {}, "exp_avg_sq"), ("Adam", {"amsgrad": True}, "max_exp_avg_sq"),
+        ("SGD", {"momentum": 0.9}, "momentum_buffer"), ("Adagrad", {}, "sum"),
+    ],
+)  # fmt: skip
+def test_a_fused_optimizer_gets_no_state_of_another_size(
+    kind: str, options: dict[str, float], key: str, as_value: bool
+) -> None:
+    weight = torch.nn.Parameter(torch.zeros(8))
+    optimizer, weight.grad = getattr(torch.optim, kind)([weight], fused=True, **options), torch.ones(8)
+    optimizer.step()
+    state, name, short = optimizers.export_state([optimizer], [weight]), f"optim.0.0.{key}", torch.zeros(1)
+    optimizers.load_state(state, [optimizer], [weight])
+    del state[name]
+    state |= {name + "#": optimizers.to_tensor(short)} if as_value else {name: short}
+    with pytest.raises(CodecError, match=key):
+        optimizers.load_state(state, [optimizer], [weight])
+    assert key not in optimizer.state[weight]
+
+
+def test_another_learners_settings_cannot_make_an_optimizer_fused() -> None:
+    weight = torch.nn.Parameter(torch.zeros(8))
+    optimizer = torch.optim.AdamW([weight])
+    own = UserOptimizers([optimizer], Layout.of({"weight": weight}), [weight], {})
+    initial, _ = optimizers.from_tensor(own.export()[SETTINGS])
+    own.load({SETTINGS: optimizers.to_tensor([initial, [[{"fused": True, "params": [torch.ones(1)], "eps": 0.5}]]])})
+    (group,) = optimizer.param_groups
+    assert not group["fused"] and group["params"][0] is weight and group["eps"] == 0.5
