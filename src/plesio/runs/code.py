@@ -1,7 +1,7 @@
 """Pack the working directory of a run's script into one file, which the learners' machines unpack.
 
 Files that git ignores are left out. In a folder without git, hidden files, virtual environments and the folder `runs` are
-left out. plesio's own folders, tokens and all private keys are left out, wherever they lie, and even if git tracks them.
+left out. plesio's own folders, tokens and private keys in PEM format are left out everywhere, even if git tracks them.
 Each machine unpacks the code once. It refuses an archive with a link, or with a file outside the folder.
 """
 
@@ -32,7 +32,9 @@ OWN_FOLDERS = {
     "api-key": ("logs", "serving.json"),
 }  # fmt: skip
 SECRET_NAME = re.compile(r"(.*-)?token|page-key|api-key|store")  # `store` has the URL of a database, with its password
-SECRET_BYTES = 1 << 14  # no token and no private key is longer
+TOKEN_BYTES = 1 << 14  # no token is longer
+# The first line of a key in PEM format, and the beginning of its content. The key may be indented, or inside a string.
+PRIVATE_KEY = re.compile(rb"PRIVATE KEY-----(?:\\[rn]|\W){1,80}(?:Proc-Type:|(?:[A-Za-z0-9+/](?:\r?\n)?){40})")
 
 
 def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda words: None) -> tuple[str, bytes]:
@@ -42,8 +44,7 @@ def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda word
     """
     buffer, total = io.BytesIO(), 0
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.USTAR_FORMAT) as archive:
-        paths = sorted(_find_code(folder, token, say))
-        for count, path in enumerate(paths, 1):
+        for count, path in enumerate(_find_code(folder, token, say), 1):
             total += path.stat().st_size
             if total > MAX_BYTES or count > MAX_FILES:
                 raise UserError(
@@ -60,13 +61,13 @@ def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda word
 
 
 def _find_code(folder: Path, token: str, say: Callable[[str], None]) -> Iterator[Path]:
-    """Yield the plain files in `folder` that are neither secrets nor in a folder of plesio."""
+    """Yield the plain files in `folder` that are neither secrets nor in a folder of plesio, sorted by name."""
 
     @functools.cache
     def is_own(inner: Path) -> bool:
         return inner != folder and (is_own(inner.parent) or _is_own_folder(inner))
 
-    for path in _find_files(folder):
+    for path in sorted(_find_files(folder)):
         if path.is_file() and not path.is_symlink() and not is_own(path.parent):
             if _is_secret(path, token):
                 say(f"{path.relative_to(folder)} is not sent to the pool, because it holds a secret")
@@ -79,17 +80,15 @@ def _is_own_folder(folder: Path) -> bool:
 
 
 def _is_secret(path: Path, token: str) -> bool:
-    """Return whether the file is a token, a private key or a journal. `--token-file` can give a token any name."""
+    """Return whether the file is a token or a journal, or has a private key. `--token-file` can give a token any name."""
     status = path.stat()
     is_private = not status.st_mode & 0o077
     if is_private and path.name.startswith("journal.db"):
         return True
-    content = path.read_bytes().strip() if status.st_size <= SECRET_BYTES else b""
-    if token and content == token.encode():
+    content = path.read_bytes().strip() if status.st_size <= MAX_BYTES else b""  # `pack` refuses a larger file
+    if (token and content == token.encode()) or PRIVATE_KEY.search(content):
         return True
-    if b"PRIVATE KEY-----" in content and (path.suffix in (".pem", ".key") or content.startswith(b"-----BEGIN ")):
-        return True
-    if SECRET_NAME.fullmatch(path.name):
+    if SECRET_NAME.fullmatch(path.name) and len(content) <= TOKEN_BYTES:
         return re.fullmatch(rb"\S{16,}", content) is not None
     return is_private and re.fullmatch(rb"[0-9a-f]{32}", content) is not None
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import subprocess
 import tarfile
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -95,7 +97,15 @@ def test_the_pools_token_and_private_keys_are_left_out_under_any_name(source: Pa
     typed_in(source.parent, "cert", "certs", "--host", "a")
     key = (source.parent / "certs/a-key.pem").read_text()
     secrets = {"pool.txt": token + "\n", "tls.key": "Bag Attributes\n" + key, "pkg/identity": key}
-    for name, text in (secrets | {"keys.py": 'END = "PRIVATE KEY-----"', "empty.py": ""}).items():
+    certificate, (begin, *lines) = (source.parent / "certs/a.pem").read_text(), key.splitlines(keepends=True)
+    secrets |= {
+        "deploy_key": "Bag Attributes\n" + key, "id_prod": "# production\n" + key.replace("\n", "\r\n"),
+        "bundle.pem": key + certificate * 100, "chain": certificate * 100 + key, "account.json": json.dumps({"key": key}),
+        "values.yaml": "key: |\n" + textwrap.indent(key, "    "),
+        "old": "".join([begin, "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n", *lines]),
+    }  # fmt: skip
+    mentions = f'BEGIN = "{begin.strip()}"\nEND = "{lines[-1].strip()}"\nDIGEST = "{"a" * 64}"\n'
+    for name, text in (secrets | {"keys.py": mentions, "empty.py": ""}).items():
         (source / name).write_text(text)
     assert names(code.pack(source, token, said.append)[1]) == ["empty.py", "keys.py", "pkg/data.bin", "train.py"]
     assert sorted(line.split()[0] for line in said) == sorted(secrets)
