@@ -79,6 +79,13 @@ def test_a_body_arrives_unchanged_and_never_becomes_a_request(protocol: Any, off
 
 
 @both
+@pytest.mark.parametrize("trailers", [b"Authorization: Bearer key\r\n", b"Authorization: Bearer key\r\nUpgrade: h2c\r\n"])
+def test_a_trailer_is_no_header(protocol: Any, trailers: bytes) -> None:
+    request = b"POST /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n" + trailers + b"\r\n"
+    assert re.findall(rb"HTTP/1.1 (\d+)", answers_to(protocol, request + LAST)) == [b"401", b"200"]
+
+
+@both
 def test_a_request_with_two_lengths_ends_its_connection(protocol: Any) -> None:
     answers = answers_to(protocol, HEAD + b"Content-Length: 40\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n" + LAST)
     assert re.findall(rb"HTTP/1.1 (\d+)", answers) == [b"400"]

@@ -123,6 +123,10 @@ def test_the_client_of_openai_gets_the_texts_of_a_language_model(tmp_path: Path)
         assert "".join(chunk.choices[0].delta.content for chunk in chunks) == expected
         assert (last.usage.completion_tokens, last.usage.prompt_tokens_details.cached_tokens) == (10, 19)
         assert {chunk.system_fingerprint for chunk in chunks} == {served.replicas()[0]["version"]}
+        salts = [{"cache_salt": "a"}, {"cache_salt": "b"}, {"prompt_cache_key": "a"}]
+        salts.append(salts[0] | salts[2])
+        usages = [client.chat.completions.create(**chat, extra_body=salt).usage for salt in salts * 2]
+        assert [usage.prompt_tokens_details.cached_tokens for usage in usages] == [0] * 4 + [19] * 4
         stop = next(letter for letter in expected[3:] if letter.isalnum())
         found = client.completions.create(
             model="tiny", prompt="user: Hi\nassistant: ", temperature=0, max_tokens=10, stop=stop
@@ -131,6 +135,7 @@ def test_the_client_of_openai_gets_the_texts_of_a_language_model(tmp_path: Path)
         for wrong, error, hint in (
             ({"model": "gpt-4"}, openai.NotFoundError, "'tiny'"), ({"n": 2}, openai.BadRequestError, "'n'"),
             ({"max_tokens": 600, "stream": True}, openai.BadRequestError, "lower max_tokens"),
+            ({"extra_body": {"cache_salt": ""}}, openai.BadRequestError, "cache_salt"),
         ):  # fmt: skip
             with pytest.raises(error, match=hint):
                 client.chat.completions.create(**chat | wrong)

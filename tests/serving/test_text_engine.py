@@ -76,6 +76,18 @@ def test_requests_that_join_and_leave_get_the_text_of_transformers(tmp_path: Pat
     assert not engine.busy
 
 
+@pytest.mark.parametrize("steps", [3, 100], ids=["running", "finished"])
+def test_only_requests_with_the_same_salt_share_a_prefix(tmp_path: Path, steps: int) -> None:
+    engine, prompt = engine_of(tmp_path), "The password of the database is 4711."
+    engine.submit(replace(request(0, prompt, 20), cache_salt="mine"))
+    outputs = run(engine, steps)
+    for id, salt in enumerate(("", "other", "mine"), 1):
+        engine.submit(replace(request(id, prompt, 2), cache_salt=salt))
+        run(engine, 3, outputs)
+    assert [outputs[id][-1].usage[1] for id in (1, 2, 3)] == [0, 0, len(prompt) - 1]
+    assert bool(outputs[0][-1].end) == (steps == 100)
+
+
 @pytest.mark.parametrize(("family", "reason"), [("gemma2", "softcap"), ("bloom", "cannot run BloomForCausalLM")])
 def test_a_model_whose_attention_differs_is_refused(tmp_path: Path, family: str, reason: str) -> None:
     with pytest.raises(UserError, match=reason):
@@ -182,9 +194,11 @@ class StandIn:
         self.model = transformers.AutoModelForCausalLM.from_pretrained(options.model)
         self.model_config = SimpleNamespace(max_model_len=512)
         self.requests: dict[str, list[int]] = {}
+        self.salts: list[Any] = []
 
     def add_request(self, request_id: str, prompt: dict[str, list[int]], params: Any, priority: int) -> None:
         self.requests[request_id] = prompt["prompt_token_ids"]
+        self.salts.append(prompt.get("cache_salt"))
 
     def abort_request(self, request_ids: list[str]) -> None:
         del self.requests[request_ids[0]]
@@ -207,14 +221,16 @@ class StandIn:
 def test_a_stand_in_for_vllm_changes_its_weights_only_between_generations(tmp_path: Path, monkeypatch: Any) -> None:
     kinds = SimpleNamespace(RequestOutputKind=SimpleNamespace(DELTA=1))
     vllm = SimpleNamespace(EngineArgs=SimpleNamespace, SamplingParams=SimpleNamespace, sampling_params=kinds)
-    vllm.LLMEngine = SimpleNamespace(from_engine_args=StandIn)
+    made: list[StandIn] = []
+    vllm.LLMEngine = SimpleNamespace(from_engine_args=lambda options: made.append(StandIn(options)) or made[0])
     monkeypatch.setitem(sys.modules, "vllm", vllm)
     engine = engine_of(tmp_path, engine="vllm")
     engine.submit(request(0, "hello", 8))
     outputs = run(engine, 2)
     engine.update("new", [tiny.model(seed=1)])
-    engine.submit(request(1, "hello", 8))
+    engine.submit(replace(request(1, "hello", 8), cache_salt="mine"))
     run(engine, outputs=outputs)
+    assert made[0].salts == [None, "mine"]
     assert [text(outputs[seed]) for seed in range(2)] == [
         tiny.greedy(tiny.model(seed=seed), "hello", 8) for seed in range(2)
     ]

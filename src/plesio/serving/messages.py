@@ -57,6 +57,7 @@ class ServeRequest(WireMessage, frozen=True):
 
     If another replica has begun the request, `tokens` is its output so far, and `version` has made this output.
     `restarted`: the request has already begun again for a newer version, which it does only once.
+    `cache_salt`: only requests with the same salt share the cached beginnings of their prompts.
     """
 
     id: int
@@ -68,6 +69,7 @@ class ServeRequest(WireMessage, frozen=True):
     version: str = ""
     tokens: tuple[int, ...] = ()
     restarted: bool = False
+    cache_salt: str = ""
 
 
 class CancelRequest(WireMessage, frozen=True):

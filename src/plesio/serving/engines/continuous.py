@@ -52,7 +52,7 @@ class ContinuousBatch:
         self._prefix_rows = itertools.count(-1, -1)
         self._rows: list[CachedRow] = []
         self._waiting: list[Generation] = []
-        self._prefixes: deque[tuple[list[int], int]] = deque()  # (tokens, their row in the cache); oldest first
+        self._prefixes: deque[tuple[list[int], str, int]] = deque()  # (tokens, salt, row in the cache); oldest first
 
     def add(self, generation: Generation) -> None:
         self._waiting.append(generation)
@@ -127,7 +127,7 @@ class ContinuousBatch:
             unread = sum(len(row.generation.tokens) - row.done for row in self._rows)
             if self._rows and ((len(self._rows) + 1) * longest > self._room or unread >= self.budget):
                 return
-            new.reused, source = self._longest_prefix(new.tokens[:-1])
+            new.reused, source = self._longest_prefix(new.tokens[:-1], new.request.cache_salt)
             if new.reused:
                 self._reserve(len(self._rows) + 1, max([new.reused, *(row.done for row in self._rows)]))
                 self.cache.change("copy", (source, len(self._rows), new.reused))
@@ -140,27 +140,28 @@ class ContinuousBatch:
             size = cache.rows if rows <= cache.rows else min(self.most, rows + rows // 2), capacity
             cache.change("resize", size if size[0] * size[1] <= 2 * self._room else (rows, length + GROWTH))
 
-    def _longest_prefix(self, tokens: list[int]) -> tuple[int, int]:
-        """Return how many of these tokens a running or a finished sequence begins with, and its row in the cache."""
+    def _longest_prefix(self, tokens: list[int], salt: str) -> tuple[int, int]:
+        """Return how many of these tokens a running or finished sequence with this salt begins with, and its row."""
 
-        def shared(other: list[int]) -> int:
-            if len(tokens) < SHORTEST_PREFIX or other[:SHORTEST_PREFIX] != tokens[:SHORTEST_PREFIX]:
+        def shared(other: list[int], other_salt: str) -> int:
+            if other_salt != salt or len(tokens) < SHORTEST_PREFIX or other[:SHORTEST_PREFIX] != tokens[:SHORTEST_PREFIX]:
                 return 0
             return len(os.path.commonprefix([tokens, other]))
 
-        best = max(((shared(other), row) for other, row in self._prefixes), default=(0, 0))
+        best = max(((shared(other, other_salt), row) for other, other_salt, row in self._prefixes), default=(0, 0))
         for number, row in enumerate(self._rows):
-            if (length := min(row.done, shared(row.generation.tokens))) > best[0]:
+            if (length := min(row.done, shared(row.generation.tokens, row.generation.request.cache_salt))) > best[0]:
                 best = length, number
         return best
 
     def _keep_prefix(self, number: int) -> None:
         row = self._rows[number]
         if (length := min(row.done, PREFIX_TOKENS)) >= SHORTEST_PREFIX:
-            self._prefixes.append((row.generation.tokens[:length], next(self._prefix_rows)))
-            self.cache.change("copy", (number, self._prefixes[-1][1], length))
-        while len(self._prefixes) > PREFIXES or sum(len(x) for x, _ in self._prefixes) * self.stages > PREFIX_TOKENS:
-            self.cache.change("clear", (self._prefixes.popleft()[1],))
+            kept = next(self._prefix_rows)
+            self._prefixes.append((row.generation.tokens[:length], row.generation.request.cache_salt, kept))
+            self.cache.change("copy", (number, kept, length))
+        while len(self._prefixes) > PREFIXES or sum(len(x[0]) for x in self._prefixes) * self.stages > PREFIX_TOKENS:
+            self.cache.change("clear", (self._prefixes.popleft()[2],))
 
 
 def _order(generation: Generation) -> tuple[int, int]:

@@ -37,9 +37,9 @@ class VllmBatch:
         )  # fmt: skip
         self._added += 1
         self._running[name := str(self._added)] = generation  # a request that begins again needs a new name
-        self._engine.add_request(
-            name, {"prompt_token_ids": list(generation.tokens)}, options, priority=-request.priority
-        )
+        salt = {"cache_salt": request.cache_salt} if request.cache_salt else {}
+        prompt = {"prompt_token_ids": list(generation.tokens), **salt}
+        self._engine.add_request(name, prompt, options, priority=-request.priority)
 
     def remove(self, generation: Generation) -> None:
         name = next(name for name, running in self._running.items() if running is generation)

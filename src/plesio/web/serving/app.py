@@ -13,7 +13,7 @@ import msgspec
 from plesio.serving.messages import ERRORS, Kind, RequestOutput
 from plesio.serving.service import ModelService
 from plesio.web.guard import Guard, Receive, Scope, Send, header
-from plesio.web.problems import Refusal
+from plesio.web.problems import Refusal, busy
 from plesio.web.serving import answers
 from plesio.web.serving.metrics import ServeMetrics
 from plesio.web.serving.requests import (
@@ -27,6 +27,8 @@ from plesio.web.serving.requests import (
 )
 
 MODELS = "/v1/models"
+PART_BYTES = 64 << 10  # a larger answer is sent in parts, so that its request ends only when the client has read it
+MAX_UNREAD_BYTES = 256 << 20  # while such answers have this size together, further ones are refused
 Headers = Iterable[tuple[bytes, bytes]]
 Route = Callable[[Scope, bytes, Send], Awaitable[None]]
 
@@ -42,6 +44,7 @@ class ServingApp(Guard):
         self.name = name
         self.token_place, self.max_requests = token_place, max_requests
         self.metrics = ServeMetrics(service)
+        self._unread_bytes = 0
         self._routes: dict[str, tuple[str, Route]] = {
             "/v1/chat/completions": ("POST", self._generate), "/v1/completions": ("POST", self._generate),
             "/v1/embeddings": ("POST", self._embed), "/predict": ("POST", self._predict), MODELS: ("GET", self._models),
@@ -69,10 +72,8 @@ class ServingApp(Guard):
         body = read_body(data, ChatBody, self.name) if chat else read_body(data, CompletionBody, self.name)
         answer = answers.TextAnswer(self.name, chat, body.stream_options.get("include_usage", False))
         write = answer.events if body.stream else answer.whole
-        content = msgspec.json.encode(body.content())
-        await self._answer(
-            scope, send, write, "chat" if chat else "complete", content, body.stream, sampling=body.sampling()
-        )
+        content, options = msgspec.json.encode(body.content()), {"sampling": body.sampling(), "cache_salt": body.salt()}
+        await self._answer(scope, send, write, "chat" if chat else "complete", content, body.stream, **options)
 
     async def _embed(self, scope: Scope, data: bytes, send: Send) -> None:
         body = read_body(data, EmbeddingBody, self.name)
@@ -102,7 +103,7 @@ class ServingApp(Guard):
             output = await _next_output(outputs, deadline_s)
             version = [(b"x-model-version", output.version.encode())]
             if not stream:
-                await _send_json(send, write(output), headers=version)
+                await self._send_result(send, msgspec.json.encode(write(output)), version)
             else:
                 self.metrics.first_seconds.observe(time.monotonic() - began_s)
                 headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), *version]
@@ -120,6 +121,17 @@ class ServingApp(Guard):
                     )
                 await send({"type": "http.response.body", "body": write(output)})
         self.metrics.add_answer(began_s, output.usage[2])
+
+    async def _send_result(self, send: Send, body: bytes, headers: Headers) -> None:
+        """Send JSON. Raises Refusal if it is large, and other clients have not read their large answers yet."""
+        size_bytes = len(body) if len(body) > PART_BYTES else 0
+        if size_bytes and self._unread_bytes >= MAX_UNREAD_BYTES:
+            raise busy(f"clients have not read {MAX_UNREAD_BYTES >> 20} MiB of answers yet; try again in a moment")
+        self._unread_bytes += size_bytes
+        try:
+            await _send(send, 200, [(b"content-type", b"application/json"), *headers], body)
+        finally:
+            self._unread_bytes -= size_bytes
 
     async def _models(self, scope: Scope, data: bytes, send: Send) -> None:
         name = scope["path"][len(MODELS) + 1 :]
@@ -172,4 +184,6 @@ async def _send(send: Send, status: int, headers: Headers, body: bytes) -> None:
     await send(
         {"type": "http.response.start", "status": status, "headers": [*headers, (b"content-length", b"%d" % len(body))]}
     )
-    await send({"type": "http.response.body", "body": body})
+    for start in range(0, len(body) or 1, PART_BYTES):
+        end = start + PART_BYTES
+        await send({"type": "http.response.body", "body": body[start:end], "more_body": end < len(body)})

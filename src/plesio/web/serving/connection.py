@@ -15,7 +15,7 @@ MAX_PIPELINED, MAX_PIPELINED_BYTES = 16, 64 << 10  # of the requests that wait f
 
 
 class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
-    """Adds limits for heads and for pipelined requests, and declines each offer to change the protocol."""
+    """Adds limits for heads and for pipelined requests, ignores trailers, and declines each offer to change the protocol."""
 
     _head_bytes = 0  # received since the last end of a head or of a part of a body
     _reason = "this is not a valid HTTP request"
@@ -41,6 +41,8 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
         super().connection_lost(exc)
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        if self.cycle is not None and self.cycle.scope is self.scope:
+            return  # the head has ended, so this is a trailer; a proxy that removes headers may not have checked it
         if len(self.headers) >= MAX_HEADERS:
             self._stop_parser(LARGE_HEAD)
         super().on_header(name, value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -12,7 +13,7 @@ from plesio.serving.messages import Sampling
 from plesio.web.problems import Refusal
 
 MAX_INPUTS = 2048
-IGNORED = frozenset({"user", "metadata", "store", "service_tier", "safety_identifier", "prompt_cache_key"})
+IGNORED = frozenset({"user", "metadata", "store", "service_tier", "safety_identifier"})
 NEUTRAL: dict[str, Any] = {  # clients often send these values, which ask for nothing
     "n": 1, "best_of": 1, "frequency_penalty": 0, "presence_penalty": 0, "logit_bias": {}, "logprobs": False, "echo": False,
     "tools": [], "tool_choice": "none", "response_format": {"type": "text"},
@@ -34,6 +35,13 @@ class GenerationBody(OpenAiBody, kw_only=True):
     stop: StopText | Annotated[list[StopText], Meta(max_length=16)] = []
     stream: bool = False
     stream_options: dict[str, bool] = {}
+    cache_salt: Annotated[str, Meta(min_length=1)] | None = None  # an empty salt would protect nothing
+    prompt_cache_key: str | None = None
+
+    def salt(self) -> str:
+        """Return a digest of vLLM's and OpenAI's names for a separate cache of prompts; '' if the request has neither."""
+        names = self.cache_salt, self.prompt_cache_key
+        return hashlib.sha256(msgspec.json.encode(names)).hexdigest() if any(names) else ""
 
     def sampling(self) -> Sampling:
         """Return the sampling. It always has a seed, so that another replica can continue the request."""
