@@ -87,6 +87,25 @@ def test_every_record_is_in_the_output_once_and_in_order(client: Client, tmp_pat
     wait_for(lambda: client.ask("counts")["running"] == 0, "no task is left", WAIT_S)
 
 
+def test_the_progress_counts_finished_records_and_the_first_result_gives_no_estimate(client: Client, tmp_path: Path) -> None:
+    reports: list[Progress] = []
+    source = tmp_path / "in.jsonl"
+    source.write_text("1\n" * 10)  # the map reads all of it before the first result
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("plesio.batch.mapping.PROGRESS_S", 0.005)
+        map_records(fn("same"), source, tmp_path / "out", pool=client, batch=1, progress=reports.append)
+    assert [x.fraction for x in reports] == [x.records / 10 for x in reports]
+    assert next(x for x in reports if x.records).left_s is None
+
+
+def test_a_progress_function_that_would_never_run_is_refused(client: Client, tmp_path: Path) -> None:
+    async def show(progress: Progress) -> None:
+        pass
+
+    with pytest.raises(UserError, match=r"progress .*async def"):
+        map_records(fn("same"), make(tmp_path / "in.jsonl", 1), tmp_path / "out", pool=client, progress=show)
+
+
 def test_rows_of_csv_and_parquet_lines_and_files_are_records(client: Client, tmp_path: Path) -> None:
     import pyarrow
     import pyarrow.parquet

@@ -50,6 +50,12 @@ class Linear:
         yield from self.batch([record, record])
 
 
+class Careless(Linear):
+    def setup(self):
+        self.noise = torch.nn.Dropout()
+        super().setup()
+
+
 class Modes:
     """Reports torch's modes. A stream changes them for its whole length, and draws numbers from its own seed."""
 

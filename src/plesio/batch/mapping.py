@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,10 +12,12 @@ from typing import Any
 
 import msgspec
 
+from plesio import deferred
 from plesio.batch import inputs, retries, work
 from plesio.batch.flow import QUEUE_PREFIX, MapCall, MapStage, TasksInFlight, busy_maps
 from plesio.batch.inputs import Input, Position
 from plesio.batch.output import Header, Output
+from plesio.batch.pace import Pace
 from plesio.batch.spans import cut
 from plesio.errors import PlesioError, TaskFailed, UserError
 from plesio.pool.client import Client, connect
@@ -30,7 +33,7 @@ class Progress(msgspec.Struct, frozen=True):
 
     records: int
     dead: int
-    fraction: float | None  # how much of the input was read, from 0 to 1; None: its size is unknown
+    fraction: float | None  # about how much of the input is done, from 0 to 1; None: its size is unknown
     rate: float  # records per second
     left_s: float | None  # the estimated seconds until the end; None: unknown
     lacks: str = ""
@@ -90,6 +93,7 @@ def map_records(
     """
     if batch < 1 or part_records < 1:
         raise UserError(f"batch ({batch}) and part_records ({part_records}) must be at least 1")
+    deferred.check_will_run("the progress function", progress)
     began_s = time.monotonic()
     source, output = inputs.find(str(input), format), Output(Path(out), part_records)
     stages = [MapStage(from_anywhere(name_of(fn)), batched, source.form, requires or {})]
@@ -108,7 +112,7 @@ def map_records(
     dead_before = output.completed.dead
     if not output.completed.ended or (retry_failed and dead_before):
         with contextlib.nullcontext(pool) if isinstance(pool, Client) else pool() as client:
-            run = _Run(client, source, output, progress, began_s)
+            run = _Run(client, source, output, progress)
             call = MapCall(tuple(stages), QUEUE_PREFIX + id, batch, part_records // 8, secrets.token_hex(8))
             if not output.completed.ended:
                 run.execute(run.checked(call, output.completed.versions), sort_by_length)
@@ -137,7 +141,7 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
             waiting(missing_tags(client, stage.requires))
             with contextlib.suppress(TimeoutError):
                 future.exception(PROGRESS_S)
-        problem, versions = future.result()
+        problem, versions, warning = future.result()
     except TaskFailed as error:
         if error.kind == failures.NOT_FOUND:
             raise UserError(error.message) from error
@@ -147,6 +151,8 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
         raise
     if problem:
         raise UserError(problem)
+    if warning:
+        print(f"plesio: {warning}", file=sys.stderr)
     return dict(versions)
 
 
@@ -175,20 +181,13 @@ def _explained(chunks: Iterator[list[Any]], failure: Callable[[], str]) -> Itera
 class _Run:
     """One call of `map_records`. It continues where an earlier, interrupted call stopped."""
 
-    def __init__(
-        self,
-        client: Client,
-        source: Input,
-        output: Output,
-        progress: Callable[[Progress], object] | None,
-        began_s: float,
-    ) -> None:
+    def __init__(self, client: Client, source: Input, output: Output, progress: Callable[[Progress], object] | None) -> None:
         self.client = client
         self.source = source
         self.output = output
         self.progress = progress
-        self.began_s = began_s
         self.resumed_from = self.read = output.completed.records
+        self._pace = Pace(time.monotonic(), self.resumed_from)
         self._reported_s = 0.0
 
     def checked(self, call: MapCall, pinned: tuple[work.Versions, ...]) -> MapCall:
@@ -210,14 +209,13 @@ class _Run:
                     self.client.remove_queue(call.queue)
 
     def _outcomes(self, call: MapCall, indices: list[int], sort_by_length: bool) -> Iterator[retries.Outcome]:
-        tasks, began_s, done, dead = TasksInFlight(self.client, call), time.monotonic(), 0, 0
+        tasks, pace, done, dead = TasksInFlight(self.client, call), Pace(time.monotonic(), 0), 0, 0
         chunks = self._explained(retries.read_records(self.source, indices, call.batch, self.output.completed.next))
         for span in tasks.run(cut(chunks, 0, Position, call.batch, sort_by_length, tasks.batches_per_task)):
             if span is not None:
                 done, dead = done + span.count, dead + len(span.dead)
             if self.progress is not None:
-                rate = done / (time.monotonic() - began_s)
-                left_s = (len(indices) - done) / rate if rate else None
+                rate, left_s = pace.measure(time.monotonic(), done, len(indices))
                 self.progress(Progress(done, dead, done / len(indices), rate, left_s))
             if span is not None:
                 yield from retries.outcomes_of(span)
@@ -226,6 +224,7 @@ class _Run:
         """Call the functions on all remaining records, and write the results. Results written before an error are kept."""
         tasks, output = TasksInFlight(self.client, call), self.output
         output.begin()
+        self._pace = Pace(time.monotonic(), self.resumed_from)  # without the wait for a worker and its setup
         try:
             self.client.remove_queue(call.queue)  # An earlier, killed run may have left tasks in the pool.
             chunks = self._explained(self.source.read(output.completed.next, call.batch))
@@ -256,6 +255,8 @@ class _Run:
             return
         self._reported_s = now_s
         records, fraction = self.output.records, 1.0 if last else self.source.fraction()
-        rate = (records - self.resumed_from) / (now_s - self.began_s)
-        left_s = (self.read / fraction - records) / rate if fraction and rate else None
+        total = self.read / fraction if fraction else None
+        rate, left_s = self._pace.measure(now_s, records, total)
+        if total and not last:  # the input is read far ahead of the results
+            fraction = records / total
         self.progress(Progress(records, self.output.dead, fraction, rate, left_s, lacks))

@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from plesio.batch import records
+from plesio import deferred
+from plesio.batch import records, torch_modules
 from plesio.errors import UserError
 from plesio.pool.worker import modules
 from plesio.pool.worker.functions import Functions
@@ -37,6 +38,7 @@ class Prepared(msgspec.Struct, frozen=True):
     call: Callable[[Any], Any]
     batched: bool
     module_names: set[str] = set()  # the function's module, and the modules that were first imported while it ran
+    warning: str = ""
 
 
 class MapRun(NamedTuple):
@@ -54,12 +56,12 @@ modules.on_unload.append(_prepared.clear)
 
 
 def instantiate(fn: str) -> Any:
-    """Import a function, or create the instance of a class. Raises NotImportable, or what `setup` raises."""
+    """Import a function, or create the instance of a class. Raises NotImportable, UserError, or what `setup` raises."""
     found: Any = _functions.get(fn)
     if isinstance(found, type):
         found = found()
         if hasattr(found, "setup"):
-            found.setup()
+            deferred.check_ran(f"{type(found).__name__}.setup", found.setup())
     return found
 
 
@@ -91,6 +93,7 @@ def _free_ended(run: MapRun) -> None:
 def _set_up(fn: str, batched: bool) -> Prepared:
     before = modules.loaded_names()
     found = instantiate(fn)
+    warning = torch_modules.training_warning(found)
     if isinstance(_functions.get(fn), type) and hasattr(found, "batch"):
         found, batched = found.batch, True
     if not callable(found):
@@ -98,11 +101,11 @@ def _set_up(fn: str, batched: bool) -> Prepared:
     call = found if inspect.isroutine(found) or isinstance(found, type) else found.__call__
     if inspect.iscoroutinefunction(call):
         raise UserError(f"{fn!r} is a coroutine function; give an ordinary function, which may call asyncio.run")
-    return Prepared(found, batched, {_functions.module_name(fn), *(modules.loaded_names() - before)})
+    return Prepared(found, batched, {_functions.module_name(fn), *(modules.loaded_names() - before)}, warning)
 
 
-def check(fn: str, batched: bool, form: str, run: Sequence[Any] = ()) -> tuple[str, Versions]:
-    """Return (problem, versions of the function's code). Raises NotImportable.
+def check(fn: str, batched: bool, form: str, run: Sequence[Any] = ()) -> tuple[str, Versions, str]:
+    """Return (problem, versions of the function's code, warning). Raises NotImportable.
 
     The problem says why this worker cannot call the function on records of this form. It is '' if the worker can.
     `run`: the fields of a MapRun.
@@ -110,13 +113,14 @@ def check(fn: str, batched: bool, form: str, run: Sequence[Any] = ()) -> tuple[s
     modules.unload_if_edited()
     try:
         records.check_installed(form)
-        return "", modules.versions(prepare(fn, batched, MapRun(*run)).module_names)
+        prepared = prepare(fn, batched, MapRun(*run))
+        return "", modules.versions(prepared.module_names), prepared.warning
     except UserError as error:
         if type(error) is not UserError:
             raise
-        return str(error), {}
+        return str(error), {}, ""
     except USER_ERRORS as error:
-        return f"{fn!r} cannot be set up on a worker: {describe(error)}", {}
+        return f"{fn!r} cannot be set up on a worker: {describe(error)}", {}, ""
 
 
 def pin(pinned: Versions, used: Versions) -> None:

@@ -168,7 +168,7 @@ def _progress_text(progress: Progress) -> str:
     if progress.dead:
         words.append(f"{progress.dead:,} failed")
     if progress.fraction is not None:
-        words.append(f"{progress.fraction:.0%} of the input read")
+        words.append(f"{progress.fraction:.0%} done")
     if progress.left_s is not None:
         words.append(f"about {_duration(progress.left_s)} left")
     return ", ".join(words)

@@ -13,8 +13,8 @@ from typing import Any
 
 from plesio.pool.worker import modules
 
-Contents = dict[str, str]  # the name of a user's module, the path of a file, or WEIGHTS -> its checksum
-WEIGHTS = "the weights"
+Contents = dict[str, str]  # the name of a user's module, the path of a file, WEIGHTS or RUN -> its checksum
+WEIGHTS, RUN = "the weights", "the run"
 WHOLE_BYTES = 16 << 20  # the checksum of a larger file covers its size and SAMPLES of its parts
 SAMPLES, SAMPLE_BYTES = 256, 4096
 # Libraries read files in these folders that say nothing about the model, and that differ between machines.

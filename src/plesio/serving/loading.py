@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import inspect
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ import msgspec
 import torch
 
 from plesio import extras
-from plesio.batch import work
+from plesio.batch import torch_modules, work
 from plesio.errors import UserError
 from plesio.pool.worker.functions import NotImportable
 from plesio.serving.engines.base import Engine
@@ -35,7 +35,7 @@ class LoadedModel(NamedTuple):
     """`modules`: the torch modules that a run updates. `make_engine`: gets the first version's name.
 
     `run_samples`: returns the model's results for some samples. `inner`: modules inside of other attributes, such as a
-    pipeline's model; they count for the version, too.
+    pipeline's model; they count for the version, too. `names`: what the user's class calls each of `modules`.
     """
 
     modules: Sequence[torch.nn.Module]
@@ -43,6 +43,8 @@ class LoadedModel(NamedTuple):
     make_engine: Callable[[str], Engine]
     code: bytes = b""
     inner: Sequence[torch.nn.Module] = ()
+    names: Sequence[str] = ()
+    warning: str = ""
 
 
 def load(settings: ReplicaSettings) -> LoadedModel:
@@ -74,9 +76,9 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
         raise UserError(f"{settings.model} has none of the methods batch(records), __call__(record) and stream(record)")
     if any(inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method) for method in methods):
         raise UserError(f"{settings.model} uses `async def`; write ordinary functions, which may call asyncio.run")
-    parts = [model] if isinstance(model, torch.nn.Module) else getattr(model, "__dict__", {}).values()
-    modules = [part for part in parts if isinstance(part, torch.nn.Module)]
-    if settings.follow and not modules:
+    named = torch_modules.attributes(model)
+    modules = list(named.values())
+    if settings.follow and not any(module.state_dict() for module in modules):
         raise UserError(
             f"--follow found no model in {settings.model}; let `setup` keep the torch module in an attribute"
         )
@@ -89,14 +91,10 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
 
     file = getattr(inspect.getmodule(model if inspect.isroutine(model) else type(model)), "__file__", None)
     code = Path(file).read_bytes() if file else b""
-    inner = [x for part in parts for x in _members(part) if isinstance(x, torch.nn.Module)]
-    return LoadedModel(modules, run_samples, lambda name: RecordEngine(model, modules, name, settings), code, inner)
-
-
-def _members(value: Any) -> Iterable[Any]:
-    if isinstance(value, list | tuple):
-        return value
-    return (value if isinstance(value, dict) else getattr(value, "__dict__", {})).values()
+    return LoadedModel(
+        modules, run_samples, lambda name: RecordEngine(model, modules, name, settings), code,
+        list(torch_modules.inner(model).values()), list(named), torch_modules.training_warning(model),
+    )  # fmt: skip
 
 
 @contextlib.contextmanager

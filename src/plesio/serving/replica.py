@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import hashlib
 import os
 import sys
@@ -17,13 +18,13 @@ from typing import Any
 import msgspec
 
 from plesio.batch import work
-from plesio.errors import PlesioError, WireError
+from plesio.errors import ModelMismatch, PlesioError, WireError
 from plesio.serving import contents, loading, shrinking, stage_loading
 from plesio.serving import messages as m
 from plesio.serving.engines.base import Engine, InvalidRequest
 from plesio.serving.placement import TOKEN_VARIABLE
 from plesio.training.followers.downloader import REPLACED
-from plesio.training.followers.follower import follow
+from plesio.training.followers.follower import Follower, follow
 from plesio.wire import blocking
 from plesio.wire.tls import Tls, from_environment
 
@@ -35,19 +36,17 @@ IDLE_S = 0.1  # how often an idle replica looks for a new version
 class NewVersions:
     """Follows a run with a copy of the model. A thread makes a further, smaller copy of each committed version."""
 
-    def __init__(self, modules: Sequence[Any], settings: m.ReplicaSettings) -> None:
+    def __init__(self, loaded: loading.LoadedModel, settings: m.ReplicaSettings) -> None:
+        self.loaded = loaded
         self.settings = settings
         self.ready: deque[tuple[str, Sequence[Any]]] = deque(maxlen=1)  # (version, its modules)
-        self._copies = copy.deepcopy(list(modules))
+        self._copies = copy.deepcopy(list(loaded.modules))
         self._error = ""
 
-    def start(self, modules: Sequence[Any]) -> str:
-        """Wait for the run's newest committed version, load it into `modules`, and return its name."""
-        settings = self.settings
-        self._weights = follow(
-            settings.follow, *self._copies, token=settings.follow_token, committed=True, timeout_s=None
-        )
-        for module, followed in zip(modules, self._copies, strict=True):
+    def start(self) -> str:
+        """Wait for the run's newest committed version, load it into the model, and return its name."""
+        self._weights = self._follow()
+        for module, followed in zip(self.loaded.modules, self._copies, strict=True):
             module.load_state_dict(followed.state_dict())
         version = self._name()
         threading.Thread(target=self._keep_up, args=(version,), daemon=True).start()
@@ -57,8 +56,31 @@ class NewVersions:
     def trouble(self) -> str:
         return self._error or self._weights.trouble
 
+    @property
+    def run_id(self) -> str:
+        return self._weights.run_id
+
     def close(self) -> None:
         self._weights.close()
+
+    def _follow(self) -> Follower:
+        """Follow the run with the modules that have weights. Raises ModelMismatch, which names their attributes."""
+        settings, weighted = self.settings, [x for x in self._copies if x.state_dict()]
+        attempt = functools.partial(follow, settings.follow, token=settings.follow_token, committed=True, timeout_s=None)
+        try:
+            return attempt(*weighted)
+        except ModelMismatch as error:
+            if len(weighted) < len(self._copies):  # the script may have given such a module to `run.prepare`, too
+                with contextlib.suppress(ModelMismatch):
+                    return attempt(*self._copies)
+            names = [name for name, x in zip(self.loaded.names, self._copies, strict=False) if x in weighted]
+            if len(names) < 2:
+                raise
+            order = ", ".join(f"{name} is model {number}" for number, name in enumerate(names, 1))
+            raise ModelMismatch(
+                f"{error}. In your class, {order}; assign them in the order of `run.prepare`, and keep modules that the "
+                "run does not train in a list"
+            ) from None
 
     def _name(self) -> str:
         return f"{self._weights.lineage}.{self._weights.version}{shrinking.version_suffix(self.settings)}"
@@ -121,12 +143,15 @@ def _start(
     settings: m.ReplicaSettings, send: Callable[[Any], None], say: Callable[[str], None]
 ) -> tuple[Engine, NewVersions | None]:
     loaded, checksums = _load(settings)
-    send(m.ReplicaContents(checksums))
-    versions = NewVersions(loaded.modules, settings) if settings.follow else None
+    if loaded.warning:
+        say(loaded.warning)
+    versions = NewVersions(loaded, settings) if settings.follow else None
     if versions is None:
         version = contents.version_of(checksums) + shrinking.version_suffix(settings)
     else:
-        version = versions.start(loaded.modules)
+        version = versions.start()
+        checksums[contents.RUN] = versions.run_id
+    send(m.ReplicaContents(checksums))
     if settings.int8 or settings.prune:
         before = shrinking.measure(loaded.modules, loaded.run_samples)
         shrinking.shrink(loaded.modules, settings)

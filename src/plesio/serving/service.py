@@ -17,7 +17,7 @@ from plesio.errors import UserError, WireError
 from plesio.processes.restarts import RestartPolicy
 from plesio.serving import messages as m
 from plesio.serving.chains import StageChain
-from plesio.serving.contents import Contents, difference
+from plesio.serving.contents import RUN, Contents, difference
 from plesio.serving.placement import ReplicaPlacement
 from plesio.serving.router import SILENT_S, RequestRouter
 from plesio.wire import server
@@ -33,6 +33,7 @@ DIFFERS = (
     "it has loaded another model than the replicas that serve (different: {}); give all machines the same files, use no "
     "random weights, and restart `plesio serve`"
 )
+OTHER_RUN = "it follows a new run in the folder, but the other replicas serve the earlier run; restart `plesio serve`"
 
 
 @dataclass
@@ -204,7 +205,7 @@ class ModelService:
             return True
         names = "" if self._served is None else difference(self._served, replica.contents)
         if names and self.router.replicas:
-            said, replica.differs = replica.differs, DIFFERS.format(names)
+            said, replica.differs = replica.differs, OTHER_RUN if names == RUN else DIFFERS.format(names)
             if said != replica.differs:
                 self.say(f"{replica.name} gets no requests: {replica.differs}")
             return False

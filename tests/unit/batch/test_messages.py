@@ -16,10 +16,10 @@ from plesio.cli.map import _progress_lines, _progress_text, _summary_text
         (Progress(0, 0, 0.0, 0.0, None), "waiting for the first results"),
         (Progress(0, 0, 0.0, 0.0, None, "gpu=1 x=2"), "waiting for a worker with gpu=1 x=2; start one with "
          "`plesio worker --tag`"),
-        (Progress(1200, 0, 0.25, 400.0, 9.4), "1,200 records, 400 per second, 25% of the input read, about 9 s left"),
+        (Progress(1200, 0, 0.25, 400.0, 9.4), "1,200 records, 400 per second, 25% done, about 9 s left"),
         (Progress(1200, 3, None, 400.0, None), "1,200 records, 400 per second, 3 failed"),
-        (Progress(9, 0, 0.5, 1.0, 600.0), "9 records, 1 per second, 50% of the input read, about 10 min left"),
-        (Progress(9, 0, 0.5, 1.0, 9000.0), "9 records, 1 per second, 50% of the input read, about 2 h 30 min left"),
+        (Progress(9, 0, 0.5, 1.0, 600.0), "9 records, 1 per second, 50% done, about 10 min left"),
+        (Progress(9, 0, 0.5, 1.0, 9000.0), "9 records, 1 per second, 50% done, about 2 h 30 min left"),
     ],
 )  # fmt: skip
 def test_the_progress_as_text(progress: Progress, text: str) -> None:

@@ -23,6 +23,11 @@ TOKEN_VARIABLE = "PLESIO_FOLLOW_TOKEN"  # noqa: S105  only the variable's name
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  address that a server listens on -> how to reach it
 
 
+def start_of(identity: str) -> str:
+    """Return the part of a folder's `FollowedRun.identity` that is equal on all machines: when the run was started."""
+    return identity.rpartition(" ")[2]
+
+
 class RunAddress(msgspec.Struct, frozen=True):
     """The content of ADDRESS_FILE: where the run's coordinator listens. The synchronizer has the next port."""
 

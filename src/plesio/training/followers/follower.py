@@ -21,7 +21,7 @@ from plesio.errors import AccessRefused, UserError, WireError
 from plesio.records import Version
 from plesio.training.followers import loading
 from plesio.training.followers import messages as m
-from plesio.training.followers.access import FollowedRun
+from plesio.training.followers.access import FollowedRun, start_of
 from plesio.training.followers.downloader import FROZEN, MISSED, REPLACED, TROUBLE, Downloader
 from plesio.training.followers.images import WeightsImage
 from plesio.training.followers.shared import SharedWeights, private_root
@@ -72,6 +72,11 @@ class Follower:
         """True when the run is finished, and no further version will arrive."""
         missed = bool(self._shared.head(MISSED))
         return self._label.final or (missed and not self._has_news(self._stream(None)))
+
+    @property
+    def run_id(self) -> str:
+        """A text that differs between the runs that use one folder in turn; '' if the run was named by HOST:PORT."""
+        return "" if self._run.folder is None else start_of(self._downloader.identity)
 
     @property
     def replaced(self) -> bool:

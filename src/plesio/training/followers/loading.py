@@ -12,7 +12,7 @@ from torch import Tensor
 
 from plesio.errors import ModelMismatch, UserError
 from plesio.training.tensors import buffers
-from plesio.training.tensors.models import by_file, tensors_of
+from plesio.training.tensors.models import by_file, in_words, tensors_of
 
 SHOWN = 6  # how many differences an error names
 
@@ -25,21 +25,22 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
     found = tensors_of(models, ())
     own = found.trained | {name.removeprefix(buffers.FROZEN): tensor for name, tensor in found.kept.items()}
     named = own | {name: own[first] for name, first in found.aliases.items()}
-    mine, theirs = by_file(named), by_file(weights)
-    wrong = [f"the model lacks {name}" for file in mine for name in theirs.get(file, ()) if name not in mine[file]]
+    mine, theirs = by_file(named), by_file({name: name for name in weights})
+    lacking = (name for file in mine for own_name, name in theirs.get(file, {}).items() if own_name not in mine[file])
+    wrong = [f"the model lacks {in_words(name)}" for name in lacking]
     del wrong[SHOWN // 2 :]
     for name, tensor in named.items():
-        new, first = weights.get(name), found.aliases.get(name, name)
+        new, first, shown = weights.get(name), found.aliases.get(name, name), in_words(name)
         if new is None:
-            wrong.append(f"the run lacks {name}")
+            wrong.append(f"the run lacks {shown}")
         elif new.shape != tensor.shape:
-            wrong.append(f"{name} has the shape {tuple(tensor.shape)}, but {tuple(new.shape)} in the run")
+            wrong.append(f"{shown} has the shape {tuple(tensor.shape)}, but {tuple(new.shape)} in the run")
         elif new.dtype != tensor.dtype and not (new.is_floating_point() and tensor.is_floating_point()):
-            wrong.append(f"{name} is {tensor.dtype}, but {new.dtype} in the run")
+            wrong.append(f"{shown} is {tensor.dtype}, but {new.dtype} in the run")
         elif new is not weights.get(first):
-            wrong.append(f"{name} is tied to {first}, but not in the run")
+            wrong.append(f"{shown} is tied to {in_words(first)}, but not in the run")
         elif tensor.is_meta:
-            wrong.append(f"{name} is on the meta device")
+            wrong.append(f"{shown} is on the meta device")
     if wrong:
         raise ModelMismatch(
             f"the model differs from the run's: {'; '.join(wrong[:SHOWN])}; build it as the training script does"

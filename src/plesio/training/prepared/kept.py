@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from plesio import values
+from plesio import deferred, values
 from plesio.errors import CannotSend, PlesioError, UserError
 from plesio.processes import logs
 from plesio.processes.launcher import succeeded
@@ -61,6 +61,8 @@ def check_objects(objects: Sequence[Any]) -> None:
                 f"run.register_for_checkpointing(...) cannot restore a {type(found).__name__}; give it objects with "
                 "`state_dict` and `load_state_dict`, or a dict, such as {'step': 0, 'best': math.inf}"
             )
+        for method in ("state_dict", "load_state_dict"):
+            deferred.check_will_run(f"{type(found).__name__}.{method}", getattr(found, method, None))
 
 
 class KeptState:

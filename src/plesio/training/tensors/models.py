@@ -99,6 +99,12 @@ def config_names(tensors: Iterable[str]) -> list[str]:
     return [name[len(FILE) :] for name in tensors if name.startswith(FILE) and CONFIG_FILE.fullmatch(name, len(FILE))]
 
 
+def in_words(name: str) -> str:
+    """Return a tensor's name for a message: '@1:bias' becomes 'bias of model 2'."""
+    found = _OF_MODEL.fullmatch(name)
+    return f"{found[2]} of model {int(found[1]) + 1}" if found else name
+
+
 def by_file(tensors: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Divide the tensors into one file for each model. Returns {file's name: {tensor's name in its model: tensor}}."""
     files: dict[str, dict[str, Any]] = {}

@@ -1,0 +1,81 @@
+"""Finds the torch modules of a user's function or instance, by the names that the user's code has for them."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterable, Iterator
+from types import CodeType
+from typing import Any
+
+Named = dict[str, Any]  # a name such as 'self.model' -> a torch module
+
+
+def attributes(model: Any) -> Named:
+    """Return `model` if it is a module, and otherwise those of its attributes that are modules."""
+    return {name: part for name, part in _parts(model).items() if _is_module(part)}
+
+
+def inner(model: Any) -> Named:
+    """Return the modules that are directly inside of the attributes, such as a pipeline's model."""
+    found = {}
+    for name, part in _parts(model).items():
+        indexed = isinstance(part, list | tuple | dict)
+        for key, member in _members(part):
+            if _is_module(member):
+                found[f"{name}[{key!r}]" if indexed else f"{name}.{key}"] = member
+    return found
+
+
+def training_warning(model: Any) -> str:
+    """Return a warning if a layer is in training mode and therefore computes other results; otherwise ''."""
+    if "torch" not in sys.modules:
+        return ""
+    for name, module in (attributes(model) | inner(model) | _globals(model)).items():
+        for path, layer in module.named_modules(prefix=name):
+            if getattr(layer, "training", False) and _depends_on_mode(layer):
+                return (
+                    f"warning: {path} ({type(layer).__name__}) is in training mode, so results can be random or depend "
+                    f"on the other records of a batch; call {name}.eval() after you have built the model"
+                )
+    return ""
+
+
+def _depends_on_mode(layer: Any) -> bool:
+    from torch import nn
+
+    if isinstance(layer, nn.modules.dropout._DropoutNd):
+        return layer.p > 0
+    if isinstance(layer, nn.RNNBase | nn.MultiheadAttention):
+        return layer.dropout > 0
+    return getattr(layer, "track_running_stats", False) is True
+
+
+def _is_module(value: Any) -> bool:
+    return (torch := sys.modules.get("torch")) is not None and isinstance(value, torch.nn.Module)
+
+
+def _parts(model: Any) -> dict[str, Any]:
+    if _is_module(model):
+        return {"self": model}
+    return {f"self.{name}": part for name, part in getattr(model, "__dict__", {}).items()}
+
+
+def _members(value: Any) -> Iterable[tuple[Any, Any]]:
+    if isinstance(value, list | tuple):
+        return enumerate(value)
+    return (value if isinstance(value, dict) else getattr(value, "__dict__", {})).copy().items()  # a thread may change it
+
+
+def _globals(model: Any) -> Named:
+    """Return the modules in the global variables that the function, or a method that plesio calls, uses."""
+    methods = (getattr(type(model), name, None) for name in ("batch", "stream", "__call__"))
+    functions = [inspect.unwrap(x) for x in (model, *methods) if inspect.isfunction(x)]
+    used = ((name, x.__globals__.get(name)) for x in filter(inspect.isfunction, functions) for name in _names(x.__code__))
+    return {name: value for name, value in used if _is_module(value)}
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for nested in filter(inspect.iscode, code.co_consts):
+        yield from _names(nested)

@@ -1,0 +1,140 @@
+"""Ordinary mistakes in a class that is served or mapped, and which of its modules follow a run."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+from torch import nn
+
+from plesio.batch import work
+from plesio.errors import ModelMismatch, UserError
+from plesio.serving import loading
+from plesio.serving.messages import ReplicaSettings
+from plesio.serving.replica import NewVersions
+from plesio.training.followers.access import announce
+from plesio.training.launch import run_lock
+from tests.followed_by_hand import TOKEN, HandRun
+from tests.serving.servers import SERVED, serve
+
+pytestmark = pytest.mark.usefixtures("one_thread")
+OWN = f"{__name__}:Own"
+GLOBAL = nn.Sequential(nn.Dropout())
+
+
+class Own:
+    attributes: dict[str, Any] = {}
+
+    def setup(self) -> None:
+        vars(self).update(self.attributes)
+
+    def __call__(self, record: object) -> object:
+        return record
+
+
+def uses_global(record: Any) -> Any:
+    return GLOBAL(record)
+
+
+async def coroutine(self: Own) -> None:
+    pass
+
+
+def generator(self: Own) -> Iterator[None]:
+    yield
+
+
+async def async_generator(self: Own) -> Any:
+    yield
+
+
+def mapped(name: str, id: object) -> Any:
+    """Return what a worker reports before a map begins."""
+    return work.check(name, False, "jsonl", [str(id)])
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("setup", [coroutine, generator, async_generator, lambda self: coroutine(self)])
+def test_a_setup_whose_body_would_not_run_is_refused(setup: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(Own, "setup", setup)
+    with pytest.raises(UserError, match=r"Own\.setup .*write an ordinary function") as refusal:
+        loading.load(ReplicaSettings(model=OWN))
+    assert mapped(OWN, tmp_path)[0] == str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("value", "named"),
+    [
+        (nn.Sequential(nn.ReLU(), nn.Dropout()), "self.x.1 (Dropout)"),
+        ({"a": nn.BatchNorm2d(1)}, "self.x['a'] (BatchNorm2d)"),
+        ([nn.LSTM(1, 1, 2, dropout=0.5)], "self.x[0] (LSTM)"),
+        (nn.Sequential(nn.Dropout(), nn.BatchNorm1d(1)).eval(), ""),
+        (nn.Sequential(nn.Linear(1, 1), nn.LayerNorm(1), nn.Dropout(0.0), nn.InstanceNorm1d(1), nn.LSTM(1, 1)), ""),
+    ],
+)
+def test_only_a_layer_that_depends_on_the_training_mode_gets_a_warning(
+    value: Any, named: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(Own, "attributes", {"x": value})
+    warning = loading.load(ReplicaSettings(model=OWN)).warning
+    assert named in warning and ".eval()" in warning if named else not warning
+    assert mapped(OWN, tmp_path)[2] == warning
+
+
+def test_the_global_model_of_a_function_gets_the_warning(tmp_path: Path) -> None:
+    assert "GLOBAL.0 (Dropout)" in mapped(f"{__name__}:uses_global", tmp_path)[2]
+
+
+def test_follow_skips_modules_without_weights_and_names_the_attributes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def follow(**attributes: Any) -> None:
+        monkeypatch.setattr(Own, "attributes", attributes)
+        settings = ReplicaSettings(model=OWN, follow=run.address, follow_token=TOKEN)
+        loaded = loading.load(settings)
+        versions = NewVersions(loaded, settings)
+        versions.start()
+        versions.close()
+
+    first, third, own = nn.Linear(2, 2), nn.Linear(3, 3), [nn.Linear(2, 2), nn.Linear(3, 3)]
+    run = HandRun(tmp_path, first, nn.MSELoss(), third)
+    try:
+        run.commit()
+        follow(act=nn.Sigmoid(), model=own[0])
+        assert torch.equal(own[0].weight, first.weight)
+        follow(model=own[0], loss=nn.MSELoss(), other=own[1])  # this run counts a module without weights
+        assert torch.equal(own[1].weight, third.weight)
+        with pytest.raises(ModelMismatch, match=r"lacks weight of model 2;.* self.model is model 1, self.head is model 2"):
+            follow(act=nn.Sigmoid(), model=own[0], head=nn.Linear(1, 1))
+        with pytest.raises(UserError, match="found no model"):
+            follow(act=nn.Sigmoid(), models=own)
+    finally:
+        run.stop()
+
+
+@pytest.mark.slow
+def test_a_restarted_replica_does_not_switch_to_another_run_unnoticed(tmp_path: Path) -> None:
+    run, spec = HandRun(tmp_path, nn.Sequential(nn.Linear(64, 64))), tmp_path / "run.json"
+    try:
+        run.commit()
+        spec.write_bytes(msgspec.json.encode(run.spec))
+        announce(tmp_path, "127.0.0.1", run.port - 1, TOKEN, "")
+        words = f"{SERVED}:Careless --follow {tmp_path} --replicas 2"
+        with run_lock.holding(tmp_path, "", print, False), serve(tmp_path, words) as served:
+            terminal, pids = served.terminal, [served.pid(f"replica-{number}") for number in range(2)]
+            assert terminal.text().count("self.noise (Dropout)") == 1
+            (tmp_path / "new.json").write_bytes(msgspec.json.encode(msgspec.structs.replace(run.spec, started_unix_s=1.0)))
+            (tmp_path / "new.json").replace(spec)
+            os.kill(pids[1], signal.SIGKILL)
+            terminal.wait_for("replica-1 gets no requests: it follows a new run", terminal.output)
+            assert [row["state"] for row in served.replicas()] == ["ready", "differs"]
+            os.kill(pids[0], signal.SIGKILL)
+            terminal.wait_for("no replica has the earlier model; changed: the run", terminal.output)
+    finally:
+        run.stop()
