@@ -122,6 +122,7 @@ test-engines: setup .venv-engines/ready
 
 # several hours; the last five need what test-network needs
 METHODS = default,ddp:fp16,ddp:powersgd4-fp16,script:averaging30,script:diloco30,default@0,ddp@0,script:alone@0
+POWERSGD = ddp:powersgd16-fp16@100,ddp:powersgd8-fp16@20,ddp:powersgd4-fp16@5
 LINKS = $(BIN)/plesio bench training --mbps 100,20,5 --as-parameters 3300000 --strategies $(METHODS) --rounds 3
 STRATEGIES = default,sync,stale,async,localsgd,diloco,streaming,eager,sparseloco,asyncdiloco,hierarchical,elastic
 EVERY_STRATEGY = $(BIN)/plesio bench training --task images --mbps 100,20,5 --as-parameters 3300000 --limit-s 40 \
@@ -155,7 +156,7 @@ bench: setup
 	$(LINKS) --out $(RESULTS)/links_text
 	$(LINKS) --task images --out $(RESULTS)/links_images
 	$(BIN)/plesio bench training --mbps 100,20,5 --as-parameters 3300000 --limit-s 70 --out $(RESULTS)/links_text_again \
-	  --strategies default,script:averaging30,ddp:powersgd4-fp16,script:alone@0,ddp@0
+	  --strategies default,script:averaging30,script:alone@0,default@0,ddp@0,$(POWERSGD)
 	for ms in 0 100; do $(EVERY_STRATEGY) --round-trip-ms $$ms --out $(RESULTS)/strategies_$${ms}ms; done
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_slow_link.py
 	.ci/with-namespaces $(BIN)/python benchmarks/bench_pipeline.py
