@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import json
 import socket
+import tracemalloc
 from collections.abc import Iterator
 from typing import Any
 
@@ -62,3 +64,23 @@ def test_unread_answers_count_toward_the_limits(max_queue: int, small_status: in
         assert [await read_result(client) for _, client in again] == ["x" * LARGE] * 2
 
     asyncio.run(asyncio.wait_for(run(), WAIT_S))
+
+
+def test_a_refused_answer_is_freed_without_the_garbage_collector(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(routes, "MAX_UNREAD_BYTES", 0)
+    service: Any = Letters()
+    app = routes.ServingApp(service, "m", "key", "", 100)
+
+    async def kept_bytes(count: int) -> int:
+        for _ in range(count):
+            status, client = await ask(app, LARGE)
+            assert (status, await read_result(client)) == (429, None)
+        return tracemalloc.get_traced_memory()[0]
+
+    asyncio.run(asyncio.wait_for(kept_bytes(1), WAIT_S))  # imports the modules that a request needs
+    with contextlib.ExitStack() as stack:
+        stack.callback(gc.enable)
+        stack.callback(tracemalloc.stop)
+        gc.disable()
+        tracemalloc.start()
+        assert asyncio.run(asyncio.wait_for(kept_bytes(8), WAIT_S)) < 4 * LARGE

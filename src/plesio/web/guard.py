@@ -65,8 +65,8 @@ class Guard:
             else:
                 self._check(scope)
                 await self._serve(scope, receive, send)
-        except Refusal as refusal:
-            await self.refuse(refusal, scope, receive, self._with_timeout(send))
+        except Refusal as refusal:  # its traceback would keep the body and the answer until the garbage collector runs
+            await self.refuse(refusal.with_traceback(None), scope, receive, self._with_timeout(send))
 
     async def refuse(self, refusal: Refusal, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request with an error."""
