@@ -13,6 +13,7 @@ from plesio.cli import tasks
 from plesio.cli.options import POOL, AsJson, Folder, Tls, To, TokenFile, open_client, pool_command, read_value
 from plesio.cli.output import print_json, show_record, show_rows
 from plesio.errors import UserError, WireError
+from plesio.pool.core.options import DEFAULT_QUEUE
 
 if TYPE_CHECKING:
     from plesio.pool.client import Client
@@ -53,6 +54,8 @@ def pause(client: Client, name: Name, as_json: AsJson = False) -> None:
 
     Running tasks continue, and clients can submit new ones.
     """
+    if name != DEFAULT_QUEUE:  # the pool may not have used this one yet
+        _row(client, name)
     _change(client, name, {"paused": True}, as_json)
 
 
@@ -60,6 +63,7 @@ def pause(client: Client, name: Name, as_json: AsJson = False) -> None:
 @pool_command
 def resume(client: Client, name: Name, as_json: AsJson = False) -> None:
     """Start tasks of a paused queue again."""
+    _row(client, name)
     _change(client, name, {"paused": False}, as_json)
 
 

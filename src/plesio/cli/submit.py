@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import msgspec
@@ -21,7 +22,8 @@ def submit(client: Client, fn: str, args: list[Any], options: dict[str, Any], wa
     If the task fails, raise PlesioError. With both `wait` and `as_json`, print the error as JSON and return False instead.
     """
     future = client.submit(from_anywhere(fn), *args, **options)
-    client.flush(DURABLE_S)
+    with contextlib.suppress(TaskFailed):  # the future reports a refusal below
+        client.flush(DURABLE_S)
     if not wait:
         if future.done() and (failure := future.exception()) is not None:
             raise _named(future.name, failure)

@@ -11,7 +11,7 @@ the name of its time zone.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from itertools import chain
@@ -211,4 +211,10 @@ def _refusal(value: Any) -> str:
             return f"a {name} would arrive as a plain {plain.__name__}; send {plain.__name__}(value)"
     if isinstance(value, (bytearray, memoryview)):
         return f"a {name} cannot be sent; send bytes(value)"
+    if isinstance(value, Coroutine):
+        return f"a {name} cannot be sent; await it in an async function, and send its result"
+    if isinstance(value, Iterator):
+        return f"a {name} cannot be sent; send list(value)"
+    if hasattr(value, "add_done_callback"):
+        return f"a {name} cannot be sent here; send its result()"
     return f"a {name} cannot be sent; send plain values, arrays and tensors, such as its fields in a dict"

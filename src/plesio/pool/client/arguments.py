@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import functools
 import inspect
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from plesio.errors import UserError
@@ -29,6 +29,15 @@ def seconds_of(delay_s: Any) -> float:
         return float(delay_s)
     except (TypeError, ValueError):
         raise UserError(f"delay_s is {delay_s!r}; give a number of seconds, such as a timedelta's total_seconds()") from None
+
+
+def refuse_key(method: str, options: Mapping[str, Any]) -> None:
+    """Raise UserError if the options of a method that submits many tasks contain a key."""
+    if options.get("key"):
+        raise UserError(
+            f"all tasks of {method} would have the same key, so only the first one would run; remove the key, or call "
+            "submit with another key for each task; give the function a key with kwargs={'key': ...}"
+        )
 
 
 def with_references(value: Any, refer: Callable[[Future], Ref]) -> Any:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import abc
 import asyncio
 import concurrent.futures
+import functools
+import sys
 from typing import Any, Self
 
 from plesio.pool.client import forks
@@ -13,6 +15,7 @@ from plesio.pool.client.map_results import MappedTasks
 from plesio.pool.client.periodic import PeriodicTask
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core.options import Recipe
+from plesio.pool.worker import context, leftovers
 
 
 class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
@@ -26,6 +29,9 @@ class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
         self._closing = False  # whether `shutdown(wait=False)` has left a thread to close this client
         self._held: set[int] = set()  # the request numbers of the locks that this client holds
         self._unsettled: set[int] = set()  # ids of the messages that this client must still ack or nack
+        if context.in_slot():
+            self._held = leftovers.TakenItems(functools.partial(_release_locks, connection))
+            self._unsettled = leftovers.TakenItems(functools.partial(_requeue_messages, connection))
         forks.reset_in_child(self, AsyncExecutor._leave_to_parent)
 
     def _leave_to_parent(self) -> None:
@@ -35,6 +41,10 @@ class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
     @property
     def _submitter(self) -> TaskSubmitter:
         return self._connection.submitter  # a forked process has a new one
+
+    def _stop_schedules(self) -> None:
+        for schedule in self._schedules:
+            schedule.end_with_client()
 
     @abc.abstractmethod
     def close(self) -> None:
@@ -53,3 +63,15 @@ class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
             if not ended:  # the block has raised an exception, or the coroutine was cancelled
                 self._connection.block_has_failed = True
                 await asyncio.to_thread(self.close)
+
+
+def _release_locks(connection: PoolConnection, numbers: list[int]) -> None:
+    if connection.is_usable:
+        print(f"plesio: a task has ended with held locks ({len(numbers)}); its worker releases them", file=sys.stderr)
+        connection.locks.release_all(set(numbers))
+
+
+def _requeue_messages(connection: PoolConnection, ids: list[int]) -> None:
+    if connection.is_usable:
+        print(f"plesio: a task has ended with unacked messages ({len(ids)}); its worker requeues them", file=sys.stderr)
+        connection.consumer.settle(ids, False)

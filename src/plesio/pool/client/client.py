@@ -14,17 +14,18 @@ from msgspec.structs import replace
 
 from plesio.errors import CannotSend, PlesioError, UserError, WireError
 from plesio.pool import traces
-from plesio.pool.client.arguments import check_keywords, ids_of, seconds_of, with_references
+from plesio.pool.client.arguments import check_keywords, ids_of, refuse_key, seconds_of, with_references
 from plesio.pool.client.async_executor import AsyncExecutor
 from plesio.pool.client.averaging import average
-from plesio.pool.client.connection import CLOSED, PoolConnection
+from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
 from plesio.pool.client.dial import Address
+from plesio.pool.client.error_texts import CLOSED
 from plesio.pool.client.functions import ExceptionClasses, name_of, recipe_of
 from plesio.pool.client.future import Future
 from plesio.pool.client.locks import Lock, ReadWriteLock
 from plesio.pool.client.map_results import MappedTasks
-from plesio.pool.client.periodic import PeriodicTask, timetable
+from plesio.pool.client.periodic import PeriodicTask, check_call, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import LOCK, SEMAPHORE
@@ -91,14 +92,10 @@ class Client(AsyncExecutor):
         while futures := self._submitter.unfinished(self):
             try:
                 while futures:
-                    futures.pop().exception(timeout)
+                    self._submitter.wait(futures.pop(), timeout)  # `exception` would count as reading a refusal
             except TimeoutError:
                 count, timeout = len(self._submitter.unfinished(self)), None
                 print(f"plesio: waiting for unfinished tasks ({count}); `plesio tasks ls` lists them", file=sys.stderr)
-
-    def _stop_schedules(self) -> None:
-        for schedule in self._schedules:
-            schedule.stop()
 
     def close(self, *, keep_results: bool = False) -> None:
         """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
@@ -217,7 +214,11 @@ class Client(AsyncExecutor):
         return self.submit("plesio.pool.noop:identity", value, **options)
 
     def flush(self, timeout: float = 60.0) -> None:
-        """Wait until the pool has stored or refused all submitted tasks. Raises TimeoutError after `timeout` seconds."""
+        """Wait until the pool has stored all submitted tasks and messages. Raises TimeoutError after `timeout` seconds.
+
+        If the pool has refused some, and the program has not read their futures, the call raises the first refusal, once.
+        Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
+        """
         self._submitter.confirm(timeout)
 
     def map(
@@ -235,11 +236,12 @@ class Client(AsyncExecutor):
         `ordered`: with ordered=False, yield each result when it arrives. `timeout`: seconds for all results together.
         `window`: how many tasks to submit ahead of the last yielded result. If the program never reads the iterator,
         `shutdown` or the end of the `with` block submits the other tasks.
-        `chunksize` is ignored, because the pool groups short tasks itself. `options`: options of `submit` for each task.
+        `chunksize` is ignored, because the pool groups short tasks itself. `options`: those of `submit`, except `key`.
         If a task fails, the iterator raises the task's error and cancels the remaining tasks.
         """
         if not iterables:
             raise UserError("map needs items; write map(function, items)")
+        refuse_key("map", options)
         until_s = None if timeout is None else time.monotonic() + timeout
         futures = (self.submit(fn, *items, **options) for items in zip(*iterables, strict=False))
         tasks = MappedTasks(self._submitter, futures, max(1, window))
@@ -255,14 +257,11 @@ class Client(AsyncExecutor):
 
         `every_s`: seconds between two starts, and before the first one. `cron`: local times, such as '30 6 * * MON'.
         `options`: see `submit`. A start is skipped if the previous task has not ended. Failures are printed to stderr.
+        Raises UserError if the call cannot work. A worker checks a name whose module this program has not imported.
         """
-        # Refuses a wrong function now, and not only at its first start.
-        name_of(fn.func if isinstance(fn, functools.partial) else fn)
-        if options.get("key"):
-            raise UserError("a periodic task with a key would run only once; remove the key")
-        schedule = PeriodicTask(lambda: self.submit(fn, *args, **options), *timetable(every_s, cron))
+        schedule = PeriodicTask(fn, lambda: self.submit(fn, *args, **options), *timetable(every_s, cron))
+        schedule.start(check_call(self.submit, fn, args, options))
         self._schedules.append(schedule)
-        schedule.thread.start()
         return schedule
 
     def gather(self, futures: Iterable[Future], timeout: float | None = None) -> list[Any]:
@@ -284,6 +283,7 @@ class Client(AsyncExecutor):
         `combine` must be associative. It gets the results in the order of the items. `tree`: combine many pairs of results
         in parallel. With tree=False, combine one result after the other. Raises UserError if there are no items.
         """
+        refuse_key("reduce", options)
         level = [self.submit(fn, item, **options) for item in items]
         if not level:
             raise UserError("reduce needs at least one item")

@@ -23,6 +23,7 @@ from plesio.pool import protocol as m
 from plesio.pool.client import forks
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
+from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.requirements import QUERY, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
@@ -40,14 +41,6 @@ QUICK_S = 0.05  # if a task waits longer than this for the pool, a spare slot ma
 ANSWER_S = 10.0  # how long `ask` waits for the pool's answer
 FIRST_S = 10.0  # how long `open` tries to connect; if the connection breaks later, the client tries without a limit
 CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
-CLOSED = (
-    "this client is closed; read the results of futures and maps before its `with` block ends, and before close() or "
-    "shutdown(); for new work, create a new client with plesio.connect()"
-)
-REWOUND = (
-    "the pool at {} has gone back to an earlier state, probably through a restored backup or a power cut. This client has "
-    "lost its locks, counters and events may have older values, and tasks and messages may be lost or repeated; check them"
-)
 
 
 class PoolConnection:
@@ -78,7 +71,7 @@ class PoolConnection:
         self._opening = threading.Lock()
         self.block_has_failed = False  # whether an exception has ended the client's `async with` block
         self._sending = threading.Lock()  # held by the thread that sends submissions, so that they stay in order
-        self._reading = threading.Lock()  # held by the thread that reads the socket
+        self._reading = threading.RLock()  # held by the thread that reads the socket
         self._received = threading.Condition()  # wakes the waiting threads after each read of the socket
         self._waiting = 0  # how many threads wait for `_received`
         self._read_s = 0.0  # when a thread other than the background thread last read the socket
@@ -189,8 +182,14 @@ class PoolConnection:
             left_s = READ_S if until_s is None else min(READ_S, until_s - time.monotonic())
             if left_s <= 0:
                 return False
+            self.refuse_in_callback()
             self._read_or_wait(condition, left_s)
         return True
+
+    def refuse_in_callback(self) -> None:
+        """Raise UserError if the calling thread is in the middle of reading the socket, so that no answer can arrive."""
+        if self._reading._is_owned():  # type: ignore[attr-defined]  # threading.Condition relies on this method, too
+            raise UserError(IN_CALLBACK)
 
     def note_waiting(self) -> None:
         """If a task uses this client, let a spare slot work while the task waits."""
@@ -219,6 +218,8 @@ class PoolConnection:
         while not self._closed:
             self.locks.renew(time.monotonic())
             self._say_if_stalled()
+            if self.submitter.refusals.due_s <= time.monotonic():
+                self.submitter.refusals.print_due(time.monotonic())
             if self.requirements.is_due(time.monotonic()):
                 self._send((QUERY,))
             if self.address.in_task and (
@@ -304,11 +305,10 @@ class PoolConnection:
         if welcome.rewound:
             _say(f"warning: {REWOUND.format(self.address)}")
             self.locks.interrupt(REWOUND.format(self.address))
-        submissions = self.submitter.submissions
-        if submissions.number not in (0, welcome.client):
-            submissions.forget()
+        if self.submitter.submissions.number not in (0, welcome.client):
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
-            self._end_all(TaskFailed("lost", reason))
+            self.submitter.drop_unconfirmed(lost := TaskFailed("lost", reason))
+            self._end_all(lost)
         self.submitter.begin(welcome)
         with self._sending:
             if broken is not None:
@@ -371,6 +371,7 @@ class PoolConnection:
         self.flush()
         self.locks.release_all()
         self.wait_confirmed()
+        self.submitter.print_refusals()
         for id in () if keep_results else tuple(self.large.received):
             self.submitter.release(id, True)
         self.flush()

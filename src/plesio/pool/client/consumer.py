@@ -34,6 +34,7 @@ class MessageConsumer:
     def take(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         """Take up to `count` messages as soon as the queue has one. See MessageQueue.get for the timeout."""
         self._link.ensure_open()
+        self._link.refuse_in_callback()
         with self._lock:
             request = self.messages.request(queue, count, hold_s)
         try:

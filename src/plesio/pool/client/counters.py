@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
+from plesio.errors import UserError
 from plesio.pool.client.lock_calls import LockRequests, this_task, this_thread
 from plesio.pool.client.locks import HeldLock
 from plesio.pool.core.client_locks import ClientLocks, Outcome
@@ -83,6 +84,9 @@ class Event:
     def __init__(self, requests: LockRequests, name: str) -> None:
         self._requests = requests
         self._name = name
+
+    def __bool__(self) -> bool:
+        raise UserError(f"event {self._name!r} is neither true nor false; write `if event.is_set():`")
 
     def set(self) -> None:
         """Set the event. This ends `wait` in all programs."""

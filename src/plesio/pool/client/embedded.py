@@ -76,6 +76,9 @@ def connect(
         url, token_file, tls = pool.url, pool.token_file, pool.tls
     if url:
         name, _, number = url.removeprefix("plesio://").rpartition(":")
+        if "://" in name:
+            scheme = name.partition("://")[0]
+            raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT without {scheme}://, as in --listen")
         if not name or not number.isdecimal():
             raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT")
         if not token_file:

@@ -113,9 +113,10 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str]:
         module, path = owner.__module__, f"{owner.__qualname__}.{function.__name__}"
     if not module or not path or "<" in path:
         shown = path or type(function).__name__
+        wraps = "" if shown.endswith(">") else "; if a decorator has created it, use functools.wraps in the decorator"
         raise UserError(
             f"workers cannot import {shown}, because it is created while the program runs; "
-            "define it at the top level of a module"
+            f"define it at the top level of a module{wraps}"
         )
     name = modules.import_name(module)
     if not name:

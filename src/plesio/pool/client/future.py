@@ -16,6 +16,7 @@ import msgspec
 
 from plesio.errors import PlesioError, TaskCancelled, UserError
 from plesio.pool import exceptions
+from plesio.pool.client.refusals import UnreadRefusals
 from plesio.pool.core.options import LARGE_VALUE, name_of
 from plesio.values import Ref, SegmentStore, decode
 
@@ -28,6 +29,7 @@ class FutureOwner(Protocol):
 
     shares: SegmentStore
     named: set[int]
+    refusals: UnreadRefusals
     inherited: UserError | None
 
     @property
@@ -54,6 +56,7 @@ class Future(concurrent.futures.Future[Any]):
         self._state = "PENDING"
         self._waiters = []
         self.id = id
+        self.thread = threading.get_ident()  # the submitting thread; 0 after a request to cancel the task
         self.callbacks: tuple[Callable[[Future], object], ...] = ()
         self.submitted_by: object = None  # the Client; None for a message, or for a task that is only followed
         self.inputs: Sequence[Future] = ()  # keeps the results in the task's arguments alive until the task ends
@@ -105,6 +108,7 @@ class Future(concurrent.futures.Future[Any]):
         if self._state == "PENDING":
             self._owner.wait(self, timeout)
         if self._error is not None:
+            self._note_read()
             raise self._error
         if self._value is _MISSING:
             assert self._data is not None
@@ -115,7 +119,13 @@ class Future(concurrent.futures.Future[Any]):
         """Wait for the task's end and return its error, or None if it succeeded. Raises TimeoutError."""
         if self._state == "PENDING":
             self._owner.wait(self, timeout)
+        if self._error is not None:
+            self._note_read()
         return self._error
+
+    def _note_read(self) -> None:
+        if self._owner.inherited is None:  # after a fork, a lost thread may hold the lock of the refusals
+            self._owner.refusals.forget((self.id,))
 
     def cancel(self) -> bool:
         """Ask the pool to cancel the task, even if it is running. Return False if it has already succeeded or failed.
@@ -134,7 +144,8 @@ class Future(concurrent.futures.Future[Any]):
     def add_done_callback(self, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the task ends, or immediately if it has ended.
 
-        The callback runs in the thread that receives the pool's messages, so it should return quickly.
+        The callback runs in the thread that receives the pool's messages, so it should return quickly. There, a call
+        that waits for the pool, such as `counter.add`, raises UserError. `submit`, `put` and `ack` do not wait.
         """
         if getattr(callback, "__module__", None) == "asyncio.tasks":  # `asyncio.wait` expects the thread of its loop
             callback = functools.partial(in_loop, asyncio.get_running_loop(), callback)

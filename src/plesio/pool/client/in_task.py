@@ -35,7 +35,10 @@ class TaskClient(Client):
         self._connection.locks.release_all(self._held)
         if self._unsettled:
             self._connection.consumer.settle(sorted(self._unsettled), False)
-        if not (last or self._held or self._unsettled):
+        waits = last or self._held or self._unsettled
+        self._held.clear()  # so that the task's end does not free them again
+        self._unsettled.clear()
+        if not waits:
             return
         if context.in_coroutine():  # a full queue must not block the event loop; the task's end waits for its messages
             self._connection.wait_settled()

@@ -61,6 +61,7 @@ class LockRequests:
 
     def __init__(self, link: Link) -> None:
         self._link = link
+        self.refuse_in_callback = link.refuse_in_callback
 
     def begin_session(self, session: str) -> None:
         """Begin without requests. A forked process calls this again, so that its inherited locks and counters work."""
@@ -79,6 +80,7 @@ class LockRequests:
     def call(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""
         self._link.ensure_open()
+        self.refuse_in_callback()  # before the request changes anything
         with self._lock:
             self._link.check()
             request = self._begin(make)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from typing import NoReturn
 
 from plesio.errors import LeaseLost, UserError
 from plesio.pool.client import forks
@@ -53,6 +54,7 @@ class HeldLock:
 
     def release(self) -> None:
         """Release the lock and wait for the pool's confirmation. Raises LeaseLost if the program has lost the lock."""
+        self._lock.requests.refuse_in_callback()  # before `forget`, so that another thread can still release the lock
         self._lock.forget(self)
         self._check_released(self._lock.requests.call(lambda requests: requests.release(self.number)))
 
@@ -168,3 +170,9 @@ class ReadWriteLock:
     def write(self) -> Lock:
         """Return the lock for writing. While a writer holds it, there is no other writer and no reader."""
         return self._sides[1]
+
+    def __enter__(self) -> NoReturn:
+        raise UserError("a read-write lock has two sides; write `with lock.read():` or `with lock.write():`")
+
+    def __exit__(self, *_: object) -> None:
+        """Python needs this method before it calls `__enter__`."""

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import atexit
+import functools
 import math
 import sys
 import threading
 import time
 from collections.abc import Callable
 from datetime import datetime
+from typing import Any
 
 from plesio.errors import PlesioError, TaskFailed, UserError
+from plesio.pool.client import forks
+from plesio.pool.client.arguments import check_keywords, refuse_key, seconds_of, with_references
+from plesio.pool.client.functions import name_of, recipe_of
 from plesio.pool.client.future import Future
+from plesio.pool.core.options import RECIPE_OPTIONS
+from plesio.pool.core.submissions import find_recipe_problem
+from plesio.pool.worker.functions import call_problem, find_in
+from plesio.values import Ref, encode_call
 
 CLOCK_S = 1.0  # the thread reads the clock at least this often, because the clock may be set
+OPTIONS = (*RECIPE_OPTIONS, "key", "delay_s", "block", "on_durable", "kwargs")  # those of Client.submit
 
 
 def timetable(every_s: float | None, cron: str | None) -> tuple[Callable[[], float], Callable[[float], float]]:
@@ -37,23 +48,79 @@ def timetable(every_s: float | None, cron: str | None) -> tuple[Callable[[], flo
     return time.time, next_s
 
 
+def check_call(submit: Callable[..., Future], fn: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Future | None:
+    """Raise UserError if `submit` would fail with these arguments, or if they do not fit the function.
+
+    If this program has not imported the function, a worker checks it. Return the Future of that check.
+    """
+    refuse_key("schedule", options)
+    keywords = {name: value for name, value in options.items() if name not in OPTIONS} | (options.get("kwargs") or {})
+    while isinstance(fn, functools.partial):
+        args, keywords, fn = (*fn.args, *args), fn.keywords | keywords, fn.func
+    given = {name: options[name] for name in RECIPE_OPTIONS if options.get(name) is not None}
+    recipe = recipe_of(fn, given)
+    if problem := find_recipe_problem(recipe, seconds_of(options.get("delay_s") or 0)):
+        raise UserError(problem)
+    encode_call(*with_references((args, keywords), lambda future: Ref(future.id)))
+    if isinstance(fn, str):
+        module, _, path = fn.rpartition(":")
+        if module not in sys.modules:
+            where = {name: given[name] for name in ("queue", "requires") if name in given}
+            return submit(call_problem, fn, len(args), list(keywords), **where)
+        fn = find_in(sys.modules[module], path)
+    else:
+        check_keywords(fn, len(args), keywords, given)
+    if problem := call_problem(fn, len(args), list(keywords)):
+        raise UserError(problem)
+    return None
+
+
 class PeriodicTask:
     """A function that runs again and again. `Client.schedule` makes it. `latest`: the newest task's Future, or None."""
 
     def __init__(
-        self, submit: Callable[[], Future], clock: Callable[[], float], next_s: Callable[[float], float]
+        self, fn: Any, submit: Callable[[], Future], clock: Callable[[], float], next_s: Callable[[float], float]
     ) -> None:
         self.latest: Future | None = None
         self._submit, self._clock, self._next_s = submit, clock, next_s
+        self._name = name_of(fn.func if isinstance(fn, functools.partial) else fn)
+        self._check: Future | None = None
+        self._awaited = False
         self._stopped = threading.Event()
         self.thread = threading.Thread(target=self._run, name="plesio-schedule", daemon=True)
+
+    def start(self, check: Future | None) -> None:
+        # Starts the thread. `check`: what `check_call` has returned.
+        if check is not None:
+            self._check, check.submitted_by = check, None  # the client's end must not wait for the check
+            check.add_done_callback(self._print_problem)
+        atexit.register(self.end_with_client)
+        self.thread.start()
+
+    def _print_problem(self, check: Future) -> None:
+        if check.exception() is None and check.result():
+            print(f"plesio: the periodic task {self._name} will fail: {check.result()}", file=sys.stderr)
+
+    def end_with_client(self) -> None:
+        # Stops the schedule, and tells the user if the program has probably forgotten `wait`.
+        forgotten = self.latest is None and not (self._awaited or self._stopped.is_set())
+        if forgotten and self.thread.is_alive() and not forks.program_has_failed():
+            print(
+                f"plesio: the periodic task {self._name} never ran, because its schedule ends with its client; "
+                "to keep the program alive, write client.schedule(...).wait()", file=sys.stderr,
+            )  # fmt: skip
+        self.stop()
 
     def stop(self) -> None:
         """Submit no more tasks. A task that was already submitted still runs."""
         self._stopped.set()
+        atexit.unregister(self.end_with_client)
+        if self._check is not None:
+            self._check.cancel()
 
     def wait(self) -> None:
         """Wait until the schedule has stopped. This keeps a program alive that has nothing else to do."""
+        self._awaited = True
         self.thread.join()
 
     def _run(self) -> None:

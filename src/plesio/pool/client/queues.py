@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 from plesio.errors import PlesioError, SegmentGone, UserError
 from plesio.pool.client import forks
@@ -51,6 +51,9 @@ class ReceivedMessage:
     def attempts(self) -> int:
         """How many earlier deliveries ended with a nack, or with the receiver's end. Use it to set a bad message aside."""
         return self._attempts
+
+    def __getitem__(self, key: object) -> NoReturn:
+        raise UserError(f"a message is not its value; write message.value[{key!r}], or `with message as value:`")
 
     def _load(self, shares: SegmentStore) -> None:
         """Read a large value now, because an ack deletes its segment."""

@@ -10,13 +10,14 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from plesio.errors import PlesioError, QueueFull, UserError
+from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import forks
 from plesio.pool.client.future import Future, in_callback, run_callback
 from plesio.pool.client.link import Link
+from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.client_submissions import ClientSubmissions, is_message
+from plesio.pool.core.client_submissions import ClientSubmissions, Group, is_message
 from plesio.pool.core.options import Recipe, name_of
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context, submitted
@@ -45,6 +46,7 @@ class TaskSubmitter:
         self.shares = large.shares
         self._large = large
         self.submissions = ClientSubmissions(session)
+        self.refusals = UnreadRefusals()
         self._link = link
         self._session = session
         self._resubmit = resubmit
@@ -141,19 +143,26 @@ class TaskSubmitter:
             self._link.wait_until(lambda: last.done() or self._is_postponed(last), None)
             if not last.done():
                 raise UserError(BLOCKS_LOOP)
-        for future in messages:
-            future.result()
+        if errors := [error for future in messages if (error := future.exception()) is not None]:
+            raise errors[0]
 
     def _is_postponed(self, future: Future) -> bool:
         with self._lock:
             return self.submissions.is_postponed(future.id)
 
     def confirm(self, timeout: float) -> None:
-        """Wait until the pool has accepted or refused all submitted tasks. Raises TimeoutError after `timeout` seconds."""
+        """Wait until the pool has accepted or refused all submitted tasks. See Client.flush."""
         self._link.flush()
         if not self._link.wait_until(lambda: not self.submissions.unconfirmed, timeout):
             waiting = f"{self.submissions.unconfirmed} tasks or messages"
             raise TimeoutError(f"the pool did not accept {waiting} within {timeout:g} s; `plesio queue ls` shows why")
+        with self._lock:  # another thread may still be recording the last refusal
+            self.refusals.raise_first()
+
+    def print_refusals(self) -> None:
+        """Print the refusals that the program has not learned of."""
+        with self._lock:  # another thread may still be recording the last refusal
+            self.refusals.print_due(float("inf"))
 
     def follow(self, ids: Sequence[int]) -> list[Future]:
         """Return the futures of the tasks with these ids. Any client may have submitted them."""
@@ -167,6 +176,10 @@ class TaskSubmitter:
     def cancel(self, ids: Sequence[int]) -> None:
         """Cancel these tasks, except those that have ended."""
         if self.inherited is None:  # a forked process must not cancel its parent's map when it drops the iterator
+            with self._lock:
+                for future in filter(None, map(self._futures.get, ids)):
+                    future.thread = 0
+                self.refusals.forget(ids)
             self._link.send(s.Cancel(tuple(ids)))
 
     def wait(self, future: Future, timeout: float | None) -> None:
@@ -316,18 +329,39 @@ class TaskSubmitter:
         ends = isinstance(message, e.DeclineTasks) or is_message(group)
         needed = ends or self._on_durable or self._by_task
         ids = self.submissions.task_ids(group.first, len(group.args)) if needed else []
-        if self._by_task:
-            problem = message.reason if isinstance(message, e.DeclineTasks) and not message.retry_s else ""
-            self._count_answered(ids, problem if is_message(group) else "")  # a child task's Future reports its refusal
         futures = [self._futures.pop(id) for id in ids if id in self._futures] if ends else []
         for future in futures:
             if isinstance(message, e.AcceptTasks):
                 future.succeed(NONE)
-            elif message.retry_s > 0:
-                future.end(QueueFull(f"{message.reason}; try again in {message.retry_s:.2f} s", message.retry_s))
             else:
-                future.fail("refused", message.reason)
+                self._end_refused(future, group, message)
+        if self._by_task:
+            problem = message.reason if isinstance(message, e.DeclineTasks) and not message.retry_s else ""
+            self._count_answered(ids, problem if is_message(group) else "")  # a task may handle the refusal of its child
         return futures, [self._on_durable.pop(id) for id in ids if id in self._on_durable]
+
+    def _end_refused(self, future: Future, group: Group, message: e.DeclineTasks) -> None:
+        error: PlesioError = TaskFailed("refused", message.reason)
+        if message.retry_s > 0:
+            error = QueueFull(f"{message.reason}; try again in {message.retry_s:.2f} s", message.retry_s)
+        if isinstance(group, s.Publish):
+            what = f"a message for topic {group.topic!r}"
+        else:
+            what = f"a message for queue {group.recipe.queue!r}" if is_message(group) else f"a task of {group.recipe.fn}"
+        self._keep_refusal(future, error, what)
+        future.end(error)
+
+    def _keep_refusal(self, future: Future, error: PlesioError, what: str) -> None:
+        if future.thread:
+            tasks = self._by_task.get(future.id, ())
+            self.refusals.add(future.id, UnreadRefusal(error, what, future.thread, tasks, time.monotonic()))
+
+    def drop_unconfirmed(self, error: PlesioError) -> None:
+        """Count all unconfirmed tasks as refused, because the pool no longer knows this client."""
+        with self._lock:
+            for future in filter(None, map(self._futures.get, self.submissions.unconfirmed_ids())):
+                self._keep_refusal(future, error, "a task or message")
+            self.submissions.forget()
 
     def _count_answered(self, ids: Iterable[int], problem: str) -> None:
         """Let the running tasks that submitted these ids end. `problem`: why the pool has not stored them, if it has not."""

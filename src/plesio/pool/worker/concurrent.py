@@ -20,7 +20,7 @@ from typing import Any
 from plesio.errors import CannotSend, TransferFailed, WireError
 from plesio.pool import traces
 from plesio.pool.core import failures
-from plesio.pool.worker import context, submitted
+from plesio.pool.worker import context, leftovers, submitted
 from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import OutOfTime, WorkerSlot
@@ -145,13 +145,14 @@ class ConcurrentTasks:
         context.concurrent_task.set((item.id, item.depth))
         submitted.of_concurrent_task.set(submissions := submitted.TaskSubmissions())
         submitted.of_running_tasks.add(submissions)
+        leftovers.of_concurrent_task.set({})
         try:
             args, kwargs = decode_call(item.args, slot.shares, slot.inputs_of(item))
             if traces.KEYWORD in kwargs:
                 function = traces.traced(function, kwargs.pop(traces.KEYWORD), item, slot.settings.slot)
             async with limit:
                 value = await self._result(item, function, args, kwargs)
-                if submissions.problem or any(submissions.unstored.values()):
+                if submissions.problem or submissions.refused or any(submissions.unstored.values()):
                     await self.loop.run_in_executor(self.threads, submissions.wait)
             slot.add_result(item.id, encode(value, slot.shares, "result"))
         except asyncio.CancelledError:
@@ -184,10 +185,13 @@ class ConcurrentTasks:
         if item.timeout_s > 0:
             self._deadlines_s[item.id] = time.monotonic() + item.timeout_s
             self._set_alarm()
+        failed = True
         try:
-            return await function(*args, **kwargs)
+            value, failed = await function(*args, **kwargs), False
+            return value
         finally:
             self._deadlines_s.pop(item.id, None)
+            leftovers.undo(leftovers.of_concurrent_task.get(), failed)
 
     def _fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
         try:
@@ -244,7 +248,11 @@ class ConcurrentTasks:
 
 
 def _call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    failed = True
     try:
-        return function(*args, **kwargs)
+        value, failed = function(*args, **kwargs), False
+        return value
     except StopIteration as error:  # asyncio cannot pass this exception on, so the task would never end
         raise RuntimeError("the task raised StopIteration") from error
+    finally:  # only now, because the thread runs on after its task was cancelled or has timed out
+        leftovers.undo(leftovers.of_concurrent_task.get(), failed)

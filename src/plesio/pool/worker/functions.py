@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import difflib
 import importlib
 import inspect
 import os
@@ -142,8 +143,7 @@ def _load(name: str, digest: str = "") -> Callable[..., Any]:
                 "`plesio tasks retry --matching 'differs from the file'`; "
                 "otherwise copy the file to the worker's machine, or restart the worker"
             )
-        for part in path.split("."):
-            found = getattr(found, part)
+        found = find_in(found, path)
     except NotImportable:
         raise
     except Exception as error:  # an imported module can raise anything
@@ -154,6 +154,38 @@ def _load(name: str, digest: str = "") -> Callable[..., Any]:
     if not callable(found):
         raise NotImportable(f"{name!r} is of type {type(found).__name__}, but a task needs a function")
     return found  # type: ignore[no-any-return]
+
+
+def find_in(module: ModuleType, path: str) -> Any:
+    """Return the attribute of a module with a name such as 'Class.method'. Raises NotImportable if it does not exist."""
+    found: Any = module
+    for part in path.split("."):
+        if not hasattr(found, part):
+            similar = difflib.get_close_matches(part, dir(found), 1)
+            advice = f"did you mean {similar[0]!r}?" if similar else "check the name, and that this file is up to date"
+            where = getattr(module, "__file__", None) or module.__name__
+            raise NotImportable(f"{where} has no attribute {path!r}; {advice}")
+        found = getattr(found, part)
+    return found
+
+
+def call_problem(function: str | Callable[..., Any], count: int, keywords: list[str]) -> str:
+    """Return why a function cannot be called with `count` arguments and these keywords, or ''. It may run as a task."""
+    if isinstance(function, str) and (script := function.rpartition(":")[0]).endswith(".py"):
+        modules.use_folders(tuple(dict.fromkeys((str(Path(script).resolve().parent), *modules.user_folders()))))
+    try:
+        found = _load(function) if isinstance(function, str) else function
+    except NotImportable as error:
+        return str(error)
+    try:
+        signature = inspect.signature(found, follow_wrapped=False)  # a decorator may add arguments
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return ""
+    try:
+        signature.bind(*range(count), **dict.fromkeys(keywords))
+    except TypeError as error:
+        return f"the arguments do not fit {getattr(found, '__name__', function)}{signature}: {error}; correct them"
+    return ""
 
 
 @contextlib.contextmanager

@@ -26,7 +26,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import RESERVED
 from plesio.pool.segments import shares_in
 from plesio.pool.transfers.remote import RemoteShares
-from plesio.pool.worker import context, modules, submitted
+from plesio.pool.worker import context, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
@@ -102,6 +102,7 @@ class WorkerSlot:
         """Run tasks until SIGTERM arrives. Raises AccessRefused if the pool refuses the slot."""
         modules.record_imports()
         context.on_progress = self._add_progress
+        leftovers.watch_folder(lambda: self.current != 0)
         signal.signal(signal.SIGTERM, self._on_term)
         signal.signal(signal.SIGUSR1, self._on_stop)
         signal.signal(signal.SIGALRM, self._on_alarm)
@@ -256,15 +257,19 @@ class WorkerSlot:
                 signal.setitimer(signal.ITIMER_REAL, item.timeout_s)
             else:
                 self.status.begin(id)
+            failed = True
             try:
                 value = function(*args, **kwargs)
                 if submitted.of_plain_task.unstored:
                     submitted.of_plain_task.wait()
+                failed = False
             finally:
                 self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
                 self.status.begin(0)
                 if item.timeout_s > 0:
                     signal.setitimer(signal.ITIMER_REAL, 0.0)
+                if leftovers.of_plain_task:
+                    leftovers.undo(leftovers.of_plain_task, failed)
             self.add_result(id, encode(value, self.shares, "result"))
         except OutOfTime:
             self.fail(item, failures.TIMED_OUT, f"the task ran for longer than its timeout of {item.timeout_s:g} s")

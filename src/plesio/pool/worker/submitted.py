@@ -26,6 +26,7 @@ class TaskSubmissions:
     def __init__(self) -> None:
         self.unstored: dict[Sender, int] = {}
         self.problem = ""  # why the pool will never store one of the submissions
+        self.refused: dict[int, str] = {}  # by id: why the pool refused a submission whose Future the task has not read
         self.returned = False  # whether the function has returned; later submissions of its threads do not count
         self.abandoned = False  # whether the task has ended, so that `wait` must return
 
@@ -34,8 +35,8 @@ class TaskSubmissions:
         self.returned = True
         for sender in tuple(self.unstored):
             self._wait_for(sender)
-        if self.problem:
-            raise PlesioError(f"the pool did not store a message or task that this task submitted: {self.problem}")
+        if problem := self.problem or next(iter(tuple(self.refused.values())), ""):
+            raise PlesioError(f"the pool did not store a message or task that this task submitted: {problem}")
 
     def _wait_for(self, sender: Sender) -> None:
         if self.unstored[sender]:

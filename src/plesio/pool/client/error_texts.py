@@ -1,0 +1,16 @@
+"""The long error messages of a client's connection."""
+
+from __future__ import annotations
+
+CLOSED = (
+    "this client is closed; read the results of futures and maps before its `with` block ends, and before close() or "
+    "shutdown(); for new work, create a new client with plesio.connect()"
+)
+REWOUND = (
+    "the pool at {} has gone back to an earlier state, probably through a restored backup or a power cut. This client has "
+    "lost its locks, counters and events may have older values, and tasks and messages may be lost or repeated; check them"
+)
+IN_CALLBACK = (
+    "a callback or a signal handler cannot wait for the pool, because it interrupts the thread that receives the pool's "
+    "answers; make this call in another thread, for example with ThreadPoolExecutor.submit"
+)
