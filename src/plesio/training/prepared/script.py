@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import gc
 import sys
 import time
 from collections.abc import Iterator
@@ -14,14 +13,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
 from plesio.training.core.same_data import COMPARED_STEPS
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.meter import COPY_S
-from plesio.training.prepared.batches import size_of, tokens_in
+from plesio.training.prepared.batches import refuse_undivided, size_of, tokens_in
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import KeepState, is_of_this_run
 from plesio.training.prepared.kept import KeptState
@@ -37,18 +35,6 @@ MOST_OPTIMIZERS = 16
 LONGEST_ITERATION = 16
 # The number of first steps whose losses are all copied from the GPU. Later, at most one loss per second is copied.
 FIRST_LOSSES = 2 * COMPARED_STEPS
-
-
-def refuse_undivided(loaders: list[DataLoader[Any]]) -> None:
-    """Raise UserError if the script loops over a loader that it gave to `run.prepare`, instead of the returned one."""
-    samplers = {id(loader._index_sampler) for loader in loaders}
-    # A DataLoader has no hook for the start of a loop, so search for its iterator.
-    iterators = (found for found in gc.get_objects() if issubclass(type(found), _BaseDataLoaderIter))
-    if any(id(getattr(iterator, "_index_sampler", None)) in samplers for iterator in iterators):
-        raise UserError(
-            "the script trains with its original DataLoader, so every learner would train on all batches; use the loader "
-            "that run.prepare returns: model, optimizer, loader = run.prepare(model, optimizer, loader)"
-        )
 
 
 class BatchSource(Protocol):
@@ -121,6 +107,7 @@ class PreparedScript:
         self.between_passes = False
         self.handles_end = False  # whether the script itself checks that the run is over
         self._ignoring = False
+        self._holds_ignored = False  # whether the script has left a loop with a batch whose step must still be ignored
         self._known_steps = 0
         # The number of steps that all learners had taken when this learner joined.
         self._first_step = engine.arrivals.steps
@@ -263,6 +250,8 @@ class PreparedScript:
     def begin_batch(self) -> None:
         """Record that the script gets a batch from its loader."""
         self.kept.update()
+        if self._holds_ignored and not self._ignoring:
+            self._holds_ignored, self._hooked.skipping = False, self.engine.arrivals.run_over
         self._activity_before = self.activity
         self._batches_end_iterations = True
         self._end_iteration()
@@ -287,13 +276,17 @@ class PreparedScript:
 
     @contextmanager
     def ignoring_steps(self) -> Iterator[None]:
-        """Ignore all optimizer steps within this block."""
+        """Ignore all optimizer steps within this block. If a generator is closed here before a step, ignore that step."""
         self._hooked.skipping = self._ignoring = True
+        steps, self._holds_ignored = self.optimizer_steps, False
         try:
             yield
+        except GeneratorExit:  # as with `next(iter(loader))`
+            self._holds_ignored = self.optimizer_steps == steps
+            raise
         finally:
             self._ignoring = False
-            self._hooked.skipping = self.engine.arrivals.run_over
+            self._hooked.skipping = self.engine.arrivals.run_over or self._holds_ignored
             self.engine.replica.drop_gradients()
 
     def log(self, values: dict[str, Any]) -> None:
@@ -349,7 +342,8 @@ class PreparedScript:
                 if self._steps_per_iteration > 1:
                     self.engine.await_iteration()
                 self.late = False
-            if not (self.late or self._ignoring):
+            self._holds_ignored = self._holds_ignored and not counts
+            if not (self.late or self._ignoring or self._holds_ignored):
                 self._hooked.skipping = self.engine.arrivals.run_over
             self.engine.replica.reset_buffers()
             return
