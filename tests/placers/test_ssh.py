@@ -154,7 +154,7 @@ def test_a_host_runs_no_code_from_a_path_that_another_user_has_created(site: Sit
     refused.expect_end()
     assert "gpu1: joined the pool" not in refused.text()
     python = f"env -C {site.folder}/ssh {sys.executable}"  # sshd starts in the user's real home folder
-    trusted = site.start(f"cd scratch/project && {up} --dir ../../runs/pool --hosts-python '{python}'")
+    trusted = site.start(f"cd scratch/project && {up} --dir {site.folder}/runs/pool --hosts-python '{python}'")
     printed(trusted, f"another user may have created {scratch}/project")
     with site.client() as client:
         assert client.submit("shop:f").result(150) == "the code in the home folder"
