@@ -13,6 +13,7 @@ import importlib
 import json
 import os
 import random
+import re
 import runpy
 import signal
 import sys
@@ -26,6 +27,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import MODULE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec, succeeded
 
 _PR_SET_PDEATHSIG = 1
+WORKER_KILLED = "plesio: a signal has killed a DataLoader's worker, so this process kills itself, too, and can be restarted"
 
 
 class ProcessJob(msgspec.Struct, frozen=True):
@@ -61,6 +63,7 @@ def enter(job: ProcessJob) -> None:
 def run(job: ProcessJob) -> None:
     """Run the job's target or script. If it raises, write the error to the log and `<log>.error`, and exit with code 1.
 
+    If the script raises because a signal has killed a DataLoader's worker, end as a killed process instead.
     Does not call `os._exit`, so that the interpreter joins threads, runs atexit functions and flushes files as usual.
     """
     script = job.spec.script
@@ -82,12 +85,34 @@ def run(job: ProcessJob) -> None:
     except SystemExit as end:
         if end.code in (None, 0):
             succeeded.set()
+        elif script and isinstance(end.code, int) and isinstance(cause := end.__context__, Exception):
+            _write_error(job.log + ".error", cause, cause.__traceback__)  # Hydra prints an exception, and exits with 1
         raise
     except Exception as error:  # the program may raise anything
         trace = _without_own_frames(error.__traceback__)
+        if script and _worker_was_killed(error):
+            traceback.print_exception(type(error), error, trace)
+            sys.stdout.flush()
+            print(WORKER_KILLED, file=sys.stderr, flush=True)
+            os.kill(os.getpid(), signal.SIGKILL)
         _write_error(job.log + ".error", error, trace)  # the file must exist before the log contains the traceback
         traceback.print_exception(type(error), error, trace)
         raise SystemExit(1) from None
+
+
+def _worker_was_killed(error: BaseException | None) -> bool:
+    """Return whether this error, or its cause, is torch's report that a signal has killed a DataLoader's worker."""
+    for _ in range(16):  # causes can form a ring
+        if error is None:
+            break
+        if re.match(r"DataLoader worker \(pid \d+\) is killed by signal", str(error)):
+            return True
+        if str(error).startswith("DataLoader worker (pid(s)"):  # this message does not say how the workers ended
+            frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+            if any((worker.exitcode or 0) < 0 for frame in frames for worker in frame.f_locals.get("failed_workers", ())):
+                return True
+        error = error.__cause__
+    return False
 
 
 def _call(target: str) -> None:

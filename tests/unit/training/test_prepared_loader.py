@@ -74,15 +74,16 @@ class Engine:
         return waiting.popleft() if waiting else self.dealer.take(epoch, dataset.units)
 
     def has_next(self, dataset: Any, epoch: int) -> bool:
-        return bool(self.participant.units.waiting or self.dealer.free[epoch])
+        unit = self.unit_in_advance(dataset, epoch)
+        self.participant.units.put_back([unit] if unit else [])
+        return unit is not None
 
     def log(self, values: dict[str, Any]) -> None:
         pass
 
     def step(self, tokens: int, *args: Any, **kwargs: Any) -> None:
         self.tokens += tokens
-        self.dealer.done += self.participant.units.working
-        self.participant.units.end()
+        self.dealer.done += self.participant.units.count_step()[0]
 
 
 class Learner:
@@ -247,6 +248,14 @@ def test_a_learner_that_comes_back_takes_the_remaining_steps_of_zipped_loaders(l
     takes_over = "cycle" in loop and dealt == "large"  # the other learner is gone
     assert Counter(number for number, _ in steps) == dict.fromkeys((3, 4), share * (1 + takes_over))
     assert len({max(samples) for number, samples in steps if number == 3}) > 4, "`cycle` repeats too few batches"
+
+
+def test_a_learner_that_comes_back_gets_new_batches_from_a_new_iterator_in_each_step() -> None:
+    dealer, loop = Dealer(), list(LOOPS)[-1]
+    list(loop_of(Learner(dealer, 0, *two_loaders("large")), loop, 3))
+    late, before = Learner(dealer, 1, *two_loaders("large"), base=27), len(dealer.done)
+    steps = [samples[0] for _, samples in loop_of(late, loop, 2)]
+    assert len(set(steps)) == len(steps) == len(dealer.done) - before == 16  # two steps show what the script does
 
 
 @pytest.mark.parametrize("workers", [0, 1])
@@ -482,3 +491,49 @@ def test_a_learner_that_comes_back_reads_all_data() -> None:
 
     learner.script.engine.next_unit = answer  # type: ignore[method-assign]
     assert sorted(values(learner.loaders[0])) == list(range(SAMPLES))
+
+
+class Buckets(Sampler[list[int]]):
+    """A batch sampler whose length is only an estimate. Its order depends on `epoch`, as after `set_epoch`."""
+
+    def __init__(self, count: int) -> None:
+        self.count, self.epoch = count, 0
+
+    def __len__(self) -> int:
+        return 6
+
+    def __iter__(self) -> Iterator[list[int]]:
+        order = np.random.default_rng(self.epoch).permutation(SAMPLES).tolist()
+        return (order[index :: self.count] for index in range(self.count))
+
+
+@pytest.mark.parametrize("count", [4, 6, 7, 20])
+def test_each_sample_is_trained_once_whatever_length_a_sampler_claims(count: int) -> None:
+    both = learners(lambda: [DataLoader(numbers(), batch_sampler=Buckets(count))])
+    for epoch in range(1, 3):
+        next(iter(both[0].loaders[0]))  # one learner looks at a batch before `set_epoch`
+        for learner in both:
+            learner.loaders[0].batch_sampler.epoch = epoch
+        seen = [value for pair in itertools.zip_longest(*map(trained, both)) for value in pair if value is not None]
+        assert sorted(seen) == list(range(SAMPLES))
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_loop_that_ends_within_a_unit_of_several_batches_continues_with_the_next_batch(workers: int) -> None:
+    dealer, seen = Dealer(), []
+    learner = Learner(dealer, 0, DataLoader(numbers(), batch_sampler=Buckets(20), num_workers=workers))
+    for _ in range(10):
+        for step, (batch,) in enumerate(learner.loaders[0]):
+            if step == 2:
+                break
+            learner.train()
+            seen += batch.tolist()
+    assert sorted(seen) == list(range(SAMPLES))
+    assert dealer.done == [(0, index) for index in range(6)]
+
+
+def test_a_batch_is_the_last_one_if_only_units_without_a_batch_follow() -> None:
+    dealer = Dealer()
+    dealer.free[0] = deque([1, 2, 4])  # of the six units, the odd ones have a batch
+    learner = Learner(dealer, 0, DataLoader(numbers(), batch_sampler=Buckets(3)))
+    assert {learner.loaders[0].last for _ in trained(learner)} == {True}

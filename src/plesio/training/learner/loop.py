@@ -60,6 +60,7 @@ class LearnerEngine:
         self.meter = self.participant.meter
         self.replica.optimizers.flush = lambda: self._push_gradient(weight=1.0)
         self._loss: float | None = None  # the loss that the script has logged since its last step
+        self._in_iteration = False  # whether a filler has got a version after which a further optimizer steps
         self.epochs_trained = 0  # see Leave.epochs
         self.finished = False  # whether the user's model is the run's final version
         self.exit_requested = False
@@ -85,6 +86,7 @@ class LearnerEngine:
         """Push the unsent work, wait up to LEAVE_S until the coordinator allows the exit, and stop all threads."""
         participant = self.participant
         participant.leaving = True
+        participant.edits.resume()
         until_s = time.monotonic() + LEAVE_S
         if not self.arrivals.run_over and self.push_log.base is not None:
             participant.units.end()  # forget unfinished units; `_push_rest` would report them as finished
@@ -102,15 +104,17 @@ class LearnerEngine:
 
         Also returns None when the run is over, or when the learner's base contains all units of the data epochs up to
         `until_epoch`. `steps`: how many optimizer steps the user's loop takes in one unit.
+        It also returns None if a version waits for a filler; see `WeightEdits.held`.
         """
         participant, units = self.participant, self.participant.units
         spent_s = self.meter.enter()
         participant.spans.add(Kind.COMPUTE, self.meter.left_s - spent_s, spent_s)
         self.meter.phase, self.meter.epoch = "training", 0 if until_epoch is None else until_epoch + 1
         self.replica.hide_base()
+        participant.edits.resume()
         participant.handle_arrived()
         found = None
-        while not self.arrivals.run_over:
+        while not self.arrivals.run_over and (participant.edits.held is None or units.working):
             if self._contains_all():
                 units.over = None  # the next call may ask for a later epoch
                 self.replica.show_base()
@@ -133,30 +137,33 @@ class LearnerEngine:
 
     def unit_in_advance(self, dataset: Dataset, until_epoch: int | None) -> UnitId | None:
         """Take the next unit early, so that its data can be prepared. Return None if there is none within ANSWER_S."""
-        participant, units = self.participant, self.participant.units
+        participant, units, edits = self.participant, self.participant.units, self.participant.edits
+        edits.resume()
         participant.handle_arrived()
         if self.arrivals.run_over or self.arrivals.holds_final:
             return None
         self._request_ahead(dataset, 1, until_epoch)
         participant.handle_until(
-            lambda: bool(units.waiting) or units.none_free or units.open_request is None, time.monotonic() + ANSWER_S
+            lambda: bool(units.waiting or edits.held) or units.none_free or units.open_request is None,
+            time.monotonic() + ANSWER_S,
         )
-        if not units.waiting or self.arrivals.run_over:
+        if not units.waiting or self.arrivals.run_over or edits.held:
             return None
         self._request_ahead(dataset, 1, until_epoch)  # again, because the wait may have ended the former request
         return units.waiting.popleft()
 
     def has_next(self, dataset: Dataset, until_epoch: int | None) -> bool:
         """Return whether this learner has a further unit. Wait for the answer, even while the coordinator restarts."""
-        units = self.participant.units
+        units, arrivals = self.participant.units, self.arrivals
         while (unit := self.unit_in_advance(dataset, until_epoch)) is None:
-            if self.arrivals.run_over or self.arrivals.holds_final or units.none_free or units.over is not None:
+            if arrivals.run_over or arrivals.holds_final or units.none_free or units.over or self.participant.edits.held:
                 return False
         units.waiting.appendleft(unit)
         return True
 
     def settle(self) -> None:
         """Push the unsent work, wait until it is merged, and copy the newest version into the model."""
+        self.participant.edits.resume()
         self._push_rest()
         self.participant.handle_until(lambda: not self.push_log.in_flight)
         if self.arrivals.run_over:
@@ -228,10 +235,28 @@ class LearnerEngine:
         If several optimizers step on the same samples, only the last step is counted. Its gradient has the weight
         `tokens` in the mean of all learners. For each earlier step, pass this weight as `weight`, and 0 as `tokens`.
         """
+        if not (weight and self.replica.optimizers.collects):
+            with self.participant.edits.stepping():
+                self._step(tokens, loss, ends_unit, weight)
+
+    def ignore_step(self) -> None:
+        """Apply the version that waits for this step on a filler. If none waits, the script's next edits will be undone."""
+        participant, edits, base = self.participant, self.participant.edits, self.push_log.base
+        in_iteration, steps = self._in_iteration, self.arrivals.steps
+
+        def none_comes() -> bool:
+            return not edits.held and (not in_iteration or self._contains_all() or bool(participant.units.waiting))
+
+        with edits.stepping():
+            participant.handle_until(lambda: self.push_log.base != base or none_comes())
+            edits.undo_next()
+        self._in_iteration = self.push_log.base != base and self.arrivals.steps == steps
+
+    def _step(self, tokens: int, loss: float | None, ends_unit: bool, weight: float) -> None:
         participant, units = self.participant, self.participant.units
-        if weight and self.replica.optimizers.collects:
-            return
         spent_s = self.meter.enter()
+        if participant.edits.seen:  # the former step has not waited for the end of the run
+            participant.handle_until(lambda: not self.arrivals.holds_final)
         if self.settings.slowdown > 1.0:
             time.sleep(spent_s * (self.settings.slowdown - 1.0))
             spent_s += self.meter.enter()
@@ -251,9 +276,9 @@ class LearnerEngine:
             self.replica.discard_steps()
         else:
             if not weight:
-                self.push_log.add_step(tokens, units.working, ends_unit, loss)
-                if ends_unit:
-                    units.end()
+                ended, begun = units.count_step() if ends_unit else ([], units.working)
+                self.push_log.add_step(tokens, begun, False, loss)
+                self.push_log.add_units(ended)
             if leaving is not None:
                 raise leaving
             if self.replica.kind == "local":
@@ -261,7 +286,7 @@ class LearnerEngine:
                 self._share_when_due()
             else:
                 self._push_gradient(weight)
-        if self.arrivals.holds_final:
+        if self.arrivals.holds_final and not participant.edits.seen:  # else the final model still lacks the script's edits
             participant.handle_until(lambda: not self.arrivals.holds_final)
         if self.arrivals.run_over:
             self._finish()
@@ -283,7 +308,8 @@ class LearnerEngine:
             self._push_gradient()
 
     def _push_gradient(self, weight: float = 0.0) -> None:
-        strategy = self.arrivals.strategy()
+        strategy, self._in_iteration = self.arrivals.strategy(), False
+        self.participant.edits.resume()
         self.participant.push_gradient(weight)
         self._wait(lambda: self.push_log.must_wait(strategy))
         self.participant.handle_arrived()
@@ -332,10 +358,10 @@ class LearnerEngine:
 
         If the user's loop has read a unit without an optimizer step, the unit counts as finished, too.
         """
-        unstepped = bool(self.participant.units.working) and not self.participant.units.lost
+        units = self.participant.units
+        unstepped = bool(units.empty or (units.working and not units.lost))
         if unstepped:
-            self.push_log.add_units(self.participant.units.working)
-            self.participant.units.end()
+            self.push_log.add_units(units.count_step()[0])
         if self.arrivals.strategy().kind == "local":
             if self.push_log.has_work or unstepped:
                 self.participant.push_delta(last=True, ending=self._is_ending())

@@ -21,9 +21,11 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.arrivals import Advance, Arrivals, DropPushes, LoadVersion, RejoinRun
 from plesio.training.core.push_log import PushLog
 from plesio.training.core.versions import Offer
+from plesio.training.learner import held_out
 from plesio.training.learner.codec_thread import CodecThread, NewestParameters
 from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
 from plesio.training.learner.connection import Settings as Settings
+from plesio.training.learner.edits import MISSED, WeightEdits
 from plesio.training.learner.first import FirstRole
 from plesio.training.learner.meter import Meter
 from plesio.training.learner.replica import Replica
@@ -49,7 +51,7 @@ class Participant:
         self.events: queue.SimpleQueue[tuple[Any, Any]] = events or queue.SimpleQueue()
         self.push_log = PushLog(run="", name=settings.name)
         self.arrivals = Arrivals(self.push_log)
-        self.units = LeasedUnits()
+        self.units, self.edits = LeasedUnits(), WeightEdits(replica)
         self.final_version: Version | None = None  # the run's last version, once the run is over
         self.evaluation: e.EvaluatePart | None = None  # the newest answer to a request for a part of an evaluation
         self.first = FirstRole(settings.name)
@@ -146,8 +148,8 @@ class Participant:
             self.events.put((message, None))
 
     def handle_arrived(self) -> None:
-        """Handle all messages that have arrived."""
-        while not self.events.empty():
+        """Handle all messages that have arrived. Stop at a version that waits for the script; see `WeightEdits.held`."""
+        while self.edits.held is None and not self.events.empty():
             self.handle_next()
 
     def handle_until(self, done: Callable[[], bool], until_s: float = math.inf) -> None:
@@ -159,6 +161,9 @@ class Participant:
 
     def handle_next(self, timeout_s: float | None = None) -> None:
         """Handle the next message. Wait for it up to `timeout_s` seconds; None: no limit. Raises errors of other threads."""
+        if (held := self.edits.held) is not None:
+            self.edits.held = None
+            return self._version_arrived(*held)
         began_s = time.monotonic()
         self.meter.pauses.end()
         try:
@@ -175,6 +180,9 @@ class Participant:
             raise message
         if isinstance(message, NewestParameters):
             message, value = self.codec_thread.take(message)
+        is_idle = self.push_log.base is not None and not (self.push_log.in_flight or self.units.working or self.leaving)
+        if is_idle and isinstance(message, m.VersionMade) and self.edits.holds(message, value):
+            return
         handler = self._HANDLERS.get(type(message))
         if handler is None:
             raise InternalError(f"a learner cannot handle the message {type(message).__name__}")
@@ -210,12 +218,14 @@ class Participant:
     def _state_wanted(self, message: e.DonateState, _: Any) -> None:
         version = self.arrivals.version_to_upload(message)
         if version is not None:
-            self._upload(version)
+            self.edits.after_script(lambda: self._upload(version))
 
     def _push_refused(self, message: e.AnswerPush, _: Any) -> None:
         action = self.arrivals.on_push_refused(message)
         if isinstance(action, RejoinRun):
             self._rejoin(action.reason)
+        elif isinstance(action, DropPushes) and not action.units.isdisjoint(self.units.stepped):
+            self._rejoin("a refused push had some of a unit's batches")
         elif isinstance(action, DropPushes):
             self.units.lost = self.units.lost or not action.units.isdisjoint(self.units.working)
             self._drop_pushes(action.pushes)
@@ -261,6 +271,7 @@ class Participant:
     def _version_arrived(self, made: m.VersionMade, value: Any) -> None:
         if made.kind == "state" and value[0].signature() != self.layout.signature():
             raise ModelMismatch("the run's snapshot has another model than this script; start a new run")
+        self.edits.resume()
         action = self.arrivals.on_version(made, value)
         if isinstance(action, RejoinRun):
             self._rejoin(action.reason)
@@ -272,17 +283,21 @@ class Participant:
     def _advance(self, made: m.VersionMade, value: Values, action: Advance) -> None:
         self._drop_pushes(action.acked)
         self.replica.add_residuals(self.codec_thread.take_residuals())
+        self.edits.before_version()
         self.replica.advance(made.kind, value, made.buffers, made.step, self.packets_in_flight())
-        if made.evaluator == self.settings.name:
-            self._evaluate(made.version)
-        if action.rejoin:
-            self._rejoin("the next phase begins")
+        goes_on = made.final or self.arrivals.strategy().kind == "replicated"
+        lacks = made.kind == "gradient" and self.edits.applied(made, goes_on, self.leaving)
+        if made.evaluator == self.settings.name and not lacks:
+            self.edits.after_script(lambda: held_out.measure(self, made.version))
+        if action.rejoin or lacks:
+            self._rejoin(MISSED if lacks else "the next phase begins")
             return
         self._set_base(made.version)
         if action.upload:
-            self._upload(made.version)
+            self.edits.after_script(lambda: self._upload(made.version))
 
     def _load(self, version: Version, value: Any, action: LoadVersion) -> None:
+        self.edits.before_load()
         if action.rolled_back:
             self.codec_thread.wait()  # the thread may still be encoding pushes whose packets are needed here
             self.replica.add_residuals(self.codec_thread.take_residuals())
@@ -302,7 +317,7 @@ class Participant:
         identity = self.connection.identity
         self.connection.send(s.ReportBase(identity.name, identity.generation, version, identity.incarnation, identity.proof))
         if action.first and version.number == 0 and self.settings.name == "learner-0":
-            self._evaluate(version)
+            held_out.measure(self, version)
 
     def _shifted(self, message: RegionalShift, _: Any) -> None:
         if message.base == self.push_log.base:
@@ -342,24 +357,6 @@ class Participant:
 
     def _print(self, text: str) -> None:
         print(f"plesio: {self.settings.name} {text}", file=sys.stderr, flush=True)
-
-    def _evaluate(self, version: Version) -> None:
-        """Measure and report the held-out loss of the base, which is `version`, if the script has a function for it."""
-        if self.replica.evaluate is None:
-            return
-        began_s, phase = time.monotonic(), self.meter.phase
-        self.meter.phase = "evaluating"
-        try:
-            loss = self.replica.measure_loss()
-        except Exception as error:  # the user's function may need files that the script has closed at its end
-            if not self.leaving:
-                raise
-            self._print(f"could not measure the held-out loss after the end of the script: {error!r}")
-            return
-        self.meter.phase = phase
-        spent_s = time.monotonic() - began_s
-        self.spans.add(Kind.EVALUATE, began_s, spent_s, version.number)
-        self.connection.send(s.LossMeasured(self.settings.name, self.push_log.generation, version, loss, spent_s))
 
     def report_loss(self, loss: float, spent_s: float) -> None:
         """Report a held-out loss that the script has measured itself. Do nothing if the model differs from the base."""

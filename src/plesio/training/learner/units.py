@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 
 from plesio.records import Dataset, Version
 from plesio.training.core import effects as e
@@ -16,6 +16,9 @@ class LeasedUnits:
     def __init__(self) -> None:
         self.waiting: deque[UnitId] = deque()
         self.working: list[UnitId] = []  # units that the user's loop has begun, and whose last step is not counted yet
+        self.empty: list[UnitId] = []  # units without a batch; they end with the next step
+        self.stepped: Counter[UnitId] = Counter()  # unfinished unit of several batches -> how many were in a step
+        self._batches: dict[UnitId, int] = {}  # unit in `working` -> how many batches it has
         self.lost = False  # the units in `working` are not leased to this learner any more, so their steps do not count
         self.none_free = False  # the coordinator has answered the open request: no unit is free for now
         self.over: Version | None = None  # a version trained on all units up to the requested epoch; None: unknown
@@ -44,18 +47,45 @@ class LeasedUnits:
         self.waiting.extend(ids_in(message.spans))
         return True
 
-    def begin(self, unit: UnitId) -> None:
-        """Record that the user's loop has got the samples of this unit."""
+    def begin(self, unit: UnitId, batches: int = 1) -> None:
+        """Record that the user's loop has got the samples of this unit, or the next one of its `batches` batches."""
         if self.lost:
             self.working, self.lost = [], False
         self.working.append(unit)
+        self._batches[unit] = batches
+
+    def got(self, unit: UnitId) -> int:
+        """Return how many batches of an unfinished unit the user's loop has got."""
+        return self.stepped[unit] + (0 if self.lost else self.working.count(unit))
+
+    def put_back(self, units: list[UnitId]) -> None:
+        """Let these units be the next ones. A unit of several batches can be named repeatedly, or wait already."""
+        self.waiting = deque(dict.fromkeys([*units, *self.waiting]))
+
+    def restore_empty(self) -> None:
+        """Let the units without a batch wait again, because they may have a batch now."""
+        self.put_back(self.empty)
+        self.empty = []
+
+    def count_step(self) -> tuple[list[UnitId], list[UnitId]]:
+        """Record a step on all batches that the loop has got. Return (units that have ended, units with further batches)."""
+        used = Counter(() if self.lost else self.working)
+        self.stepped.update(used)
+        begun = [unit for unit in used if self.stepped[unit] < self._batches[unit]]
+        ended = [*self.empty, *(unit for unit in used if unit not in begun)]
+        for unit in ended:
+            del self.stepped[unit]
+        self.end()
+        return ended, begun
 
     def end(self) -> None:
         """Forget the units on which the user's loop has worked, because it does not continue with them."""
-        self.working, self.lost = [], False
+        self.working, self.empty, self.lost, self._batches = [], [], False, {}
 
     def reset(self) -> None:
         """Drop all units, because a new generation begins."""
         self.waiting.clear()
+        self.empty.clear()
+        self.stepped.clear()
         self.open_request, self.none_free, self.over, self._requests = None, False, None, 0
         self.lost = bool(self.working)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from itertools import cycle, islice
@@ -17,6 +16,7 @@ from plesio.processes.launcher import succeeded
 from plesio.records import Dataset
 from plesio.training.core.units import UnitId
 from plesio.training.prepared.accumulation import Accumulation
+from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import BatchOrder, load
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
@@ -56,9 +56,10 @@ class DealtLoader(PreparedLoader):
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
         self._order = BatchOrder(loader)
-        self._drawn = Drawn()
+        self._drawn = Drawn(self._own_part)
         self._inner: DataLoader[Any] | None = None
-        self._check: int | None = None  # see Dataset.check
+        self._declared: Dataset | None = None  # see `_dataset`
+        self._epoch_batches = 0  # how many batches the epoch of the newest pass has
         self._activity: int | None = None  # the script's activity when the last pass began
         self._left_after = 0  # how many batches the last pass had when the script left it; 0: the pass was complete
         self._had_trial = False  # see TRIAL
@@ -92,9 +93,19 @@ class DealtLoader(PreparedLoader):
         self.accumulation.finds_last = True
         if self._divided and self._has_share():
             return True
-        if not self._divided or self._drawn.units:
+        if not self._divided or self._drawn.batches:
             return False
-        return not self._script.engine.has_next(self._dataset(), self._until)
+        return not self._has_next()
+
+    def _has_next(self) -> bool:
+        """Return whether this learner has a further unit with a batch."""
+        engine = self._script.engine
+        units = engine.participant.units
+        while engine.has_next(self._dataset(), self._until):
+            if self._rest_of(units.waiting[0]):
+                return True
+            units.empty.append(units.waiting.popleft())
+        return False
 
     def at_exit(self) -> None:
         """If the script has ended by itself, tell the engine how far it has trained, or warn that it has only replayed."""
@@ -106,9 +117,10 @@ class DealtLoader(PreparedLoader):
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
             engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
         fewest = 2 if script.counts_steps else 1  # `run.step` can end a script in its first pass, and rightly so
-        behind = engine.participant.units.dealt > self._epoch * self._share * script.learners
-        if script.replaying and self._epoch >= fewest and behind:
-            logs.warn(REPLAY_ADVICE)
+        if script.replaying and self._epoch >= fewest:
+            share = -(-self._dataset().units // script.learners)
+            if engine.participant.units.dealt > self._epoch * share * script.learners:
+                logs.warn(REPLAY_ADVICE)
 
     def check_step(self) -> None:
         """End a late learner's script if it trains for longer than the first learner's script has."""
@@ -122,7 +134,8 @@ class DealtLoader(PreparedLoader):
         script, (merged, own) = self._script, self._steps_before
         if not (self._passing and self._got[0]) or script.equal_parts:
             return steps
-        dealt = script.engine.participant.units.dealt - self._epoch * len(self._loader)
+        units = self._dataset().units
+        dealt = (script.engine.participant.units.dealt - self._epoch * units) * self._epoch_batches // units
         return min(steps, merged + dealt * (script.own_steps - own) // self._got[0])
 
     def _part(self) -> Generator[Any, None, None]:
@@ -148,11 +161,14 @@ class DealtLoader(PreparedLoader):
         trained = self._activity not in (None, script.activity)
         if self._holds and not trained:
             script.put_back([], untrained=True)
+        if not trained:  # the script may have changed its sampler since that pass, as with `set_epoch`
+            self._order.forget()
+            script.engine.participant.units.restore_empty()
         self._activity, self._left_after, self._holds = script.activity, 0, False
         self._trained_passes += trained
         if not (trained and batches):
             return
-        if batches >= len(self._loader):
+        if batches >= self._epoch_batches:
             self._epoch += 1
         elif self._had_trial or batches > max(1, TRIAL * self._share):
             script.use_equal_parts("leaves its loop before the DataLoader ends")
@@ -165,7 +181,7 @@ class DealtLoader(PreparedLoader):
         while goes_on:
             seen: set[int] = set()  # the batches that the script has got
             yield from self._deal(seen, lambda: script.activity == before and not self.trains)
-            if script.activity != before or self.trains:
+            if script.activity != before or (self.trains and self._epoch_batches):
                 self._epoch += 1
                 return
             script.put_back([], untrained=True)
@@ -185,6 +201,10 @@ class DealtLoader(PreparedLoader):
                 self._epoch = unit[0]
                 engine.participant.units.waiting.appendleft(unit)
         unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle
+        self._epoch_batches = len(self._batches(self._epoch))
+        if not self._epoch_batches:  # the epoch's units remain for the next pass
+            engine.participant.units.put_back([] if unit is None else [unit])
+            return
         finished = unit is None and engine.participant.units.dealt >= (self._epoch + 1) * dataset.units
         if finished and script.replaying and not script.resumed:
             self._tell_replay(True)
@@ -204,23 +224,23 @@ class DealtLoader(PreparedLoader):
             if unit is None:
                 break
             for batch in self._load(self._drawing(dataset, unit)):
-                begun, rejoins = self._drawn.units[0]
-                if script.equal_parts and begun[0] != self._epoch:
+                drawn = self._drawn.batches[0]
+                if script.equal_parts and drawn.unit[0] != self._epoch:
                     if seen and unused():  # a script that only reads must get the batches of one epoch
                         return
-                    self._epoch = begun[0]
-                self._drawn.units.popleft()
-                if rejoins == script.rejoins:  # otherwise the learner has joined again, and lost the unit
+                    self._epoch = drawn.unit[0]
+                self._drawn.batches.popleft()
+                if self._is_due(drawn):
                     self._tell_replay(False)
-                    seen.add(begun[1])
-                    engine.participant.units.begin(begun)
-                    self._count(self._size(begun), batch)
+                    seen.add(drawn.number)
+                    engine.participant.units.begin(drawn.unit, len(drawn.of_unit))
+                    self._count(_size(drawn.samples), batch)
                     yield batch
                     if self._has_share() or (len(seen) >= UNUSED and unused()):
                         return
             unit = None
             most = self.accumulation.fillers_allowed(len(self._loader))
-            if most and not engine.has_next(dataset, self._until) and not engine.arrivals.run_over:
+            if most and not self._has_next() and not engine.arrivals.run_over:
                 yield from self.accumulation.fill(self._fillers(most))
         if not seen:  # the run is over
             yield from self._untrained_batches(1, seen)
@@ -229,7 +249,7 @@ class DealtLoader(PreparedLoader):
         """Yield batches for `Accumulation.fill`. They count for `len`, because the script adds up their losses."""
         order = list(islice(cycle(self._batches(self._epoch)), count))
         for index, batch in enumerate(load(self._loader, [self._own_part(samples) for samples in order])):
-            self._got = self._got[0] + 1, self._got[1] + self._size((self._epoch, index))
+            self._got = self._got[0] + 1, self._got[1] + _size(order[index])
             self._script.begin_batch()
             yield batch
 
@@ -241,15 +261,30 @@ class DealtLoader(PreparedLoader):
             unit = engine.next_unit(dataset, 1, None)
         return unit
 
-    def _drawing(self, dataset: Dataset, first: UnitId) -> Callable[[], Any]:
-        """Return a function for `Drawn.draw`. The function draws the unit `first`, and then further free units."""
-        units = [first]
+    def _drawing(self, dataset: Dataset, first: UnitId) -> Callable[[], list[DrawnBatch]]:
+        """Return a function for `Drawn.begin`. The function draws the unit `first`, and then further free units."""
+        engine, units = self._script.engine, [first]
 
-        def draw() -> Any:
-            unit = units.pop() if units else self._script.engine.unit_in_advance(dataset, self._until)
-            return None if unit is None else ((unit, self._script.rejoins), self._own_part(self._samples_of(unit)))
+        def draw() -> list[DrawnBatch]:
+            while unit := units.pop() if units else engine.unit_in_advance(dataset, self._until):
+                if rest := self._rest_of(unit):
+                    return rest
+                engine.participant.units.empty.append(unit)
+            return []
 
         return draw
+
+    def _rest_of(self, unit: UnitId) -> list[DrawnBatch]:
+        """Return the batches of a unit that the script has not got yet. They are the same on all learners."""
+        script, order = self._script, self._batches(unit[0])
+        numbers = batches_of(unit, self._dataset().units, len(order))
+        got = script.engine.participant.units.got(unit)
+        return [DrawnBatch(unit, numbers, number, order[number], script.rejoins) for number in numbers[got:]]
+
+    def _is_due(self, drawn: DrawnBatch) -> bool:
+        """Return False if the learner has lost the batch's unit, or has put back an earlier batch of this unit."""
+        got = self._script.engine.participant.units.got(drawn.unit)
+        return drawn.rejoins == self._script.rejoins and drawn.number == drawn.of_unit.start + got
 
     def _own_part(self, samples: Any) -> Any:
         """Return this rank's samples of a batch. If the parts would be unequal, each rank gets all, so the mean is exact."""
@@ -260,8 +295,7 @@ class DealtLoader(PreparedLoader):
         """Yield the batches that `draw` returns, as the user's DataLoader would load them."""
         if self._inner is None:
             self._inner = load(self._loader, self._drawn)
-        self._drawn.draw = draw
-        self._drawn.units.clear()
+        self._drawn.begin(draw)
         finished = False
         try:
             yield from self._inner
@@ -270,7 +304,7 @@ class DealtLoader(PreparedLoader):
             if not finished:  # the script has left its loop
                 script = self._script
                 self._holds = script.equal_parts and script.activity == self._activity  # as with next(iter(loader))
-                ahead = [unit for unit, rejoins in self._drawn.units if rejoins == script.rejoins]
+                ahead = [drawn.unit for drawn in self._drawn.batches if drawn.rejoins == script.rejoins]
                 script.put_back(ahead, holds=self._holds)
 
     def _untrained_batches(self, batches: int, seen: set[int]) -> Iterator[Any]:
@@ -284,7 +318,7 @@ class DealtLoader(PreparedLoader):
         with self._script.ignoring_steps():
             for index, samples in enumerate(order[:batches]):
                 seen.add(index)
-                self._got = self._got[0] + 1, self._got[1] + self._size((self._epoch, index))
+                self._got = self._got[0] + 1, self._got[1] + _size(samples)
                 if not self._script.replaying:  # else its step would count as a further one on the last batch
                     self._script.begin_batch()
                 yield from load(self._loader, [samples])
@@ -292,40 +326,20 @@ class DealtLoader(PreparedLoader):
                     break
 
     def _dataset(self) -> Dataset:
+        """Return the run's units. They follow from the loader's length in the first pass, even if this length changes."""
+        if self._declared is not None:
+            return self._declared
         loader = self._loader
         plain = type(loader.batch_sampler) is BatchSampler and loader.batch_size
         size = int(loader.batch_size or 1) if plain else 1
         samples = len(loader.sampler) if plain and not loader.drop_last else len(loader) * size  # type: ignore[arg-type]
-        if self._check is None:
-            self._check = self._order.checksum()
-        return Dataset(samples, size, self._script.epochs, torch.initial_seed() % 2**31, self._check)
-
-    def _size(self, unit: UnitId) -> int:
-        samples = self._samples_of(unit)
-        return len(samples) if isinstance(samples, (list, tuple)) else 1
+        seed = torch.initial_seed() % 2**31
+        self._declared = Dataset(samples or 1, size, self._script.epochs, seed, self._order.checksum())
+        return self._declared
 
     def _batches(self, epoch: int) -> list[Any]:
         return self._order.batches(self._script.engine.participant.units.seed, epoch)
 
-    def _samples_of(self, unit: UnitId) -> Any:
-        """Return the samples of a unit. They are the same on all learners."""
-        found = self._batches(unit[0])
-        return found[unit[1] % len(found)]
 
-
-class Drawn:
-    """The sampler of DealtLoader's inner DataLoader. `units`: the drawn units whose batches were not yielded yet."""
-
-    def __init__(self) -> None:
-        self.units: deque[tuple[UnitId, int]] = deque()  # (unit, `rejoins` when it was drawn)
-        self.draw: Any = None  # a function that returns the next (unit, its samples), or None if there is none for now
-
-    def __iter__(self) -> Iterator[Any]:
-        return self
-
-    def __next__(self) -> Any:
-        found = self.draw()
-        if found is None:
-            raise StopIteration
-        self.units.append(found[0])
-        return found[1]
+def _size(samples: Any) -> int:
+    return len(samples) if isinstance(samples, (list, tuple)) else 1

@@ -33,6 +33,7 @@ class BatchOrder:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
+        self._repeatable = True  # false if the sampler cannot be copied, so that each use changes it
 
     def batches(self, seed: int, epoch: int) -> list[Any]:
         """Return the samples of all batches of an epoch, in order."""
@@ -48,6 +49,11 @@ class BatchOrder:
                 self._batches = seed, epoch, list(sampler)
         return self._batches[2]
 
+    def forget(self) -> None:
+        """Let the next call of `batches` ask the sampler again, unless this would change the sampler."""
+        if self._repeatable:
+            self._batches = None
+
     def endless(self, index: int, count: int) -> Iterator[Any]:
         """Yield the samples of the batches index, index + count and so on, for a loader that `is_endless`."""
         return itertools.islice(self._sampler(), index, None, count)
@@ -55,7 +61,7 @@ class BatchOrder:
     def checksum(self) -> int:
         """Return a checksum of two samples. It is equal on all learners if their data are; 0 if the samples are random."""
         batches = self.batches(0, 0)
-        keys = [batch[0] if isinstance(batch, (list, tuple)) else batch for batch in (batches[0], batches[-1])]
+        keys = [batch[0] if isinstance(batch, (list, tuple)) else batch for batch in (*batches[:1], *batches[-1:])]
         found = set()
         for _ in range(2):
             with shared(0):
@@ -73,6 +79,7 @@ class BatchOrder:
         try:
             return copy.deepcopy(found, kept)
         except TypeError:  # something in it, such as an open file, cannot be copied
+            self._repeatable = False
             return found
 
 

@@ -1,0 +1,56 @@
+"""The batches that a learner has drawn from its units, and that its script has not got yet.
+
+A run has the same number of units in each epoch, but a sampler can yield another number of batches each time. So a unit
+stands for zero, one or several batches.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from plesio.training.core.units import UnitId
+
+
+def batches_of(unit: UnitId, units: int, batches: int) -> range:
+    """Return the numbers of a unit's batches, if an epoch has so many units and batches. The last unit is never empty."""
+    return range(unit[1] * batches // units, (unit[1] + 1) * batches // units)
+
+
+class DrawnBatch(NamedTuple):
+    unit: UnitId
+    of_unit: range  # the numbers of all batches of the unit
+    number: int  # the number of this batch in its epoch
+    samples: Any
+    rejoins: int  # how often the learner had joined again when it drew the unit
+
+
+class Drawn:
+    """The sampler of DealtLoader's inner DataLoader. `batches`: the drawn batches that were not yielded yet.
+
+    `own_part` returns this rank's samples of a batch.
+    """
+
+    def __init__(self, own_part: Callable[[Any], Any]) -> None:
+        self._own_part = own_part
+        self.batches: deque[DrawnBatch] = deque()
+        self._unloaded: deque[DrawnBatch] = deque()  # the batches among them that the DataLoader has not asked for
+        self._draw: Callable[[], list[DrawnBatch]] = list
+
+    def begin(self, draw: Callable[[], list[DrawnBatch]]) -> None:
+        """Begin a loop. `draw` returns the batches of the next unit, or [] if there is no unit for now."""
+        self._draw = draw
+        self.batches.clear()
+        self._unloaded.clear()
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        if not self._unloaded:
+            self._unloaded.extend(self._draw())
+            self.batches.extend(self._unloaded)
+        if not self._unloaded:
+            raise StopIteration
+        return self._own_part(self._unloaded.popleft().samples)

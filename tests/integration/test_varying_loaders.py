@@ -1,0 +1,49 @@
+"""Loaders whose epochs differ in length, and loaders whose workers die, with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+
+from plesio.errors import UserError
+from plesio.training.core.spec import RunSpec
+from plesio.training.launch.supervisor import Plan, Supervisor
+from plesio.training.reports.events import read_events
+from plesio.training.strategies.text import parse
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "varying.py"
+
+
+def train(tmp_path: Path, strategy: str, learners: int, *argv: str) -> tuple[list[bool], int, list[str]]:
+    """Return whether each sample is in the model, the number of accepted samples, and the command's messages."""
+    argv, run_dir, said = (str(tmp_path), *argv), tmp_path / "run", []
+    spec = RunSpec(run="varying", learners=learners, schedule=parse(strategy), script=str(SCRIPT), argv=argv)
+    run_dir.mkdir()
+    supervisor = Supervisor(Plan(spec=spec, run_dir=run_dir, token="0" * 32), lambda status: None, said.append)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 180))
+    pushes = [e["contribution"] for e in read_events(run_dir) if e["type"] == "ContributionAccepted"]
+    trained = load_file(run_dir / "model.safetensors")["weight"].flatten() > 0
+    return trained.tolist(), sum(push["tokens"] for push in pushes), said
+
+
+@pytest.mark.parametrize("strategy", ["sync", "localsgd(every=3)"])
+def test_each_sample_is_trained_once_although_epochs_differ_in_length(tmp_path: Path, strategy: str) -> None:
+    trained, samples, _ = train(tmp_path, strategy, 2)
+    assert trained == [True] * 90 + [False] * 30 + [True] * 30  # the fourth epoch has no batch
+    assert samples == 120
+
+
+@pytest.mark.parametrize("fault", ["killed", pytest.param("killed-unnoticed", marks=pytest.mark.slow)])
+def test_a_learner_restarts_if_a_signal_kills_the_worker_of_its_loader(tmp_path: Path, fault: str) -> None:
+    trained, samples, said = train(tmp_path, "sync", 1, fault)
+    assert (trained, samples) == ([True] * 30, 30)
+    assert "learner-0 ended (signal SIGKILL); restarting it" in said
+    assert "a signal has killed a DataLoader's worker" in (tmp_path / "run" / "logs" / "learner-0.log").read_text()
+
+
+def test_an_exception_in_the_worker_of_a_loader_ends_the_run(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="a sample is damaged"):
+        train(tmp_path, "sync", 1, "raises")

@@ -1,0 +1,55 @@
+"""Train with a loader whose epochs have different numbers of batches. Each sample of each epoch has a weight of its own.
+
+Arguments: a folder, and optionally what happens to a DataLoader's worker: 'killed', 'killed-unnoticed' or 'raises'.
+"""
+
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+import plesio
+
+SAMPLES, BATCHES = 30, (6, 15, 2, 0, 10)  # the number of batches in each epoch
+folder, fault = Path(sys.argv[1]), "".join(sys.argv[2:])
+
+
+class Buckets(Sampler[list[int]]):
+    epoch = 0
+
+    def __len__(self) -> int:
+        return max(1, BATCHES[self.epoch] - 1)  # only an estimate
+
+    def __iter__(self) -> Iterator[list[int]]:
+        order, count = torch.randperm(SAMPLES).tolist(), BATCHES[self.epoch]
+        return (order[index::count] for index in range(count))
+
+
+class Numbers(Dataset[int]):
+    def __getitem__(self, index: int) -> int:
+        if fault and torch.utils.data.get_worker_info() is not None and not (folder / "hit").exists():
+            (folder / "hit").touch()
+            if fault == "raises":
+                raise RuntimeError("a sample is damaged")
+            os.kill(os.getpid(), signal.SIGKILL)
+        return index
+
+
+if fault == "killed-unnoticed":  # torch's handler of SIGCHLD is missing in a thread, or if a library has replaced it
+    torch.utils.data._utils.signal_handling._SIGCHLD_handler_set = True
+epochs, sampler = 1 if fault else len(BATCHES), Buckets()
+model = torch.nn.Embedding.from_pretrained(torch.zeros(epochs * SAMPLES, 1), freeze=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+run = plesio.join()
+loader = DataLoader(Numbers(), batch_sampler=sampler, num_workers=1 if fault else 0)
+model, optimizer, loader = run.prepare(model, optimizer, loader)
+for epoch in range(epochs):
+    sampler.epoch = epoch
+    for batch in loader:
+        (-model(batch + epoch * SAMPLES).mean()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
