@@ -25,7 +25,7 @@ from plesio.errors import ProtocolRefused, WireError
 from plesio.pool.address import running_pool
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
-from plesio.training.probe import Prober
+from plesio.training.probe import Exchange, Prober
 from plesio.training.reports.events import read_events
 from plesio.training.viewer import Target
 from plesio.version import VERSION
@@ -293,6 +293,34 @@ def test_doctor_reports_another_version_and_an_unreachable_synchronizer(
             assert found["clock skew"].state == "ok" and "bandwidth from the run" in found
         await server.close()
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("way", ["to", "from"])
+def test_doctor_names_the_mtu_if_only_large_messages_get_lost(
+    way: str, token_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def on_message(channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
+        asked = m.decode("to", body)
+        if not (len(payload or b"") if way == "to" else asked.size_bytes):
+            channel.send(m.encode(m.Probed(asked.number, time.time(), VERSION, "r", None)))
+
+    ask = Prober.ask
+
+    async def ask_briefly(prober: Prober, up_bytes: int = 0, down_bytes: int = 0) -> Exchange:
+        monkeypatch.setattr("plesio.training.probe.ANSWER_S", 0.05 if (up_bytes if way == "to" else down_bytes) else 30.0)
+        return await ask(prober, up_bytes, down_bytes)
+
+    async def main() -> None:
+        server = await serve(
+            ("127.0.0.1", 0), token=TOKEN, on_channel=lambda _: None, on_message=on_message, on_close=lambda *_: None
+        )
+        found = await examine(server.address[1], token_file)()
+        [failed] = [check for check in found.values() if check.state == "failed"]
+        assert failed.name == f"bandwidth {way} the run" and "MTU" in failed.mend
+        await server.close()
+
+    monkeypatch.setattr(Prober, "ask", ask_briefly)
     asyncio.run(main())
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import re
 import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +18,12 @@ import pytest
 import plesio
 from chaos.waiting import free_port, wait_for
 from plesio.errors import LeaseLost, TaskFailed
+from plesio.journal.journal import Journal
+from plesio.journal.urls import store_of
 from plesio.pool.client import Client
+from plesio.pool.core.clients import TOKENS_PER_S
+from plesio.pool.core.facts import NumbersStarted
+from plesio.pool.core.state import POOL
 
 WAIT_S = 150.0
 
@@ -68,3 +76,18 @@ def test_tokens_and_names_do_not_repeat_and_a_running_client_is_told(
                 survivor.follow([lost.name])[0].result(WAIT_S)
             assert counter.get() == 1 and survivor.submit("math:gcd", 6, 9).result(WAIT_S) == 3
             survivor.close()
+
+
+def test_a_pool_warns_if_its_tokens_are_ahead_of_the_clock(tmp_path: Path) -> None:
+    async def lead_an_hour_ahead() -> None:
+        journal = Journal(store_of(tmp_path / "pool"), POOL)
+        await journal.open("early", time.time())
+        await journal.commit(time.time(), [NumbersStarted(1, int((time.time() + 3600) * TOKENS_PER_S))])
+        await journal.close()
+
+    address = f"127.0.0.1:{free_port()}"
+    with pool(tmp_path, address):
+        assert "lock tokens" not in (tmp_path / "up.out").read_text()
+    asyncio.run(lead_an_hour_ahead())
+    with pool(tmp_path, address):
+        assert re.search(r"warning: the pool's lock tokens are 3\d{3} s ahead", (tmp_path / "up.out").read_text())

@@ -29,8 +29,9 @@ from plesio.training import coordinator
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
-from plesio.training.failover.checks import check_resume
+from plesio.training.failover.checks import check_resume, check_standby
 from plesio.training.failover.lease_file import LeaseFile
+from plesio.training.remote.files import RemoteFiles
 from plesio.training.reports.events import read_events
 from plesio.training.reports.history import fold
 from plesio.training.strategies.text import parse
@@ -105,7 +106,8 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
         ("-file token", "-file other", "does not contain the run's token"), ("--dir shared/two", "", "--standby needs"),
         (postgres.url, f"{postgres.url}?journal=none", "has no journal of the run"),
     ]:  # fmt: skip
-        assert message in typed_in(tmp_path, "run", "--standby", *options.replace(right, wrong).split(), code=2)
+        said = typed_in(tmp_path, "run", "--standby", *options.replace(right, wrong).split(), code=2)
+        assert message in said and ("--rewind" in said) == (wrong == "copy/two")
     assert "name the same database" in typed_in(tmp_path, "resume", "shared/two", "--runs", "c", code=2)
     pin_lease(postgres, "two")
     resume = f"resume shared/two --runs c --store {postgres.url}"
@@ -126,6 +128,38 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     units = json.loads((tmp_path / "shared/two/summary.json").read_text())["units"]
     assert [units[key] for key in ("applied", "lost", "duplicated")] == [600, 0, 0]
     assert "is finished" in typed_in(tmp_path, "run", "--standby", *options.split(), code=2)
+
+
+def test_a_standby_that_starts_while_nobody_leads_follows_the_next_leader_with_its_learner(
+    postgres: Postgres, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    def start(words: str) -> Command:
+        options = f"--store {postgres.url} --dir shared/next --token-file token --learners 1 {ROOT}/tests/scripts/held.py"
+        command = Command(f"next-{free_port()}", f"{words} {options}".split(), tmp_path, {})
+        request.addfinalizer(command.kill_all)
+        return command
+
+    (tmp_path / "hold").touch()
+    lost, row = start("run"), "WHERE starts_with(name, 'run-next-')"
+    wait_for(lambda: EventWatcher(tmp_path / "runs/next").of("VersionCommitted"), "the first commit", WAIT_S)
+    pin_lease(postgres, "next")
+    lost.kill_all()
+    standbys = {name: start(f"run --standby --runs {name}") for name in "bc"}
+
+    def both_wait() -> bool:
+        pin_lease(postgres, "next")  # a lease also ends if nobody touches it for a minute
+        return all("no coordinator leads the run" in x.errors.read_text() for x in standbys.values())
+
+    wait_for(both_wait, "both standbys wait", WAIT_S)
+    postgres.sql(f"UPDATE plesio_heads SET expires_s = 0 {row}")
+    wait_for(lambda: postgres.sql(f"SELECT expires_s FROM plesio_heads {row}"), "a standby has the lease", WAIT_S)
+    pin_lease(postgres, "next")
+    wait_for(lambda: any("taken over" in x.errors.read_text() for x in standbys.values()), "the take-over", WAIT_S)
+    other, leader = sorted(standbys, key=lambda name: "taken over" in standbys[name].errors.read_text())
+    says(standbys[other], "this machine is a standby")
+    says(standbys[leader], "standbys of this run: 127.0.0.1")
+    events = EventWatcher(tmp_path / leader / "next-standby")
+    wait_for(lambda: len({event["name"] for event in events.of("MemberJoined")}) == 3, "both standbys train", WAIT_S)
 
 
 def test_a_run_tells_of_a_visible_password_and_of_a_database_that_stalls_or_loses_batches(
@@ -242,5 +276,21 @@ def test_only_the_secret_in_the_database_makes_a_standby(postgres: Postgres, tmp
             assert not leader.standbys and not leader.board.stopping
             with contextlib.closing(await send(secret, "standby", offer)):
                 await until(lambda: list(leader.standbys.values()) == [("10.0.0.9", 7700)])
+
+    asyncio.run(check())
+
+
+def test_a_standby_that_boots_before_the_database_waits_for_it(postgres: Postgres, tmp_path: Path) -> None:
+    postgres.sql("CREATE DATABASE late OWNER plesio")
+    postgres.sql("ALTER DATABASE late SET default_transaction_read_only = on")
+    said, spec = list[str](), RunSpec(run="r", learners=1, schedule=parse("sync"))
+
+    async def check() -> None:
+        url, files = f"{postgres.url.rpartition('/')[0]}/late", RemoteFiles(f"file://{tmp_path}", print)
+        standby = asyncio.create_task(check_standby(url, spec, files, "t", said.append))
+        await until(lambda: said or standby.done())
+        assert not standby.done() and said[0].startswith("waiting: cannot use the database")
+        postgres.sql("ALTER DATABASE late RESET default_transaction_read_only")
+        await until(lambda: "waiting for the leader's first snapshot" in said)
 
     asyncio.run(check())

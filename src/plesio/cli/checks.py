@@ -11,7 +11,7 @@ import msgspec
 from plesio.cli.options import is_loopback
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused
 from plesio.training.core.link_settings import START_ROUNDS, choose
-from plesio.training.probe import LinkMeasurement
+from plesio.training.probe import LargeProbeLost, LinkMeasurement
 
 OLDEST_PYTHON = (3, 11)
 OLDEST_TORCH = (2, 4)
@@ -190,6 +190,17 @@ def cannot_probe(error: BaseException) -> Check:
     """Report that a run has accepted the connection, but does not answer probes. `error`: what happened instead."""
     mend = f"if the run is just starting or ending, try again; it may also use an older plesio: {SAME_PLESIO}"
     return Check("plesio version", "failed", str(error) or "no answer in time", mend)
+
+
+def cannot_measure(error: BaseException) -> Check:
+    """Report that a run has answered the first probe, but not a later one. `error`: what happened instead."""
+    if isinstance(error, LargeProbeLost):
+        mend = (
+            "the network probably drops large packets, as a tunnel or VPN with a smaller MTU can. "
+            "Test this with `ping -M do -s 1472 HOST`; then lower the MTU on both machines, or let the firewall pass ICMP"
+        )
+        return Check(f"bandwidth {'to' if error.up else 'from'} the run", "failed", str(error), mend)
+    return Check("link", "failed", describe(error), "the run has ended or stalls, or the link was interrupted; try again")
 
 
 def is_pool() -> Check:

@@ -138,6 +138,7 @@ async def _check_run(target: Target, report: Report, on_link: Callable[[probe.Li
         _report_all(report, c.greeted("coordinator", error))
         return
     _report_all(report, c.greeted("coordinator", None))
+    answer = None
     try:
         answer = (await prober.ask()).answer
         report(c.plesio_version(VERSION, answer.plesio))
@@ -155,7 +156,10 @@ async def _check_run(target: Target, report: Report, on_link: Callable[[probe.Li
         report(c.bandwidth("from the run", link.down_bytes_per_s))
         report(c.settings(link, answer.parameters, answer.step_s))
     except (WireError, OSError) as error:
-        report(c.is_pool() if await asyncio.to_thread(_pool_answers, target) else c.cannot_probe(error))
+        if answer is not None:
+            report(c.cannot_measure(error))
+        else:
+            report(c.is_pool() if await asyncio.to_thread(_pool_answers, target) else c.cannot_probe(error))
     finally:
         prober.close()
 

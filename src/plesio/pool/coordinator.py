@@ -12,7 +12,7 @@ import secrets
 import socket
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -30,6 +30,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.clients import TOKENS_PER_S
 from plesio.pool.core.state import POOL, DurablePool
 from plesio.pool.core.transaction import Policies, PoolState
 from plesio.pool.outbox import Outbox
@@ -99,6 +100,7 @@ class PoolCoordinator:
         self.outbox = Outbox(self._on_too_large)
         self.failure: Exception | None = None
         self.stopping = asyncio.Event()
+        self.say: Callable[[str], None] = lambda text: None  # prints a message for the user
 
     async def run(
         self, listener: socket.socket, local: socket.socket | None = None, candidate: Candidate | None = None
@@ -154,6 +156,11 @@ class PoolCoordinator:
         # An empty journal is no backup. An embedded pool starts anew with each program, and keeps the short names.
         skips_tasks = self.state.durable.facts > 0 and not self.embedded
         numbers = s.StartNumbers(secrets.randbits(62) + 1, date_s or time.time(), skips_tasks)
+        if (ahead_s := self.state.durable.locks.token / TOKENS_PER_S - numbers.date_s) > 0:
+            self.say(
+                f"warning: the pool's lock tokens are {ahead_s:.0f} s ahead of the clock, so a clock is or was wrong. "
+                "If the pool was or will be restored from a backup, the tokens since that backup can repeat"
+            )
         await self._handle([s.TakeLead(self.journal.epoch), numbers])
 
     async def _count_standbys(self) -> None:

@@ -55,6 +55,7 @@ class PoolHost:
         self.placer = placer
         self.settings = settings
         self.say = say or (lambda message: None)
+        self._terminal = os.dup(2) if say is not None else -1  # the children's own stderr is a log
         self.listener = socket.socket(fileno=settings.listener)
         self.local = socket.socket(fileno=settings.local) if settings.local >= 0 else None
         self.tls: Tls | None = load(settings.tls, serves=True) if settings.tls else None
@@ -80,8 +81,8 @@ class PoolHost:
         self.tracker: ForkedProcess | None = None  # see standby.py
         if url_of(Path(settings.folder)):
             self.candidate = standby.candidate_at(Path(settings.folder), host, port, settings.standby)
-            terminal, local = os.dup(2), f"{reachable_host(host)}:{port}"
-            self.tracker = ForkedProcess(lambda: self._track(terminal, local), logs_folder / "leader.log", RestartPolicy())
+            local = f"{reachable_host(host)}:{port}"
+            self.tracker = ForkedProcess(lambda: self._track(local), logs_folder / "leader.log", RestartPolicy())
             name = f"host-{self.candidate.name.partition(' ')[0].replace(':', '-')}"
             node = msgspec.structs.replace(node, host=leader_host(settings.folder), name=name, pool="", own=False)
         self.node = WorkerNode(node, self.tls, self._ended, self._close_listeners, self.say, self._kill_stopped)
@@ -102,14 +103,15 @@ class PoolHost:
             elif watch.checks >= 30 and cause == STOPPED:
                 os.kill(child.pid, signal.SIGKILL)
 
-    def _track(self, terminal: int, local: str) -> None:
-        def say(text: str) -> None:
-            with contextlib.suppress(OSError):
-                os.write(terminal, f"plesio: {text}\n".encode())
+    def _say_in_child(self, text: str) -> None:
+        with contextlib.suppress(OSError):
+            os.write(self._terminal, f"plesio: {text}\n".encode())
 
+    def _track(self, local: str) -> None:
         assert self.candidate is not None
         self._close_listeners()
-        asyncio.run(standby.track_leader(Path(self.settings.folder), self.settings.token, self.candidate, local, say))
+        folder = Path(self.settings.folder)
+        asyncio.run(standby.track_leader(folder, self.settings.token, self.candidate, local, self._say_in_child))
 
     def _close_listeners(self) -> None:
         self.listener.close()
@@ -194,6 +196,7 @@ class PoolHost:
         pool = PoolCoordinator(
             folder, settings.token, SystemClock(), self.tls, settings.sync, settings.embedded, policies
         )
+        pool.say = self._say_in_child
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, pool.stopping.set)
         await pool.run(self.listener, self.local, self.candidate)
 

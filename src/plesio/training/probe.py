@@ -27,6 +27,14 @@ MEASURE_S = 2.0  # seconds to measure the speed in one direction
 MEASURE_BYTES = 8 << 20  # largest total size of the probes in one direction
 
 
+class LargeProbeLost(TimeoutError):
+    """Small probes were answered, but the first large one was not. `up`: whether it went to the run."""
+
+    def __init__(self, up: bool) -> None:
+        super().__init__(f"small messages pass, but one of {FIRST_BYTES >> 10} KiB did not arrive within {ANSWER_S:g} s")
+        self.up = up
+
+
 class Exchange(msgspec.Struct, frozen=True):
     """A probe and its answer. `sent_unix_s`: by this machine's clock; `elapsed_s`: the time until the whole answer came."""
 
@@ -125,7 +133,12 @@ async def _sized(prober: Prober, up: bool) -> list[Exchange]:
     until_s, size, spent = time.monotonic() + MEASURE_S, FIRST_BYTES, 0
     done: list[Exchange] = []
     while not done or (time.monotonic() < until_s and spent + size <= MEASURE_BYTES):
-        done.append(await prober.ask(up_bytes=size) if up else await prober.ask(down_bytes=size))
+        try:
+            done.append(await prober.ask(up_bytes=size) if up else await prober.ask(down_bytes=size))
+        except TimeoutError as error:
+            if done:
+                raise
+            raise LargeProbeLost(up) from error
         spent += size
         if done[-1].elapsed_s < LONG_S:
             size = min(m.PROBE_BYTES, 2 * size)

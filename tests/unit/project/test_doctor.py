@@ -68,6 +68,7 @@ LINK = LinkMeasurement(
         (c.plesio_version("0.1", "0.1"), "ok"),
         (c.plesio_version("0.1", "0.2"), "failed"),
         (c.cannot_probe(TimeoutError()), "failed"),
+        (c.cannot_measure(TimeoutError()), "failed"),
         (c.direction(), "ok"),
         (c.clock_skew(0.9, 0.01), "ok"),
         (c.clock_skew(-3.0, 0.01), "warning"),

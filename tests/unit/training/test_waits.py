@@ -99,6 +99,15 @@ def test_a_merge_that_takes_long_and_a_script_that_goes_on_are_named() -> None:
     assert [line for _, line in over] == ["the run is over, but learner-0 still has work to do after the training loop"]
 
 
+@pytest.mark.parametrize(("rounds", "pushes", "named"), [(9, False, True), (9, True, False), (1, False, False)])
+def test_a_learner_that_waits_while_the_run_merges_without_it_is_named(rounds: int, pushes: bool, named: bool) -> None:
+    run, lines = Waiting(), []
+    for step in range(9):
+        stuck = learner(1, "waiting", steps=4, last_push_s=1.0 if pushes else 5.0 * step)
+        lines += [line for _, line in run.printed(5.0, learner(0, steps=step), stuck, round=min(step, rounds))]
+    assert len(lines) == named and all("learner-1 has delivered nothing" in x and "plesio doctor" in x for x in lines)
+
+
 def test_learners_that_have_left_are_not_said_to_be_unprepared() -> None:
     gone = learner(0, "gone"), learner(1, "gone")
     saving = Waiting().printed(10.0, *gone, prepared=BOTH, saving=True)
@@ -117,3 +126,15 @@ def test_a_synchronizer_that_is_always_busy_with_new_work_is_not_named() -> None
     run = Waiting()
     for number in range(20):
         assert run.printed(5.0, running=(), synchronizer=m.SynchronizerStatus("merging a round", number, 7)) == []
+
+
+@pytest.mark.parametrize(("quiet_s", "again"), [(30.0, False), (400.0, True)])
+def test_an_outage_is_named_even_if_a_longer_one_was_named_long_ago(quiet_s: float, again: bool) -> None:
+    run = Waiting()
+    assert run.printed(100.0, learner(0, "silent"), running=())
+    assert run.printed(quiet_s, learner(0, "done"), running=()) == []
+    assert bool(run.printed(10.0, learner(0, "silent"), running=())) is again
+
+
+def test_without_a_status_the_coordinator_is_named_and_not_the_script() -> None:
+    assert Waiting().printed(30.0) == [(10.5, "nothing was heard from the run's coordinator for 10 s")]

@@ -11,6 +11,7 @@ from pathlib import Path
 from plesio.errors import Fenced, UserError
 from plesio.journal.journal import Journal
 from plesio.journal.leadership import LEASE_S, UNTOUCHED_S
+from plesio.journal.lease import wait_for_store
 from plesio.journal.store import Store
 from plesio.journal.urls import open_store, redact
 from plesio.training.core.spec import RunSpec
@@ -77,7 +78,7 @@ def room_to_lead(run_dir: Path, say: Say) -> int:
 
 async def check_standby(url: str, spec: RunSpec, files: RemoteFiles, token: str, say: Say) -> LeaderNote:
     """Wait for the run's first snapshot, and return its leader. Raises PlesioError if this machine could not take over."""
-    async with _opened(url, spec, say) as store:
+    async with _opened(url, spec, say, waits=True) as store:
         missing, said = 0, False
         while True:
             run = await _load(store, url, spec, bool(files.sizes(FOLDER)))
@@ -87,7 +88,8 @@ async def check_standby(url: str, spec: RunSpec, files: RemoteFiles, token: str,
             if missing > 3:  # the leader may just have deleted a snapshot
                 raise UserError(
                     f"this machine cannot see the leader's {run.snapshot} in {files.url}/{FOLDER}; "
-                    "--dir must name the same shared folder on both machines, and not a copy"
+                    "--dir must name the same shared folder on both machines, and not a copy. If the database or the "
+                    "folder was restored from a backup, first continue the run with `plesio resume --rewind`"
                 )
             if not run.snapshot and not said:
                 said = True
@@ -123,10 +125,10 @@ async def check_reach(store: Store, name: str, where: str, reach_s: float, is_ov
 
 
 @contextlib.asynccontextmanager
-async def _opened(url: str, spec: RunSpec, say: Say) -> AsyncIterator[Store]:
+async def _opened(url: str, spec: RunSpec, say: Say, waits: bool = False) -> AsyncIterator[Store]:
     store = open_store(url, journal_name(spec))
     try:
-        await store.open()
+        await (wait_for_store(store, say) if waits else store.open())
         yield store
         if risk := await store.risk():
             say(f"warning: {risk}")

@@ -32,11 +32,12 @@ class CoordinatorList:
         """Return the whole list, for the next connection."""
         return as_list(self.all())
 
-    def learn(self, channel: wire.Channel, message: m.Standbys) -> None:
+    def learn(self, channel: wire.Channel | None, message: m.Standbys) -> None:
         """Add new standbys, and close the leader's `channel` when one of them leads.
 
         A standby that the leader does not name any more stays in the list, because it may just be taking over.
         """
         if new := [address for address in message.addresses if address not in self.all()]:
             self._learned = [*self._learned, *new][-LEARNED:]
-            wire.leave_for_successor(channel, *as_list(new), self._token, self._tls)
+            if channel is not None:
+                wire.leave_for_successor(channel, *as_list(new), self._token, self._tls)

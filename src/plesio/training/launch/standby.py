@@ -27,13 +27,13 @@ from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.failover.checks import HEAD_S, check_reach, room_to_lead
 from plesio.training.failover.coordinators import as_list
-from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, lack_of_room
+from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, lack_of_room, read_note
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.launch.joiner import REACH_S
 from plesio.training.launch.process_group import HUNG_S, ManagedProcess
 from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
 from plesio.wire import channel as wire
-from plesio.wire.addresses import HostPort, stop_listening
+from plesio.wire.addresses import HostPort, split, stop_listening
 
 CHECK_S = 0.1
 TAKEN_OVER = "another machine has taken over the run; to train here again, use `plesio run --standby`"
@@ -57,6 +57,7 @@ class FailoverSupervisor(Supervisor):
         self.displaced = False
         self.reports = False
         self.gathers = leader is None
+        self._started_with: dict[str, list[HostPort]] = {}  # the coordinators' addresses that each learner got at its start
         self._stops_run = False  # whether the standbys must end with this command, and not take over
 
     def may_upload(self) -> bool:
@@ -96,7 +97,9 @@ class FailoverSupervisor(Supervisor):
         others = [(self.leader.host, self.leader.port)] if self.leader is not None and not self.leads() else []
         if others and self.coordinators is not None:
             others = [self.coordinators.address()]
-        return super().environment(child, as_list([*others, coordinator]))
+        address = as_list([*others, coordinator])
+        self._started_with[child.name] = split(*address)
+        return super().environment(child, address)
 
     # -- the standby
 
@@ -104,14 +107,46 @@ class FailoverSupervisor(Supervisor):
         if self.leader is not None:
             self.role = "standby"
             waiting = self.spawn(self.stay_connected(self.leader.host, self.leader.port, self.leader.secret))
-            await self._wait_to_lead(f"{self.leader.host}:{self.leader.port}")
+            self.spawn(self._follow_leaders(self.leader))
+            await self._wait_to_lead()
             waiting.cancel()
             self.role, self.channel, self.standbys = "launcher", None, ()
             self.say("this machine has taken over the run")
         await super().connect()
 
-    async def _wait_to_lead(self, where: str) -> None:
-        self.spawn(check_reach(self.store, self.name, where, REACH_S, lambda: bool(self.status) or self.leads(), self.say))
+    async def _follow_leaders(self, leader: LeaderNote) -> None:
+        """Read each new leader's address from the database, because a lost leader may not have announced its successor."""
+        self._expect(leader)
+        while not self.leads() and not self.ending:
+            await asyncio.sleep(HEAD_S)
+            note = await read_note(self.store)
+            if note is not None and note.name != self.name:
+                if note.name != leader.name:
+                    self._expect(leader := note)
+                self._learn((note.host, note.port))
+
+    def _expect(self, leader: LeaderNote) -> None:
+        """End this command if this leader is active, but cannot be reached."""
+
+        def is_over() -> bool:
+            return bool(self.status) or self.leads() or self.leader is not leader
+
+        self.leader = leader
+        self.spawn(check_reach(self.store, self.name, f"{leader.host}:{leader.port}", REACH_S, is_over, self.say))
+
+    def _learn(self, address: HostPort) -> None:
+        """Look for the leader at this address, too. Restart the learners that cannot know it."""
+        assert self.coordinators is not None
+        announced = address in self.coordinators.all()
+        self.coordinators.learn(self.channel, m.Standbys((address,)))
+        for child in self.learners:
+            knows = not child.id or address in self._started_with[child.name] or (announced and child.prepared)
+            if not knows and not self.ending and not self.finished.is_set():
+                self.say(f"{child.name} does not know the new leader at {address[0]}:{address[1]}, so plesio kills it")
+                self._started_with[child.name].append(address)
+                self.launcher.signal(child.id, signal.SIGKILL)
+
+    async def _wait_to_lead(self) -> None:
         lack = ""
         while not self.leads():
             await asyncio.sleep(CHECK_S)

@@ -15,6 +15,8 @@ from plesio.training import protocol as m
 from plesio.training.core import hangs
 
 AGAIN = 4.0  # print a line again when the wait is this many times as long as when it was last printed
+FORGET_S = 300.0  # a fault that was last seen this long ago is printed again as early as the first time
+FAULTS = ("silent", "coordinator", "merge", "left out")  # kinds of Reason
 SLOW = 5.0  # report a step when it takes this many times as long as usual
 STALE_S = 2.0  # the coordinator sends two statuses a second, so an older status says nothing about the present
 HUNG = (hangs.HANGS, hangs.STALLS, hangs.PAUSES)
@@ -24,6 +26,10 @@ STATES = {  # state in which a learner takes no steps -> (what to print, after h
     "evaluating": ("{names} {are} measuring the held-out loss", 10.0),
     "between epochs": ("{names} {have} ended an epoch, and not begun the next one for {for_s:.0f} s", 10.0),
 }
+LEFT_OUT = (
+    "{names} {have} delivered nothing for over {for_s:.0f} s, and the run goes on; "
+    "check the link to the synchronizer with `plesio doctor` on the learner's machine"
+)
 
 
 class Reason(msgspec.Struct, frozen=True):
@@ -47,6 +53,8 @@ class WaitReporter:
         self.region = region  # of this machine's learners
         self._since: dict[tuple[str, str, int], float] = {}  # (learner, kind, progress) -> since when
         self._next_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> print at this many seconds of waiting
+        self._seen_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> when this reason last held
+        self._waits_since: dict[tuple[str, int], int] = {}  # (learner, steps) -> the run's version when its wait began
         self._stuck: dict[str, bool] = {}  # learners whose stack is printed; True: the run goes on without the learner
 
     def lines(
@@ -58,8 +66,8 @@ class WaitReporter:
         `starting`: this machine's learners that have no process. `running`: its learners that have a process.
         `prepared`: its learners whose present process has taken part in the run. `age_s`: the age of the status.
         """
-        reasons = list(_find(starting, running, status, prepared))
-        if status is not None and not status.finished and age_s > STALE_S:
+        reasons = [*_find(starting, running, status, prepared), *self._left_out(status)]
+        if (running and not starting) if status is None else (not status.finished and age_s > STALE_S):
             reasons = [Reason("", "coordinator", "nothing was heard from the run's coordinator for {for_s:.0f} s", 10.0)]
         if self.region and status is not None and status.version and self.region not in status.regions:
             known = f"the run has {', '.join(sorted(set(status.regions))) or 'none'}"
@@ -68,12 +76,27 @@ class WaitReporter:
         self._since = {key: self._since.get(key, now_s) for key in ((r.learner, r.kind, r.progress) for r in reasons)}
         due: dict[str, list[tuple[str, float]]] = defaultdict(list)
         for reason in reasons:
+            key = reason.learner, reason.kind
+            if reason.kind in FAULTS and now_s - self._seen_s.get(key, now_s) > FORGET_S:
+                self._next_s.pop(key, None)
+            self._seen_s[key] = now_s
             lasted_s = now_s - self._since[reason.learner, reason.kind, reason.progress]
-            if lasted_s >= self._next_s.get((reason.learner, reason.kind), reason.after_s):
-                self._next_s[reason.learner, reason.kind] = AGAIN * lasted_s
+            if lasted_s >= self._next_s.get(key, reason.after_s):
+                self._next_s[key] = AGAIN * lasted_s
                 due[reason.text].append((reason.learner, lasted_s))
         waits = [_fill(text, [name for name, _ in found], min(s for _, s in found)) for text, found in due.items()]
         return [*waits, *self._hangs(status)]
+
+    def _left_out(self, status: m.Status | None) -> Iterator[Reason]:
+        """Yield a reason for each learner that waits in one step while the run merges several versions without it."""
+        if status is None or status.version is None or status.finished:
+            return
+        # A learner that waits for the others' next iteration takes no step either, but it pushes.
+        keys = [(x.name, x.steps) for x in status.learners if x.state == "waiting" and not 0 < x.last_push_s < 10]
+        self._waits_since = {key: self._waits_since.get(key, status.version.number) for key in keys}
+        for (name, steps), number in self._waits_since.items():
+            if status.version.number >= number + 2:
+                yield Reason(name, "left out", LEFT_OUT, 15.0, steps)
 
     def _hangs(self, status: m.Status | None) -> Iterator[str]:
         """Yield a text for each learner whose script has begun to hang, or whose state has changed since then."""
@@ -119,7 +142,7 @@ def _find(
         yield Reason("", "saving", "the training is over, and the run is writing its model")
     if status is not None and status.synchronizer.work and not starting:
         yield _busy_synchronizer(status.synchronizer)
-    for name in sorted(set(running) - {x.name for x in rows}):
+    for name in sorted(set(running) - {x.name for x in rows}) if status is not None else ():
         if name not in prepared:
             yield Reason(name, "not prepared", "{names} {have} not called `run.prepare` yet")
         elif status is not None and not status.saving:
