@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 import msgspec
 
 from plesio.records import Span, Version
-from plesio.training.core import commits, hangs, ledger
+from plesio.training.core import commits, hangs, ledger, rounds
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
@@ -21,7 +23,7 @@ def on_request(tx: RunTransaction, stimulus: s.AskUnits) -> None:
         return
     durable, dataset = tx.durable, stimulus.dataset
     if dataset.n_samples < 1 or dataset.unit_size < 1 or dataset.epochs < 0:
-        tx.refuse(member.name, f"it asks for units of an invalid dataset: {dataset}")
+        tx.refuse_join(member.name, member.incarnation, f"it asks for units of an invalid dataset: {dataset}")
         return
     if durable.dataset is None and commits.own_learners_decide(tx) and not member.name.startswith("learner-"):
         tx.volatile.early_requests[member.name] = stimulus
@@ -32,7 +34,7 @@ def on_request(tx: RunTransaction, stimulus: s.AskUnits) -> None:
         reason = (
             f"learner {member.name!r} asks for {dataset.n_samples} samples in units of {dataset.unit_size}, "
             f"but this run uses {durable.dataset.n_samples} in units of {durable.dataset.unit_size}; "
-            "give every learner the same run.units(...)"
+            "give every learner the same run.units(...), or a DataLoader that has the same length in its first loop"
         )
         tx.refuse_join(member.name, member.incarnation, reason)
         return
@@ -84,7 +86,20 @@ def grant_waiting(tx: RunTransaction) -> None:
 
 def _choose(tx: RunTransaction, asked: s.AskUnits) -> tuple[Span, ...]:
     held = len(tx.durable.unit_table.leased_to(asked.name, asked.generation)) if asked.group > 1 else 0
-    return ledger.next_units(tx.durable, asked.count, asked.until_epoch, asked.group, held)
+    return ledger.next_units(tx.durable, asked.count, asked.until_epoch, asked.group, held, _most_units(tx, asked))
+
+
+def _most_units(tx: RunTransaction, asked: s.AskUnits) -> float:
+    """Return how many more units a learner may get. With `sync`, a unit above its share would need a round of its own."""
+    durable = tx.durable
+    assert durable.spec is not None
+    phase = durable.timeline.schedule.phases[len(durable.ends)]
+    if phase.strategy.kind != "replicated" or phase.may_end_early:
+        return math.inf
+    learners = {*tx.ready_learners(), asked.name} - (tx.volatile.leaving.keys() - {asked.name})
+    absent = max(0, durable.spec.learners - len(learners)) if rounds.gathers(tx) else 0
+    until = math.inf if asked.until_epoch is None else asked.until_epoch
+    return ledger.even_share(durable, asked.name, learners, absent, until, asked.group)
 
 
 def _contains_all(tx: RunTransaction, asked: s.AskUnits) -> Version | None:

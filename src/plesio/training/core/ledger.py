@@ -6,6 +6,7 @@ Invariant I1: each unit ends exactly once. It ends as done, or as partial if onl
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 
 from plesio.core.task_states import TaskState
 from plesio.records import Contribution, PushId, Span
@@ -17,18 +18,19 @@ MAX_SPANS = 1 << 14  # how many spans of units one push may name
 
 
 def next_units(
-    state: DurableRun, count: int, until_epoch: int | None = None, group: int = 1, held: int = 0
+    state: DurableRun, count: int, until_epoch: int | None = None, group: int = 1, held: int = 0, most: float = math.inf
 ) -> tuple[Span, ...]:
     """Choose up to `count` units that no learner holds: returned units first, then new ones.
 
     `until_epoch`: the last data epoch from which to choose; None: any. Near the end of the data or of this epoch, a learner
     gets fewer units than it asks for, so that all learners finish together.
     The number is then rounded up, so that these units and the `held` units of the learner make whole groups of `group`.
+    But it is never above `most`.
     """
     assert state.dataset is not None
     until = math.inf if until_epoch is None else until_epoch
     count = min(count, _half_share(state, until) or count)
-    count += -(held + count) % group
+    count = int(min(most, count + -(held + count) % group))
     ready = [unit.id for unit in state.unit_table.in_state(TaskState.READY) if unit.id[0] <= until]
     chosen = ready[:count]
     epoch, index = state.data_epoch, state.cursor
@@ -40,6 +42,27 @@ def next_units(
     return to_spans(chosen)
 
 
+def even_share(state: DurableRun, name: str, learners: Collection[str], absent: int, until: float, group: int) -> float:
+    """Return how many more units `name` may get, so that all synchronous rounds but the last have a step of each learner.
+
+    A learner without units may always get one. `learners`: those that take part, with `name`. `absent`: how many further
+    learners will join before the next round. `until`: the last data epoch. `group`: the number of units in one step.
+    """
+    free = _free(state, until)
+    if free == math.inf:
+        return free
+    loads = dict.fromkeys(learners, 0)  # each learner's units in the open round and in later rounds
+    pushed = {push.id for push in state.held}
+    for unit in state.unit_table.units.values():
+        is_open = unit.state is TaskState.HELD and (unit.owner, unit.generation, unit.last_seq) in pushed
+        if unit.owner in loads and unit.id[0] <= until and (is_open or unit.state is TaskState.LEASED):
+            loads[unit.owner] += 1
+    least = (free + sum(loads.values())) // ((len(loads) + absent) * group) * group
+    own = loads.pop(name)
+    reserved = absent * least + sum(max(0, least - load) for load in loads.values())
+    return max(0, least - own, min(least + group - own, free - reserved))
+
+
 def epochs_merged(state: DurableRun, until_epoch: int, closing: frozenset[PushId] = frozenset()) -> bool:
     """Return whether all units of the data epochs up to `until_epoch` are merged. `closing`: see `all_merged`."""
     if state.dataset is None or state.data_epoch <= until_epoch:
@@ -49,13 +72,16 @@ def epochs_merged(state: DurableRun, until_epoch: int, closing: frozenset[PushId
 
 def _half_share(state: DurableRun, until: float) -> int:
     """Return (units left up to the end of data epoch `until`) / (2 * live learners), rounded up; 0 for endless data."""
+    left = _free(state, until)
+    return 0 if left == math.inf else max(1, -(-int(left) // (2 * max(1, len(state.live_members)))))
+
+
+def _free(state: DurableRun, until: float) -> float:
+    """Return how many units up to the end of data epoch `until` are left to lease; infinite for endless data."""
     assert state.dataset is not None
     epochs = min(state.dataset.epochs or math.inf, until + 1)
-    if epochs == math.inf:
-        return 0
-    new = (int(epochs) - state.data_epoch) * state.dataset.units - state.cursor
-    left = max(0, new) + sum(unit.id[0] <= until for unit in state.unit_table.in_state(TaskState.READY))
-    return max(1, -(-left // (2 * max(1, len(state.live_members)))))
+    new = (epochs - state.data_epoch) * state.dataset.units - state.cursor
+    return max(0, new) + sum(unit.id[0] <= until for unit in state.unit_table.in_state(TaskState.READY))
 
 
 def _past_end(state: DurableRun, epoch: int) -> bool:

@@ -110,6 +110,13 @@ def _some_still_switch(tx: RunTransaction) -> bool:
     return bool(coming - tx.volatile.leaving.keys() - tx.volatile.hung.keys())
 
 
+def gathers(tx: RunTransaction) -> bool:
+    """Return whether the next round is the first one of a new or resumed run, and may still wait for learners to join."""
+    merged, volatile = tx.durable.merged, tx.volatile
+    is_first = merged is None or merged.number == 0 or volatile.gathering
+    return is_first and volatile.started_s is not None and tx.now_s < volatile.started_s + START_WAIT_S
+
+
 def _waits_for_learners(tx: RunTransaction) -> bool:
     """Return whether the first round of a new or resumed run still waits for learners to join."""
     durable, volatile = tx.durable, tx.volatile
