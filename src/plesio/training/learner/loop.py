@@ -247,9 +247,8 @@ class LearnerEngine:
         def none_comes() -> bool:
             return not edits.held and (not in_iteration or self._contains_all() or bool(participant.units.waiting))
 
-        with edits.stepping():
+        with edits.stepping(ignored=True):
             participant.handle_until(lambda: self.push_log.base != base or none_comes())
-            edits.undo_next()
         self._in_iteration = self.push_log.base != base and self.arrivals.steps == steps
 
     def _step(self, tokens: int, loss: float | None, ends_unit: bool, weight: float) -> None:

@@ -46,13 +46,14 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
 
     `groups`: for each optimizer, the settings of its parameter groups; None: this optimizer does not step. `unused`: for
     each parameter that had no gradient, its index in the model. `loss`: the result of the closure, if the step has one.
-    `clips`: how the mean gradient is clipped before the step.
+    `clips`: how the mean gradient is clipped before the step. `edited`: whether the script also changes weights by itself.
     """
 
     groups: tuple[tuple[dict[str, Setting], ...] | None, ...]
     unused: tuple[int, ...] = ()
     loss: float | None = None
     clips: tuple[Clip, ...] = ()
+    edited: bool = False
 
 
 def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) -> bytes:
@@ -72,7 +73,7 @@ def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) 
     loss = sum(x * weight for x, weight in losses) / sum(weight for _, weight in losses) if losses else None
     deciding = [s for s in decoded[:own] if any(g is not None for g in s.groups)] or decoded
     clips = _merge_clips(next((s for s in deciding if s.clips), deciding[0]), decoded)
-    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips))
+    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips, any(s.edited for s in deciding)))
 
 
 def _merge_clips(first: MeanStep, steps: Sequence[MeanStep]) -> tuple[Clip, ...]:

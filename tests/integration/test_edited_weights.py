@@ -1,0 +1,48 @@
+"""Scripts that change their weights after `optimizer.step()`, with real processes and an odd number of batches."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+
+from plesio.training.core.spec import RunSpec
+from plesio.training.launch.supervisor import Plan, Supervisor
+from plesio.training.reports.events import read_events
+from plesio.training.strategies.text import parse
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "edited.py"
+
+
+def train(folder: Path, case: str, epochs: int | None = None) -> list[float]:
+    """Train with two learners. Return the saved weight, and the last weight of each learner."""
+    argv = (str(folder), case)
+    spec = RunSpec(run="r", learners=2, schedule=parse("sync"), script=str(SCRIPT), argv=argv, epochs=epochs)
+    (folder / "run").mkdir()
+    supervisor = Supervisor(Plan(spec=spec, run_dir=folder / "run", token="0" * 32), lambda _: None, lambda _: None)
+
+    async def bounded() -> None:
+        await asyncio.wait_for(supervisor.run(), 180)
+
+    asyncio.run(bounded())
+    saved = load_file(folder / "run" / "model.safetensors")["weight"].item()
+    return [saved, *(float((folder / f"weight-{index}").read_text()) for index in range(2))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("case", "epochs"), [("steady", 4), ("dies", None)])
+def test_the_learners_and_the_saved_model_have_the_change_once_for_each_step(
+    tmp_path: Path, case: str, epochs: int | None
+) -> None:
+    weights, expected = train(tmp_path, case, epochs), 0.0
+    for _ in range(max(e["version"][1] for e in read_events(tmp_path / "run") if e["type"] == "RoundClosed")):
+        expected = 0.9 * (expected + 1)
+    assert weights == pytest.approx(3 * [expected])
+
+
+@pytest.mark.slow
+def test_a_learner_that_has_missed_the_first_change_gets_the_weights_of_the_others(tmp_path: Path) -> None:
+    saved, *learners = train(tmp_path, "late")
+    assert learners == [saved, saved]
