@@ -36,7 +36,7 @@ def test_each_sample_is_trained_once_although_epochs_differ_in_length(tmp_path: 
     assert samples == 120
 
 
-@pytest.mark.parametrize("fault", ["killed", pytest.param("killed-unnoticed", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", ["killed", pytest.param("killed-while-sending", marks=pytest.mark.slow)])
 def test_a_learner_restarts_if_a_signal_kills_the_worker_of_its_loader(tmp_path: Path, fault: str) -> None:
     trained, samples, said = train(tmp_path, "sync", 1, fault)
     assert (trained, samples) == ([True] * 30, 30)

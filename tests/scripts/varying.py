@@ -1,16 +1,18 @@
 """Train with a loader whose epochs have different numbers of batches. Each sample of each epoch has a weight of its own.
 
-Arguments: a folder, and optionally what happens to a DataLoader's worker: 'killed', 'killed-unnoticed' or 'raises'.
+Arguments: a folder, and optionally what happens to a DataLoader's worker: 'killed', 'killed-while-sending' or 'raises'.
 """
 
 import os
 import signal
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Sampler
 
 import plesio
 
@@ -29,23 +31,35 @@ class Buckets(Sampler[list[int]]):
         return (order[index::count] for index in range(count))
 
 
-class Numbers(Dataset[int]):
-    def __getitem__(self, index: int) -> int:
-        if fault and torch.utils.data.get_worker_info() is not None and not (folder / "hit").exists():
-            (folder / "hit").touch()
-            if fault == "raises":
-                raise RuntimeError("a sample is damaged")
-            os.kill(os.getpid(), signal.SIGKILL)
-        return index
+def break_connection(worker: int) -> None:
+    os.kill(worker, signal.SIGALRM)
+    raise ConnectionResetError
 
 
-if fault == "killed-unnoticed":  # torch's handler of SIGCHLD is missing in a thread, or if a library has replaced it
-    torch.utils.data._utils.signal_handling._SIGCHLD_handler_set = True
+class HalfSent:
+    """A batch whose transfer fails, as it does if the worker's sockets close before the worker has ended."""
+
+    def __reduce__(self) -> Any:
+        return break_connection, (os.getpid(),)
+
+
+def collate(samples: list[int]) -> Any:
+    if fault and torch.utils.data.get_worker_info() is not None and not (folder / "hit").exists():
+        (folder / "hit").touch()
+        if fault == "raises":
+            raise RuntimeError("a sample is damaged")
+        if fault == "killed-while-sending":
+            signal.signal(signal.SIGALRM, lambda *_: threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGKILL)).start())
+            return HalfSent()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return torch.tensor(samples)
+
+
 epochs, sampler = 1 if fault else len(BATCHES), Buckets()
 model = torch.nn.Embedding.from_pretrained(torch.zeros(epochs * SAMPLES, 1), freeze=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 run = plesio.join()
-loader = DataLoader(Numbers(), batch_sampler=sampler, num_workers=1 if fault else 0)
+loader = DataLoader(list(range(SAMPLES)), batch_sampler=sampler, collate_fn=collate, num_workers=1 if fault else 0)
 model, optimizer, loader = run.prepare(model, optimizer, loader)
 for epoch in range(epochs):
     sampler.epoch = epoch

@@ -17,9 +17,11 @@ import re
 import runpy
 import signal
 import sys
+import time
 import traceback
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 import msgspec
 
@@ -27,6 +29,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import MODULE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec, succeeded
 
 _PR_SET_PDEATHSIG = 1
+DYING_S = 10.0  # how long a killed process may take to end
 WORKER_KILLED = "plesio: a signal has killed a DataLoader's worker, so this process kills itself, too, and can be restarted"
 
 
@@ -89,8 +92,9 @@ def run(job: ProcessJob) -> None:
             _write_error(job.log + ".error", cause, cause.__traceback__)  # Hydra prints an exception, and exits with 1
         raise
     except Exception as error:  # the program may raise anything
+        killed = script and _worker_was_killed(error)
         trace = _without_own_frames(error.__traceback__)
-        if script and _worker_was_killed(error):
+        if killed:
             traceback.print_exception(type(error), error, trace)
             sys.stdout.flush()
             print(WORKER_KILLED, file=sys.stderr, flush=True)
@@ -101,18 +105,26 @@ def run(job: ProcessJob) -> None:
 
 
 def _worker_was_killed(error: BaseException | None) -> bool:
-    """Return whether this error, or its cause, is torch's report that a signal has killed a DataLoader's worker."""
+    """Return whether this error, or its cause, arose because a signal has killed a DataLoader's worker."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch's handler would raise a further error at any line
     for _ in range(16):  # causes can form a ring
         if error is None:
             break
         if re.match(r"DataLoader worker \(pid \d+\) is killed by signal", str(error)):
             return True
-        if str(error).startswith("DataLoader worker (pid(s)"):  # this message does not say how the workers ended
-            frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-            if any((worker.exitcode or 0) < 0 for frame in frames for worker in frame.f_locals.get("failed_workers", ())):
-                return True
+        for frame, _ in traceback.walk_tb(error.__traceback__):  # a broken transfer can raise any error
+            if (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("torch.utils.data.dataloader", "_get_data"):
+                return _any_killed(frame.f_locals["self"]._workers)
         error = error.__cause__
     return False
+
+
+def _any_killed(workers: list[Any]) -> bool:
+    """Return whether a signal has ended one of these processes. Wait a while, because its sockets close before it ends."""
+    until_s = time.monotonic() + DYING_S
+    while all(worker.exitcode is None for worker in workers) and time.monotonic() < until_s:
+        time.sleep(0.05)
+    return any((worker.exitcode or 0) < 0 for worker in workers)
 
 
 def _call(target: str) -> None:
