@@ -198,6 +198,20 @@ def test_an_exception_is_written_as_a_traceback_and_as_one_line_for_the_parent(p
 
 
 @hollow
+@pytest.mark.parametrize("code", ["1", "'advice'", "0"])
+def test_an_exception_that_a_library_turns_into_an_exit_code_is_reported(play, script, tmp_path, code):
+    path = script(f"try:\n    open('gone.pt')\nexcept OSError:\n    raise SystemExit({code})\n")  # as in Hydra
+
+    async def scene(launcher: Launcher) -> None:
+        await launcher.start(ProcessSpec(name="bad", script=path))
+        assert (await launcher.wait_exit()).code == (code != "0")
+
+    play(scene)
+    found = [json.loads(file.read_text()) for file in (tmp_path / "logs").glob("*.error")]
+    assert [(x["type"], x["line"]) for x in found] == ([("FileNotFoundError", 2)] if code == "1" else [])
+
+
+@hollow
 def test_a_missing_script_and_a_syntax_error_are_reported_too(play, script, tmp_path):
     broken = script("x = 1\ny = = 2\n")
 

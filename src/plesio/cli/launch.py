@@ -237,7 +237,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
             asyncio.run(_supervise(supervisor, copy))
     finally:
-        unsaved = [*output.warnings[-1:], *(x for c in supervisor.learners for x in c.warnings if "run.first" in x)]
+        unsaved = [*output.warnings[-1:], *supervisor.lasting_warnings()]
         summary = _write_report(run_dir, *unsaved) if supervisor.reports else {}
     if copy is not None:
         remote.finish(copy)

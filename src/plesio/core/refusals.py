@@ -9,6 +9,8 @@ from plesio.core import shared_facts as f
 WINDOW_S = 60.0
 MAX_KINDS = 64  # at most this many pairs (peer, reason) are counted separately; further pairs count as OTHERS
 WHO_LENGTH, REASON_LENGTH = 80, 400
+REPEATS, REPEATS_S = 5, 5.0  # a peer is stuck after this many equal refusals in a row, over at least this many seconds
+MAX_PEERS = 4096  # Repeats remembers at most this many peers
 OTHERS = ("others", "refused for more different reasons than can be listed")
 
 
@@ -42,6 +44,27 @@ class Refusals(msgspec.Struct):
         due = [f.PeerRefused(*key, count) for key, count in self.counts.items() if count]
         self.counts = {}
         return due
+
+
+class Repeats(msgspec.Struct):
+    """Finds peers that repeat a refused message without making progress."""
+
+    last: dict[str, tuple[str, float, int]] = {}  # peer -> (reason of its last refusal, since when, how often in a row)
+
+    def is_stuck(self, now_s: float, who: str, reason: str) -> bool:
+        """Count a refusal. Return whether the peer must give up; then its count begins anew."""
+        former, since_s, count = self.last.pop(who, (reason, now_s, 0))
+        since_s, count = (since_s, count + 1) if former == reason else (now_s, 1)
+        if count >= REPEATS and now_s - since_s >= REPEATS_S:
+            return True
+        self.last[who] = reason, since_s, count
+        if len(self.last) > MAX_PEERS:
+            del self.last[next(iter(self.last))]
+        return False
+
+    def forget(self, who: str) -> None:
+        """Record that the peer has made progress."""
+        self.last.pop(who, None)
 
 
 def printable(text: str, length: int) -> str:

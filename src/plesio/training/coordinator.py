@@ -262,6 +262,9 @@ class RunCoordinator:
             if channel.role == "learner" and isinstance(message, (s.Join, s.ReportBase)):
                 self._send_to(channel, answer_to_refused(message, error, restarted=self.journal.epoch > 1))
                 channel.close()
+            elif answer := self.bound.last_answer(channel, str(error), self.state.durable.members, self.clock.now_s()):
+                self._send_to(channel, answer)
+                channel.close()
             else:
                 channel.abort()
             return

@@ -11,9 +11,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from plesio.core.failure_detector import process_of
+from plesio.core.refusals import Repeats
 from plesio.errors import WireError
 from plesio.training.core import effects as e
-from plesio.training.core import names
+from plesio.training.core import names, repeats
 from plesio.training.core import stimuli as s
 from plesio.training.core.coordinator import name_refusal
 from plesio.training.core.state import Member
@@ -29,6 +30,7 @@ class LearnerNames:
 
     def __init__(self) -> None:
         self.names: dict[Channel, tuple[str, str]] = {}  # connection -> (learner's name, the process that it has named)
+        self._repeats = Repeats()
 
     def admit(self, channel: Channel, message: Any, member: Member | None, taken: bool, forgotten: int = 0) -> str:
         """Return the name of the learner that sent this message. Raises WireError if the sender is not that learner.
@@ -66,6 +68,15 @@ class LearnerNames:
             process = process_of(message.incarnation)
         self.names[channel] = name, process
         return name
+
+    def last_answer(self, channel: Channel, reason: str, members: Mapping[str, Member], now_s: float) -> e.Effect | None:
+        """Count a refused message. If its learner keeps repeating it, and pushes nothing, return the answer that ends it."""
+        name, process = self.names.get(channel, ("", ""))
+        member = members.get(name)
+        if member is None or process != process_of(member.incarnation) or channel.kind != "control":
+            return None
+        stuck = self._repeats.is_stuck(now_s, name, f"{member.seq} {reason}")
+        return e.RefuseJoin(name, member.incarnation, repeats.explain(reason)) if stuck else None
 
     def disconnected(self, channel: Channel) -> None:
         self.names.pop(channel, None)

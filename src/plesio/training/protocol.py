@@ -281,6 +281,8 @@ TAKES_OVER = "is the first learner (`run.first`) from here on"
 FIRST_DIED = "the first learner has died"
 # A learner's warning begins with these words if its script has ended before it reached the run's current epoch.
 ENDED_IN_REPLAY = "the script ended while it replayed epochs that the run had finished"
+# A learner's warning contains these words if the run's model lacks tensors of the script. The run's summary repeats it.
+NOT_IN_MODEL = "the run's model.safetensors lacks this change"
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "learner": (
         s.Join, s.ReportBase, s.Beat, s.AskUnits, s.Leave, s.LossMeasured, s.AskPart, s.AccessShared, s.GossipShared,
@@ -288,7 +290,7 @@ MAY_SEND: dict[str, tuple[type, ...]] = {
     ),
     "synchronizer": (
         s.SynchronizerUp, s.PushArrived, s.Merged, s.SnapshotWritten, s.Refused, s.PushTooLarge, s.SnapshotUnusable,
-        s.ModelWritten, s.RegionsSeen, SynchronizerListening, Metrics,
+        s.MessageRefused, s.ModelWritten, s.RegionsSeen, SynchronizerListening, Metrics,
     ),
     "launcher": (s.ProcessEnded, s.Drain, s.AllEnded, WatchStatus, Stopping),
     "joiner": (s.ProcessEnded, WatchStatus),

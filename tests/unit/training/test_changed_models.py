@@ -10,7 +10,10 @@ from torch import nn
 from torch.nn.utils import parametrizations, prune
 from transformers import BertConfig, BertModel
 
+from plesio.errors import UserError
+from plesio.training.learner.replica import Replica
 from plesio.training.prepared.changes import ModelChanges
+from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.tensors.models import config_files
 from tests.unit.training.test_prepared_loader import Dealer, Learner, trained
 from tests.unit.training.test_prepared_surprises import loader_of
@@ -28,7 +31,9 @@ def test_a_script_that_prunes_between_epochs_is_warned_once(capsys: pytest.Captu
 
 CHANGES = {
     "pruned further": (lambda model: prune.l1_unstructured(model[0], "weight", 1), "'0.weight_mask'"),
-    "assigned": (lambda model: setattr(model[1], "running_mean", torch.ones(2)), "'1.running_mean'"),
+    "other dtype": (lambda model: setattr(model[1], "running_mean", torch.ones(2).double()), "'1.running_mean'"),
+    "all names": (lambda model: [prune.identity(x, "bias") for x in model[1:]], "'1.bias_orig', '2.bias_mask'"),
+    "parameter": (lambda model: setattr(model[1], "bias", nn.Parameter(torch.ones(2))), "'1.bias'"),
     "parametrized": (lambda model: parametrizations.weight_norm(model[1], dim=None), "'1.parametrizations"),
     "trained": (lambda model: model(torch.randn(3, 2)), None),
     "cached": (lambda model: model.register_buffer("cache", torch.ones(1), persistent=False), None),
@@ -43,7 +48,48 @@ def test_only_tensors_that_the_run_would_lack_are_named(change: Any, name: Any, 
     change(model)
     changes.check()
     said = capsys.readouterr().err
-    assert name in said if name else not said
+    assert name in said and NOT_IN_MODEL in said if name else not said
+
+
+def test_values_that_the_script_assigns_reach_the_runs_tensors(capsys: pytest.CaptureFixture[str]) -> None:
+    model = nn.BatchNorm1d(2)
+    replica = Replica([model], [torch.optim.SGD(model.parameters())], None)
+    changes = ModelChanges([model])
+    for _ in range(2):
+        model.running_mean, model.running_var = model.running_var + 1, model.running_mean
+        changes.check()
+        run = replica.state_tensors()
+        assert all(torch.equal(x, run.get(f"param.{k}", run.get(f"buffer.{k}"))) for k, x in model.state_dict().items())
+    assert (model.running_mean[0], model.running_var[0]) == (1.0, 2.0)
+    model.running_mean = torch.full((2,), 9.0)
+    changes.undo()  # as in a replay
+    assert model.running_mean is replica.buffers["running_mean"] and model.running_mean[0] == 1.0
+    said = capsys.readouterr().err
+    assert NOT_IN_MODEL not in said and said.count("persistent=False") == 1
+
+
+@pytest.mark.parametrize("tied", [False, True])
+def test_a_buffer_stays_replaced_if_it_is_tied_or_belongs_to_a_replaced_parameter(tied: bool, capsys: Any) -> None:
+    model, new = nn.BatchNorm1d(1), torch.full((1,), 5.0)
+    model.running_var = model.running_mean if tied else model.running_var
+    changes = ModelChanges([model])
+    model.running_mean, model.bias = new, model.bias if tied else nn.Parameter(torch.ones(1))
+    changes.check()
+    assert model.running_mean is new and model.running_var != 5.0
+    assert f"replaced 'running_mean'{'' if tied else ', ' + repr('bias')} in" in capsys.readouterr().err
+
+
+def test_a_buffer_that_changes_its_shape_is_refused_with_the_mend() -> None:
+    model, mend = nn.BatchNorm1d(1), r"'running_var' .* \(1,\) to \(8,\).* call the model on a batch before"
+    changes, replica = ModelChanges([model]), Replica([model], [torch.optim.SGD(model.parameters())], None)
+    model.running_var.resize_(8)  # as the observers of quantization-aware training do
+    for use in (replica.take_gradient, replica.check_frozen, replica.reset_buffers):
+        with pytest.raises(UserError, match=mend):
+            use()
+    model.running_var.resize_(1)
+    model.running_var = torch.ones(8)
+    with pytest.raises(UserError, match=mend):
+        changes.check()
 
 
 def test_a_model_that_only_contains_one_of_transformers_gets_no_configuration_file() -> None:

@@ -57,8 +57,8 @@ def test_a_replay_says_where_it_begins_and_ends(finished: int, capsys: pytest.Ca
     for _ in range(4):
         list(trained(late))
         text = capsys.readouterr().err
-        said.append([words for words in ("replays them", "EMA copies begin anew", "replay is over") if words in text])
-    assert said == ([["replays them", "EMA copies begin anew"], [], ["replay is over"], []] if finished else [[]] * 4)
+        said.append([words for words in ("replays them", "other variables begin anew", "replay is over") if words in text])
+    assert said == ([["replays them", "other variables begin anew"], [], ["replay is over"], []] if finished else [[]] * 4)
 
 
 @pytest.mark.parametrize(

@@ -395,7 +395,7 @@ def test_an_optimizer_that_was_not_prepared_is_refused_if_it_trains_frozen_param
     learner = joined(frozen)
     learner.model.requires_grad_(True)
     other = torch.optim.SGD(learner.model.parameters(), lr=0.1)
-    with pytest.raises(UserError, match="give all optimizers of the model to run.prepare"):
+    with pytest.raises(UserError, match="'0.weight', which was frozen .* to the first optimizer, before run.prepare"):
         plain(learner.model, other, torch.ones(2, 4).double(), torch.ones(2, 3).double(), 0)
 
 
@@ -415,7 +415,7 @@ def test_a_parameter_that_was_frozen_at_first_needs_the_optimizer_from_the_start
     learner = joined(frozen)
     learner.model.requires_grad_(True)
     learner.optimizers[0].add_param_group({"params": learner.model[0].parameters()})  # type: ignore[index]
-    with pytest.raises(UserError, match="'0.weight', which was frozen .* give all parameters to the optimizer before"):
+    with pytest.raises(UserError, match="'0.weight', which was frozen .* give all parameters to the first optimizer"):
         plain(learner.model, learner.optimizers[0], torch.ones(2, 4).double(), torch.ones(2, 3).double(), 0)
 
 

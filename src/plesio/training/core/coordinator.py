@@ -23,6 +23,7 @@ from plesio.training.core import (
     names,
     plausibility,
     recovery,
+    repeats,
     rounds,
     shared,
 )
@@ -272,6 +273,7 @@ def _push_arrived(tx: RunTransaction, stimulus: s.PushArrived, may_wait: bool = 
     if reason == "":
         push = plausibility.bounded(tx, push)
         tx.emit(f.ContributionAccepted(push))
+        tx.volatile.repeats.forget(member.name)
         tx.volatile.admitting.discard(member.name)
         beats = tx.heartbeats(member.name)
         beats.base = max(push.base, beats.base or push.base)
@@ -280,6 +282,7 @@ def _push_arrived(tx: RunTransaction, stimulus: s.PushArrived, may_wait: bool = 
         return
     if reason in rounds.REFUSED:
         tx.refuse(member.name, f"push {push.seq} of generation {push.generation}: {rounds.REFUSED[reason]}")
+        repeats.end_if_repeated(tx, member, f"a push is invalid, because {rounds.REFUSED[reason]}")
     if reason == "stale":
         returned, partial = ledger.units_of_refused_push(tx.durable, push)
         tx.emit(f.ContributionVoided(member.name, member.generation, push.seq, returned, reason, partial))
@@ -349,6 +352,7 @@ _HANDLERS: dict[type, Callable[[RunTransaction, Any], object]] = {
     s.AccessShared: shared.on_access,
     s.GossipShared: shared.on_gossip,
     s.Refused: lambda tx, stimulus: tx.refuse(stimulus.who, stimulus.reason),
+    s.MessageRefused: repeats.on_refused,
     s.Drain: lambda tx, _: commits.commit_now(tx),
     s.AllEnded: hangs.on_all_ended,
     s.PushTooLarge: plausibility.on_huge_push,

@@ -140,6 +140,17 @@ class PushTooLarge(Stimulus, frozen=True):
     reason: str
 
 
+class MessageRefused(Refused, frozen=True):
+    """The synchronizer has refused a message that the learner `who` will send again. The learner has proved its identity."""
+
+    generation: int
+
+    @classmethod
+    def of(cls, learner: str, generation: int, error: Exception) -> MessageRefused:
+        short = refused(learner, str(error))
+        return cls(short.who, short.reason, generation)
+
+
 class SnapshotUnusable(Stimulus, frozen=True):
     """The synchronizer found this snapshot damaged or missing. `used`: the one that it has loaded instead; '' for none."""
 
@@ -222,5 +233,5 @@ AnyStimulus = (
     StartRun | TakeLead | Join | ReportBase | Beat | AskUnits | Leave | ConnectionClosed | ProcessEnded
     | SynchronizerUp | PushArrived | Merged | SnapshotWritten | LossMeasured | AskPart | Refused | Drain | AllEnded
     | PushTooLarge | SnapshotUnusable | ModelWritten | ClockSet | AllowStandbys | RegionsSeen | AccessShared
-    | GossipShared | Tick
+    | GossipShared | MessageRefused | Tick
 )  # fmt: skip

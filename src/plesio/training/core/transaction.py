@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import msgspec
 
 from plesio.core.failure_detector import Heartbeats
-from plesio.core.refusals import Refusals
+from plesio.core.refusals import Refusals, Repeats
 from plesio.core.shared_facts import Fact
 from plesio.records import SharedEntry
 from plesio.training.core import effects as e
@@ -58,6 +58,7 @@ class VolatileRun(msgspec.Struct):
     ordered_model: e.WriteModel | None = None  # the newest order to write the run's result
     model_written: bool = False  # whether the synchronizer has carried out `ordered_model`
     refusals: Refusals = msgspec.field(default_factory=Refusals)
+    repeats: Repeats = msgspec.field(default_factory=Repeats)  # see core/repeats.py
 
 
 class RunState(msgspec.Struct):

@@ -131,11 +131,11 @@ class GroupSynchronizer(process.Synchronizer):
                 raise WireError(bytes(reason).decode())
             self._tell(versions.hold(push, None))
         except WireError as error:
-            self._refuse(push.contributor, channel, error)
+            self._refuse(push.contributor, push.generation, channel, error)
 
-    def _refuse(self, learner: str, channel: wire.Channel | None, error: WireError) -> None:
+    def _refuse(self, learner: str, generation: int, channel: wire.Channel | None, error: WireError) -> None:
         if self.directory.intact:
-            self._tell(s.refused(learner, str(error)))
+            self._tell(s.MessageRefused.of(learner, generation, error))
         if channel is not None:
             self._queued.pop(channel, None)
             channel.abort()
@@ -209,7 +209,7 @@ class GroupSynchronizer(process.Synchronizer):
             await self.directory.ask_all(map(m.CheckUpload, upload.pieces, layouts))
         except WireError as error:
             subscriber = self.subscribers.connected.get(upload.name)
-            self._refuse(upload.name, subscriber and subscriber.channel, error)  # type: ignore[arg-type]
+            self._refuse(upload.name, upload.generation, subscriber.channel if subscriber else None, error)
             return
         loads = self.versions.newest in (None, version)
         await self.writer.begin(version, self._snapshot_parts(m.BeginSnapshot(True, loads)), self._in_thread)

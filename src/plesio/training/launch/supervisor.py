@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from plesio.core.refusals import printable_lines
 from plesio.errors import PortInUse, UserError
 from plesio.processes.frozen import FreezeWatch
 from plesio.processes.launcher import ProcessSpec
@@ -72,6 +73,11 @@ class Supervisor(ProcessGroup):
     def may_upload(self) -> bool:
         """Return whether this command may write to the run's shared folder now. Any thread may call it."""
         return True
+
+    def lasting_warnings(self) -> list[str]:
+        """Return the learners' warnings that the run's summary repeats, because files are missing or incomplete."""
+        found = (x for child in self.learners for x in child.warnings if "run.first" in x or m.NOT_IN_MODEL in x)
+        return list(dict.fromkeys(map(printable_lines, found)))
 
     def on_signal(self, signum: int) -> None:
         self.stop_requested.set()

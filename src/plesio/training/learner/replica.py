@@ -80,6 +80,7 @@ class Replica:
 
     def take_gradient(self) -> tuple[Values, bytes]:
         """Return the last step's gradient, and the `rule` for protocol.Push. The caller may change the tensors."""
+        self._check_shapes()
         gradient, step = self.optimizers.take_gradient()
         if self.kind != "served":
             return gradient, step
@@ -166,8 +167,14 @@ class Replica:
         """Return the model's buffers that differ from those of the base; b'' if all are equal."""
         return buffers.pack(buffers.changed(self.buffers, self.base_buffers))
 
+    def _check_shapes(self) -> None:
+        """Raise UserError if the script has resized a buffer, as the observers of quantization-aware training do."""
+        for name, before in self.base_buffers.items():
+            buffers.check_shape(name, self.buffers[name], before)
+
     def check_frozen(self) -> None:
         """Raise UserError if the script has changed frozen parameters. In local rounds, learners do not synchronize them."""
+        self._check_shapes()
         now = buffers.marks(self.buffers)
         changed = next(
             (name.removeprefix(buffers.FROZEN) for name, mark in (self._marks or {}).items() if now[name] != mark), None
@@ -205,6 +212,7 @@ class Replica:
 
         `flat`: the file's parameters, (n,). `tensors`: all tensors of the file, by name. `in_flight`: see `advance`.
         """
+        self._check_shapes()
         buffers.write({name: tensors[buffers.PREFIX + name] for name in self.buffers}, self.buffers)
         self._remember_buffers()
         self.base.copy_(flat)
@@ -236,6 +244,7 @@ class Replica:
         `in_flight`: packets of this learner's deltas that the version does not contain yet; the model keeps their changes.
         """
         if new_buffers:
+            self._check_shapes()
             values = buffers.unpack(new_buffers, self.buffers)
             buffers.write(values, self.buffers)
             buffers.write(values, self.base_buffers)
@@ -299,6 +308,7 @@ class Replica:
 
     def reset_buffers(self) -> None:
         """Copy the base's buffers into the model, to undo changes by forward passes whose optimizer step is ignored."""
+        self._check_shapes()
         buffers.write(self.base_buffers, self.buffers)
 
     def finish(self) -> None:

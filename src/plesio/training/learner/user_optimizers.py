@@ -128,6 +128,7 @@ class UserOptimizers:
         name = type(optimizer).__name__
         parameters = {id(p) for group in optimizer.param_groups for p in group["params"]}
         if parameters & (self._trained | self.frozen.keys()):
+            self._check_parameters(optimizer)  # its advice also fits an optimizer that is made for a later stage
             raise UserError(
                 f"{name} steps on the model's parameters, but run.prepare(...) did not get it, so learners would not "
                 "synchronize this step; give all optimizers of the model to run.prepare(...)"
@@ -148,8 +149,8 @@ class UserOptimizers:
             if frozen is not None:
                 raise UserError(
                     f"{name} trains {frozen!r}, which was frozen and had no optimizer when the learner joined, so learners "
-                    "do not synchronize it; give all parameters to the optimizer before run.prepare(...), also the "
-                    "frozen ones: an optimizer does not change frozen parameters"
+                    "do not synchronize it; give all parameters to the first optimizer, before run.prepare(...), also "
+                    "the frozen ones: an optimizer does not change frozen parameters"
                 )
             raise UserError(
                 f"{name} trains a parameter of shape {tuple(parameter.shape)} that belongs to no model of this run; give "

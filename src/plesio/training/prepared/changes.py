@@ -1,51 +1,113 @@
-"""Finds tensors that a script gives to its models after `run.prepare`, such as pruning masks. The run lacks them."""
+"""Handles tensors that a script gives to its models after `run.prepare`, although the run has only the earlier ones.
+
+If a buffer replaces one of the same kind, its values go into the run's buffer. A warning names all other tensors.
+A new parameter is not copied: the outer optimizer would treat its change as training, which harms a moving average.
+"""
 
 from __future__ import annotations
 
+import sys
+from collections import Counter
 from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from plesio.processes import logs
+from plesio.training.protocol import NOT_IN_MODEL
+from plesio.training.tensors.buffers import check_shape
 
-CHECK_EVERY = 64  # the number of steps between two checks within a pass
+CHECK_EVERY = 64  # the number of steps between two searches for new tensors within a pass
 CHANGED = (
-    "the script has added or replaced {!r} in its model after run.prepare(...), but a run only has the tensors that "
-    "`prepare` got. So the run's model.safetensors lacks this change, and each learner has its own values, which a restart "
-    "does not restore. Change a buffer in place, with `copy_`. Prune or extend the model before `prepare`, and start a new "
-    "run for each further stage"
+    "the script has added or replaced {} in its model after run.prepare(...), but a run only has the tensors that "
+    f"`prepare` got. So {NOT_IN_MODEL}, and each learner has its own values, which a restart does not restore. Keep a "
+    "moving average in a buffer, not in a new nn.Parameter. Prune or extend the model before `prepare`, and start a new run "
+    "for each further stage"
+)
+COPIED = (
+    "the script assigns new tensors to {}. plesio copies their values into the run's buffers, and averages them between the "
+    "learners. If such a buffer holds samples, as a queue does, register it with `register_buffer(..., persistent=False)`"
 )
 
 
+class Slot(NamedTuple):
+    """A tensor in a model's state. `table`: the module's buffers or parameters, which have the tensor under `key`."""
+
+    name: str
+    module: nn.Module
+    table: Any
+    key: str
+    tensor: Tensor
+
+
 class ModelChanges:
-    """The tensors that the models had when the learner joined. `due`: whether a pass has begun since the last check."""
+    """The tensors that the models had when the learner joined. `due`: whether a pass has begun since the last search."""
 
     def __init__(self, models: list[nn.Module]) -> None:
         self._models = models
         # The key is not the tensor's full name, because torch.compile and other wrappers change that name.
-        self._known = {place: buffer for _, place, buffer in self._tensors()}
+        self._known = {(x.module, x.key): x for x in self._slots()}
+        self._uses = Counter(id(x.tensor) for x in self._known.values())
         self._steps = 0
-        self._warned = False
+        self._named: set[tuple[nn.Module, str]] = set()  # the tensors that a warning has named
+        self._told = False  # whether COPIED was printed
         self.due = True
 
-    def _tensors(self) -> Iterator[tuple[str, tuple[nn.Module, str], Tensor | None]]:
-        """Yield the full name, the place and, only for a buffer, the value of each tensor in the models' states."""
+    def _slots(self) -> Iterator[Slot]:
         for prefix, module in (found for model in self._models for found in model.named_modules()):
-            for name, tensor in (*module._buffers.items(), *module._parameters.items()):
-                if tensor is not None and name not in getattr(module, "_non_persistent_buffers_set", ()):
-                    yield f"{prefix}.{name}".lstrip("."), (module, name), tensor if name in module._buffers else None
+            for table in (module._buffers, module._parameters):
+                for key, tensor in table.items():
+                    if tensor is not None and key not in getattr(module, "_non_persistent_buffers_set", ()):
+                        yield Slot(f"{prefix}.{key}".lstrip("."), module, table, key, tensor)
 
     def check(self) -> None:
-        """Call this after each step. Warns once if a tensor is new, or if a buffer was replaced by one with other values."""
+        """Call this after each step, before its push. Raises UserError if a buffer was replaced by one of another shape."""
+        values = [(slot, new.detach().clone()) for slot, new in self.undo()]  # a new tensor can be another slot's old one
+        if not self._told and (names := [repr(x.name) for x, new in values if not torch.equal(new, x.tensor)]):
+            self._told = True
+            print(f"plesio: {COPIED.format(', '.join(names))}", file=sys.stderr)
+        for slot, value in values:
+            slot.tensor.detach().copy_(value)
         self._steps += 1
-        if self._warned or not (self.due or self._steps % CHECK_EVERY == 0):
-            return
-        self.due = False
-        for name, place, buffer in self._tensors():
-            old = self._known.get(place)
-            replaced = buffer is not None and old is not None and buffer is not old and not torch.equal(buffer.to(old), old)
-            if replaced or place not in self._known:
-                self._warned = True
-                logs.warn(CHANGED.format(name))
-                return
+        if self.due or self._steps % CHECK_EVERY == 0:
+            self.due = False
+            self._warn()
+
+    def undo(self) -> list[tuple[Slot, Tensor]]:
+        """Put the run's buffers back into the models where that is safe. Return each with the tensor that it removes."""
+        replaced = [
+            (x, new) for x in self._known.values()
+            if x.key in x.table and (new := x.table[x.key]) is not x.tensor and new is not None
+        ]  # fmt: skip
+        buffers = [(slot, new) for slot, new in replaced if slot.table is slot.module._buffers]
+        for slot, new in buffers:
+            check_shape(slot.name, new, slot.tensor)
+        if any(type(slot.tensor) is nn.Parameter for slot, _ in replaced):
+            return []  # merged buffers would not fit the parameters that each learner has for itself
+        found = [(slot, new) for slot, new in buffers if self._can_take(slot, new)]
+        for slot, _ in found:
+            setattr(slot.module, slot.key, slot.tensor)
+        return found
+
+    def _can_take(self, slot: Slot, new: Tensor) -> bool:
+        """Return whether the script would train alike if it had copied `new` into the run's buffer."""
+        old = slot.tensor
+        alike = len({(type(x), x.dtype, x.device, x.layout) for x in (old, new)}) == 1 and type(old) is Tensor
+        is_mask = slot.key.removesuffix("_mask") + "_orig" in slot.module._parameters  # a mean of masks would be no mask
+        return alike and not is_mask and self._uses[id(old)] == 1 and not old.is_sparse and old.is_contiguous()
+
+    def _warn(self) -> None:
+        """Name each tensor once that is new, or that has replaced one with other values."""
+        lost = [x for x in self._slots() if (x.module, x.key) not in self._named and self._is_lost(x)]
+        if lost:
+            self._named |= {(x.module, x.key) for x in lost}
+            logs.warn(CHANGED.format(", ".join(repr(x.name) for x in lost)))
+
+    def _is_lost(self, slot: Slot) -> bool:
+        if (known := self._known.get((slot.module, slot.key))) is None:
+            return True
+        old, new = known.tensor, slot.tensor
+        if new is old or type(old) not in (Tensor, nn.Parameter):  # FSDP exchanges its sharded parameters itself
+            return False
+        return type(new) is not type(old) or not torch.equal(new.to(old), old)

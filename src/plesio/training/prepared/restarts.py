@@ -12,9 +12,9 @@ from plesio.processes import logs
 REPLAY_BEGINS = (
     "the run has finished some epochs already, so this learner replays them: the script goes through them without "
     "training, and its output for them is not a result.\n"
-    "        plesio has restored the models that run.prepare got, but not the script's own variables: step counters, best "
-    "scores and EMA copies begin anew, unless the script gives them to run.register_for_checkpointing(...).\n"
-    "        So the script can overwrite its earlier checkpoints. Do not save or stop early while `run.replaying`"
+    "        plesio restores the models that run.prepare got, and all objects that run.register_for_checkpointing got. The "
+    "script's other variables begin anew, such as step counters, best scores and EMA copies.\n"
+    "        A replayed epoch can overwrite an earlier checkpoint. Do not save or stop early while `run.replaying`"
 )
 REPLAY_ENDS = "the replay is over; this learner trains from here on"
 STALE_COPY = (

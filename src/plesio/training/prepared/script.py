@@ -23,6 +23,7 @@ from plesio.training.prepared.batches import refuse_undivided, size_of, tokens_i
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import KeepState, is_of_this_run
 from plesio.training.prepared.kept import KeptState
+from plesio.training.prepared.losses import GuessedLoss
 from plesio.training.prepared.plateaus import Plateaus
 from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.restarts import StaleCopies
@@ -63,10 +64,8 @@ class LossFinder:
         if model is script.models[0] and model.training and torch.is_grad_enabled() and not script.loads:
             script.count(tokens_in(inputs) or size_of(inputs))  # no prepared loader exists that counts the samples
         loss = output.get("loss") if isinstance(output, dict) else getattr(output, "loss", None)
-        if loss is None:  # the output does not name the loss: take its only scalar with a gradient
-            parts = output if isinstance(output, tuple) else (output,)
-            scalars = [part for part in parts if isinstance(part, Tensor) and part.dim() == 0 and part.requires_grad]
-            loss = scalars[0] if len(scalars) == 1 else None
+        if loss is None and model.training:
+            script.guess.offer(output)
         if isinstance(loss, Tensor) and model.training:
             script.log({"loss": loss})
 
@@ -125,7 +124,8 @@ class PreparedScript:
         base = engine.push_log.base
         self.late = self.replaying = base is not None and base.number > 0
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
-        self.plateaus, self.kept, self._changes = Plateaus(self), KeptState(self), ModelChanges(models)
+        self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
+        self._changes = ModelChanges(models)
         self.checkpoints = KeepState(lambda: self.late)
         self._copies = StaleCopies(models if self.late else [])
         if self.late:
@@ -333,7 +333,8 @@ class PreparedScript:
         weight, counts = self.samples or self._weight, len(self._stepped) == self._steps_per_iteration
         if counts:
             self.own_steps += 1
-            self.samples, self._weight = 0, weight
+            self.samples, self._weight, guessed = 0, weight, self.guess.take()
+            self._loss = guessed if self._loss is None else self._loss
         if self._hooked.skipping:
             self.kept.due = True
             if self.zips:  # another loader skips this step, so the dealt batch must come again
@@ -345,13 +346,16 @@ class PreparedScript:
             self._holds_ignored = self._holds_ignored and not counts
             if not (self.late or self._ignoring or self._holds_ignored):
                 self._hooked.skipping = self.engine.arrivals.run_over
+            self._changes.undo()
             self.engine.replica.reset_buffers()
+            self._loss = None
             return
         if self.dealt is not None:
             self.dealt.check_step()
         self.replaying = False
         self.plateaus.check()
-        self._changes.check()
+        if counts:  # not earlier: the next optimizer's backward pass may need the old values
+            self._changes.check()
         if counts and self.own_steps == 1 and self.learners > 1:
             warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)
         if counts and not self.resumed:

@@ -340,7 +340,7 @@ class Synchronizer:
                     await self._in_thread(snapshots.write_frozen, self.run_dir, frozen)
                 self._loaded(version, code)
         except CodecError as error:
-            self._tell(s.refused(upload.name, str(error)))
+            self._tell(s.MessageRefused.of(upload.name, upload.generation, error))
             return
         await self.writer.write_upload(version, data, code)
         await self._send_state()

@@ -72,8 +72,8 @@ class Receiver:
                 raise WireError(f"{type(message).__name__} must be sent in parts, as MessagePart messages")
             self._handle(channel, message, payload)
         except (WireError, CodecError) as error:
-            name, _ = self.learners.subscribers.get(channel, (f"{channel.role} {channel.peer}", 0))
-            self.tell(s.refused(name, str(error)))
+            known, peer = self.learners.subscribers.get(channel), f"{channel.role} {channel.peer}"
+            self.tell(s.MessageRefused.of(*known, error) if known else s.refused(peer, str(error)))
             channel.abort()
 
     def _handle(self, channel: wire.Channel, message: Any, payload: memoryview | None) -> None:

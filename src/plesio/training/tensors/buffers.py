@@ -40,6 +40,16 @@ def changed(buffers: Mapping[str, Tensor], base: Mapping[str, Tensor]) -> dict[s
     return {name: buffers[name] for name, old in base.items() if not torch.equal(_raw(buffers[name]), _raw(old))}
 
 
+def check_shape(name: str, buffer: Tensor, before: Tensor) -> None:
+    """Raise UserError if a buffer no longer has the shape with which the learner joined."""
+    if buffer.shape != before.shape:
+        raise UserError(
+            f"the model's buffer {name!r} has changed its shape from {tuple(before.shape)} to {tuple(buffer.shape)}, but a "
+            "run keeps the shapes with which it began; call the model on a batch before run.prepare(...). If the shape "
+            "keeps changing, use `register_buffer(..., persistent=False)`; then each learner keeps its own buffer"
+        )
+
+
 def pack(buffers: Mapping[str, Tensor]) -> bytes:
     """Return the buffers' values as bytes; b'' if there are no buffers.
 

@@ -1,0 +1,82 @@
+"""Finds the training loss in a model's output, for scripts that do not call `run.log(loss=...)`."""
+
+from __future__ import annotations
+
+import functools
+import re
+import weakref
+from typing import Any
+
+import torch
+from torch import Tensor
+
+# Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
+SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
+
+
+class GuessedLoss:
+    """The scalars in a model's last output. Owned by the main thread.
+
+    A scalar can be just one term of the loss, as in a VQ-VAE. So it counts only if each `backward` of the step has got a
+    multiple of such a scalar.
+    """
+
+    def __init__(self) -> None:
+        self.scalars: list[Tensor] = []
+        self._found: Tensor | None = None
+        self._others = False  # whether `backward` has got another tensor since the last `take`
+        _listeners().add(self)
+
+    def offer(self, output: Any) -> None:
+        """Remember the scalars with a gradient in a model's output."""
+        parts = output if isinstance(output, tuple) else (output,)
+        self.scalars = [x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad] or self.scalars
+
+    def on_backward(self, roots: Any) -> None:
+        root = roots[0] if isinstance(roots, (list, tuple)) and len(roots) == 1 else roots
+        found = next((x for x in self.scalars if isinstance(root, Tensor) and _is_multiple(root, x)), None)
+        if found is None:
+            self._others = True
+        elif type(found) is Tensor:  # the factor is negative if the model returns a log-likelihood
+            self._found = found.detach().copysign(root.detach().to(found.device))
+        else:
+            self._found = found.detach()
+
+    def take(self) -> Tensor | None:
+        """Return the loss of the step that has just ended; None if it is unknown."""
+        found = None if self._others else self._found
+        self.scalars, self._found, self._others = [], None, False
+        return found
+
+
+def _is_multiple(root: Tensor, scalar: Tensor) -> bool:
+    edge: Any = root.grad_fn, root.output_nr
+    while edge[0] is not None and root.numel() == 1:
+        if edge == (scalar.grad_fn, scalar.output_nr):
+            return True
+        name, inputs = edge[0].name(), edge[0].next_functions
+        used = [x for x in inputs if x[0] is not None]
+        if not SCALING.fullmatch(name) or len(used) != 1 or (name.startswith("Div") and inputs[0][0] is None):
+            break
+        edge = used[0]
+    return False
+
+
+@functools.cache
+def _listeners() -> weakref.WeakSet[GuessedLoss]:
+    """Replace `torch.autograd.backward`, which `Tensor.backward` calls. No hook tells from which tensor a pass begins."""
+    listeners, real = weakref.WeakSet[GuessedLoss](), torch.autograd.backward
+
+    @torch._disable_dynamo  # type: ignore[attr-defined]
+    def report(tensors: Any) -> None:
+        if torch._C._current_graph_task_id() == -1:  # else it is the inner pass of a checkpoint
+            for listener in listeners:
+                listener.on_backward(tensors)
+
+    @functools.wraps(real)
+    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        report(tensors)
+        real(tensors, *args, **kwargs)
+
+    torch.autograd.backward = backward
+    return listeners
