@@ -275,7 +275,7 @@ def test_only_the_secret_in_the_database_makes_a_standby(postgres: Postgres, tmp
                 await asyncio.wait_for((await send(*attempt)).wait_closed(), WAIT_S)
             assert not leader.standbys and not leader.board.stopping
             with contextlib.closing(await send(secret, "standby", offer)):
-                await until(lambda: list(leader.standbys.values()) == [("10.0.0.9", 7700)])
+                await until(lambda: list(leader.standbys.values()) == [offer])
 
     asyncio.run(check())
 

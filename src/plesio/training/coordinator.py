@@ -86,7 +86,7 @@ class RunCoordinator:
         self.driver: CoreDriver[DurableRun, s.Stimulus, Fact, e.Effect]
         self.driver = CoreDriver(core.handle_all, core.wake_s, self.state, self.journal, clock.now_s)
         self.leader = RunLeader(run_dir, self.journal)
-        self.standbys: dict[wire.Channel, tuple[str, int]] = {}
+        self.standbys: dict[wire.Channel, m.StandbyListening] = {}
         self.events = EventLog(run_dir)
         self.samples = SampleLog(run_dir)
         self.spans = SpanLog(run_dir)
@@ -209,7 +209,7 @@ class RunCoordinator:
 
     def _send_standbys(self, *channels: wire.Channel) -> None:
         for channel in channels:
-            self._send_to(channel, m.Standbys(tuple(dict.fromkeys(self.standbys.values()))))
+            self._send_to(channel, m.Standbys.of(self.standbys.values()))
 
     async def _tick(self) -> None:
         metrics_s = status_s = 0.0
@@ -286,7 +286,8 @@ class RunCoordinator:
             absent = {name: owners[name] for name in message.names if name in owners and not self._is_connected(name)}
             self._send_to(channel, msgspec.structs.replace(self._status(), owners=absent))
         elif isinstance(message, m.StandbyListening):
-            self.standbys[channel] = (channel.peer if message.host in LOOPBACK else message.host, message.port)
+            host = channel.peer if message.host in LOOPBACK else message.host
+            self.standbys[channel] = msgspec.structs.replace(message, host=host)
             self._send_standbys(*self.viewers, *(other for other in self.channels if other.role == "learner"))
         elif isinstance(message, m.Stopping):
             self.board.stopping, self.board.failed = True, message.failed

@@ -7,6 +7,7 @@ synchronizer may report that a version was merged.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -72,12 +73,19 @@ class StandbyListening(WireMessage, frozen=True):
 
     host: Annotated[str, msgspec.Meta(pattern=r"\A[\w.:%-]{1,255}\Z")]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+    full: bool = False  # whether the standby's disk is too full for a take-over
 
 
 class Standbys(WireMessage, frozen=True):
     """Coordinator to all but the synchronizer: the addresses of the standbys that are connected now."""
 
     addresses: tuple[tuple[str, int], ...]
+    full: tuple[tuple[str, int], ...] = ()  # the addresses of those that cannot take over; see StandbyListening
+
+    @classmethod
+    def of(cls, offers: Iterable[StandbyListening]) -> Standbys:
+        full = {(x.host, x.port): x.full for x in offers}
+        return cls(tuple(full), tuple(address for address in full if full[address]))
 
 
 class Committed(WireMessage, frozen=True):

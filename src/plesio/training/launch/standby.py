@@ -25,7 +25,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import Exit
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
-from plesio.training.failover.checks import HEAD_S, check_reach, room_to_lead
+from plesio.training.failover.checks import HEAD_S, IDLE_S, check_reach, room_to_lead
 from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, lack_of_room, read_note
 from plesio.training.failover.lease_file import LeaseFile
@@ -36,6 +36,7 @@ from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, split, stop_listening
 
 CHECK_S = 0.1
+FULL = " (cannot take over until its disk has room)"
 TAKEN_OVER = "another machine has taken over the run; to train here again, use `plesio run --standby`"
 
 
@@ -53,6 +54,7 @@ class FailoverSupervisor(Supervisor):
         self.lease_file = LeaseFile(plan.run_dir)
         self.store = store_of(plan.run_dir)
         self.standbys: tuple[HostPort, ...] = ()
+        self.full: tuple[HostPort, ...] = ()  # the standbys that cannot take over
         self.room_bytes = 0  # see ROOM_VARIABLE
         self.displaced = False
         self.reports = False
@@ -147,11 +149,15 @@ class FailoverSupervisor(Supervisor):
                 self.launcher.signal(child.id, signal.SIGKILL)
 
     async def _wait_to_lead(self) -> None:
-        lack = ""
+        lack, blocks = "", False
         while not self.leads():
             await asyncio.sleep(CHECK_S)
             if lack != (lack := lack_of_room(self.plan.run_dir, self.room_bytes)):
                 self.say(f"warning: {lack}; free some space" if lack else "this standby has room to take over again")
+                self._offer()
+            silent = self.status is not None and time.monotonic() - self.status_s > IDLE_S
+            if blocks != (blocks := bool(lack) and silent) and blocks:
+                self.say(f"the leader does not answer, but {lack}; free some space")
             if self.status is not None and self.status.stopping and not self.ending and not self.finished.is_set():
                 self.say("the leader is stopping the run; after `plesio resume`, start this standby again")
                 self.ending = True
@@ -159,10 +165,16 @@ class FailoverSupervisor(Supervisor):
                     self.give_up(PlesioError("the run has ended with an error; see the leader's output"))
                 self.stop_requested.set()
 
+    def _offer(self) -> None:
+        """Tell the leader where this standby would listen, and whether it can take over."""
+        host, port = self.sockets["coordinator"].getsockname()[:2]
+        if not self.leads() and not self.ending:
+            self.send(m.StandbyListening(host, port, bool(lack_of_room(self.plan.run_dir, self.room_bytes))))
+
     def _on_connected(self, channel: wire.Channel) -> None:
         super()._on_connected(channel)
         if channel.role == "standby" and not self.leads() and not self.ending:
-            channel.send(m.encode(m.StandbyListening(*self.sockets["coordinator"].getsockname()[:2])))
+            self._offer()
             self.say(f"this machine is a standby for the leader on {channel.peer}")
         elif self._stops_run and self.ending and not self.finished.is_set():
             # A restarted coordinator must know this, or a standby would continue the run.
@@ -177,9 +189,10 @@ class FailoverSupervisor(Supervisor):
     def on_standbys(self, channel: wire.Channel, message: m.Standbys) -> None:
         if channel.role == "standby":
             super().on_standbys(channel, message)
-        elif self.standbys != message.addresses and not self.ending and not self.finished.is_set():
-            self.standbys = message.addresses
-            self.say("standbys of this run: " + (", ".join(f"{host}:{port}" for host, port in self.standbys) or "none"))
+        elif m.Standbys(self.standbys, self.full) != message and not self.ending and not self.finished.is_set():
+            self.standbys, self.full = message.addresses, message.full
+            names = ("{}:{}".format(*x) + FULL * (x in self.full) for x in self.standbys)
+            self.say(f"standbys of this run: {', '.join(names) or 'none'}")
 
     async def _conclude(self) -> None:
         """All scripts on this machine have ended. Only the leader finishes the run, and it waits for standbys' scripts."""
@@ -251,6 +264,8 @@ class FailoverSupervisor(Supervisor):
     async def _hand_over(self) -> None:
         """Commit the work of this machine's learners. Then release the lease, so that a standby continues the run."""
         self.say("committing finished work, then handing the run over to a standby")
+        if self.full == self.standbys:
+            self.say("warning: no standby can take over yet; free space on its disk, or continue with `plesio resume`")
         await self.leave(GRACE_S)
         before, goal, until_s = self.status, None, time.monotonic() + DRAIN_S
         while time.monotonic() < until_s and not self.stop_requested.is_set() and not self.finished.is_set():
