@@ -153,8 +153,9 @@ def test_flush_raises_an_unread_refusal_once_so_that_the_message_is_not_acked(cl
 
 
 def test_a_refusal_that_the_program_has_read_is_not_reported_again(
-    client: Client, capsys: pytest.CaptureFixture[str]
+    client: Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("plesio.pool.client.refusals.NOTICE_S", 10 * WAIT_S)  # this process may stall before it reads
     assert client.submit(abs, 1, delay_s=NEVER).exception(WAIT_S) is not None
     with pytest.raises(TaskFailed):
         client.queue("never").put_many([1, 2], priority=10**6)
@@ -218,6 +219,16 @@ def test_a_callback_that_waits_for_the_pool_is_refused_and_changes_nothing(clien
         assert isinstance(error, UserError) and "another thread" in str(error)
     assert client.counter("done").get() == 0
     held.release()
+
+
+def test_an_async_callback_is_reported_because_it_would_never_run(
+    client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def callback(_: object) -> None:
+        pass
+
+    client.submit(abs, 1).add_done_callback(callback)
+    wait_printed(capsys, "a callback uses `async def`")
 
 
 @pytest.mark.parametrize("function", ["takes", "takes_in_thread", "takes_in_coroutine"])

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from plesio.deferred import check_ran
 from plesio.errors import PlesioError, TaskCancelled, UserError
 from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
@@ -225,7 +226,7 @@ def run_callback(callback: Callable[..., object], *args: object) -> None:
     """Call a user's function. If it raises an exception, print the exception and continue."""
     outer, _this_thread.in_callback = in_callback(), True
     try:
-        callback(*args)
+        check_ran("a callback", callback(*args))
     except Exception:
         sys.excepthook(*sys.exc_info())
     finally:
