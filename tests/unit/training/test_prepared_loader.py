@@ -52,6 +52,7 @@ class Engine:
         self.data_part, self.check_batch = (0, 1), lambda batch: None
         self.meter = SimpleNamespace(phase="", backwards=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
+        self.participant.edits, self.ignore_step = SimpleNamespace(held=None, resume=lambda: None), lambda: None
         self.participant.units.seed = 5
         self.push_log = SimpleNamespace(
             base=SimpleNamespace(number=base), unsent=SimpleNamespace(steps=0), in_flight={}

@@ -66,6 +66,7 @@ class UserOptimizers:
         self.flush: Callable[[], None] = lambda: None  # pushes `recorded`, because one of its parameters steps again
         self.after_step: Callable[[Optimizer, Any], None] | None = None
         self.stepped = False  # whether any optimizer has stepped in the last `apply`
+        self.edited = False  # see MeanStep
         self.recorded: Values | None = None  # the gradients of the last step, with zeros for unused parameters
         self._step = MeanStep(())
         self._applying = False
@@ -267,7 +268,7 @@ class UserOptimizers:
         gradient, self.recorded = self.recorded, None
         if gradient is None:
             raise UserError("learner.step(...) was called before optimizer.step(); call optimizer.step() first")
-        return gradient, msgspec.msgpack.encode(self._step)
+        return gradient, msgspec.msgpack.encode(msgspec.structs.replace(self._step, edited=self.edited))
 
     def apply(self, mean: list[Tensor | None], step: bytes) -> None:
         """Take a step on the mean gradient.

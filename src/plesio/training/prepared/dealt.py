@@ -201,7 +201,7 @@ class DealtLoader(PreparedLoader):
                 self._epoch = unit[0]
                 engine.participant.units.waiting.appendleft(unit)
         unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle
-        self._epoch_batches = len(self._batches(self._epoch))
+        self._epoch_batches, engine.participant.edits.fills = len(self._batches(self._epoch)), True
         if not self._epoch_batches:  # the epoch's units remain for the next pass
             engine.participant.units.put_back([] if unit is None else [unit])
             return
@@ -221,6 +221,9 @@ class DealtLoader(PreparedLoader):
             yield from self._untrained_batches(1, seen)
         while unit is not None or not (self._has_share() or (seen and unused())):
             unit = unit or self._wait_for_unit(dataset)
+            if unit is None and engine.participant.edits.held:
+                yield from self._follow_round()
+                continue
             if unit is None:
                 break
             for batch in self._load(self._drawing(dataset, unit)):
@@ -252,6 +255,17 @@ class DealtLoader(PreparedLoader):
             self._got = self._got[0] + 1, self._got[1] + _size(order[index])
             self._script.begin_batch()
             yield batch
+
+    def _follow_round(self) -> Iterator[Any]:
+        """Yield fillers until the script steps. That step applies the version of a round that had no batch for it."""
+        participant = self._script.engine.participant
+        held = participant.edits.held
+        with self._script.ignoring_steps():
+            for batch in self._fillers(MAX_UNTRAINED):
+                yield batch
+                if participant.edits.held is not held:
+                    return
+        participant.handle_next()  # the script does not step, so apply the version without it
 
     def _wait_for_unit(self, dataset: Dataset) -> UnitId | None:
         """Return the next unit; None at the end of the pass or of the run."""

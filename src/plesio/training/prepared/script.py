@@ -272,7 +272,7 @@ class PreparedScript:
             units, leased.working = [*leased.working, *units], []
         elif leased.working and self.activity == self._activity_before and not holds:
             units = [leased.working.pop(), *units]
-        leased.waiting.extendleft(reversed(units))
+        leased.put_back(units)
 
     @contextmanager
     def ignoring_steps(self) -> Iterator[None]:
@@ -281,6 +281,7 @@ class PreparedScript:
         steps, self._holds_ignored = self.optimizer_steps, False
         try:
             yield
+            self.engine.participant.edits.resume()
         except GeneratorExit:  # as with `next(iter(loader))`
             self._holds_ignored = self.optimizer_steps == steps
             raise
@@ -337,6 +338,8 @@ class PreparedScript:
             self._loss = guessed if self._loss is None else self._loss
         if self._hooked.skipping:
             self.kept.due = True
+            if self._ignoring or self.late:
+                self.engine.ignore_step()
             if self.zips:  # another loader skips this step, so the dealt batch must come again
                 self.put_back([], untrained=True)
             if self.late and counts and self._iteration_known:
