@@ -538,3 +538,24 @@ def test_a_batch_is_the_last_one_if_only_units_without_a_batch_follow() -> None:
     dealer.free[0] = deque([1, 2, 4])  # of the six units, the odd ones have a batch
     learner = Learner(dealer, 0, DataLoader(numbers(), batch_sampler=Buckets(3)))
     assert {learner.loaders[0].last for _ in trained(learner)} == {True}
+
+
+class NextQuarter(Sampler[int]):
+    """Yields another quarter of the samples in each loop."""
+
+    def __init__(self) -> None:
+        self.loops = 0
+
+    def __len__(self) -> int:
+        return SAMPLES // 4
+
+    def __iter__(self) -> Iterator[int]:
+        self.loops += 1
+        return iter(range(self.loops - 1, SAMPLES, 4))
+
+
+def test_a_sampler_that_counts_its_loops_goes_on_in_each_epoch() -> None:
+    both = learners(lambda: [DataLoader(numbers(), 2, sampler=NextQuarter())])
+    for epoch in range(4):
+        seen = [value for pair in itertools.zip_longest(*map(trained, both)) for value in pair if value is not None]
+        assert sorted(seen) == list(range(epoch, SAMPLES, 4))

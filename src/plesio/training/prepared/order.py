@@ -34,9 +34,12 @@ class BatchOrder:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
         self._repeatable = True  # false if the sampler cannot be copied, so that each use changes it
+        self._counters: dict[tuple[int, str], int] | None = None  # the first values of `_integers` that each loop increases
 
     def batches(self, seed: int, epoch: int) -> list[Any]:
         """Return the samples of all batches of an epoch, in order."""
+        if self._counters is None and epoch:
+            self.batches(seed, 0)
         if self._batches is None or self._batches[:2] != (seed, epoch):
             sampler = self._sampler()
             own = mix(seed, epoch)
@@ -45,8 +48,14 @@ class BatchOrder:
                 if hasattr(part, "initial_seed"):  # the library accelerate shuffles with this seed and the epoch
                     part.initial_seed, part.epoch = own, 0
             reseed((self._loader, *parts), own)
+            for (index, name), first in (self._counters or {}).items():  # the loops only change copies of the sampler
+                setattr(parts[index], name, first + epoch)
+            before = _integers(parts)
             with shared(own):
                 self._batches = seed, epoch, list(sampler)
+            if self._counters is None:
+                after = _integers(parts)
+                self._counters = {key: n for key, n in before.items() if after.get(key) == n + 1}
         return self._batches[2]
 
     def forget(self) -> None:
@@ -81,6 +90,12 @@ class BatchOrder:
         except TypeError:  # something in it, such as an open file, cannot be copied
             self._repeatable = False
             return found
+
+
+def _integers(parts: tuple[Any, ...]) -> dict[tuple[int, str], int]:
+    """Return the integer attributes of those samplers that have no `set_epoch`, by the sampler's index and their name."""
+    own = {index: getattr(part, "__dict__", {}) for index, part in enumerate(parts) if not hasattr(part, "set_epoch")}
+    return {(index, name): n for index, values in own.items() for name, n in values.items() if type(n) is int}
 
 
 def _describe(samples: list[Any]) -> str:
