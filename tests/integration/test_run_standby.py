@@ -42,6 +42,7 @@ from tests.integration.test_s3_folders import cloud as cloud
 from tests.pages import ROOT, blocks
 
 pytestmark = pytest.mark.engines
+TABLES = ("heads", "blobs", "notes")
 GUIDE = "".join(blocks("docs/guides/standby.md", "sh"))
 LEADER, STANDBY = (line.removeprefix("plesio ") for line in GUIDE.splitlines() if URL in line)
 
@@ -130,12 +131,13 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     assert "is finished" in typed_in(tmp_path, "run", "--standby", *options.split(), code=2)
 
 
-def test_a_standby_that_starts_while_nobody_leads_follows_the_next_leader_with_its_learner(
+def test_a_standby_that_starts_while_nobody_leads_follows_the_next_leader_and_refuses_an_older_journal(
     postgres: Postgres, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     def start(words: str) -> Command:
-        options = f"--store {postgres.url} --dir shared/next --token-file token --learners 1 {ROOT}/tests/scripts/held.py"
-        command = Command(f"next-{free_port()}", f"{words} {options}".split(), tmp_path, {})
+        options = f"--store {postgres.url} --dir shared/next --token-file token --learners 1 --start-rounds 0"
+        words = f"{words} {options} --strategy localsgd(every=1) {ROOT}/tests/scripts/held.py"
+        command = Command(f"next-{free_port()}", words.split(), tmp_path, {})
         request.addfinalizer(command.kill_all)
         return command
 
@@ -160,6 +162,25 @@ def test_a_standby_that_starts_while_nobody_leads_follows_the_next_leader_with_i
     says(standbys[leader], "standbys of this run: 127.0.0.1")
     events = EventWatcher(tmp_path / leader / "next-standby")
     wait_for(lambda: len({event["name"] for event in events.of("MemberJoined")}) == 3, "both standbys train", WAIT_S)
+
+    def commits(more: int) -> list[str]:
+        before = len(events.of("VersionCommitted"))
+        wait_for(lambda: len(events.of("VersionCommitted")) >= before + more, "more commits", WAIT_S)
+        return [event["snapshot"].removesuffix("safetensors") for event in events.of("VersionCommitted")]
+
+    commits(1)
+    backups = "; ".join(f"CREATE TABLE next_{x} AS SELECT * FROM plesio_{x} {row}" for x in TABLES)
+    postgres.sql(f"BEGIN ISOLATION LEVEL REPEATABLE READ; {backups}; COMMIT")
+    first, *pruned, _ = commits(3)
+    standbys[leader].kill_all()
+    for path in (tmp_path / "shared/next/snapshots").iterdir():
+        if path.name.startswith(tuple(set(pruned) - {first})):
+            path.unlink()
+    restores = "; ".join(f"INSERT INTO plesio_{x} SELECT * FROM next_{x}" for x in TABLES)
+    postgres.sql(f"DELETE FROM plesio_heads {row}; {restores}; UPDATE plesio_heads SET expires_s = 0 {row}")
+    wait_for(lambda: standbys[other].process.poll() or "not repeat" in standbys[other].errors.read_text(), "an end", WAIT_S)
+    assert "does not repeat the data" not in standbys[other].errors.read_text()
+    assert "probably lost acknowledged writes" in (said := ended(standbys[other], 76)) and "--rewind" in said
 
 
 def test_a_run_tells_of_a_visible_password_and_of_a_database_that_stalls_or_loses_batches(
@@ -294,3 +315,25 @@ def test_a_standby_that_boots_before_the_database_waits_for_it(postgres: Postgre
         await until(lambda: "waiting for the leader's first snapshot" in said)
 
     asyncio.run(check())
+
+
+def test_events_of_batches_that_the_database_has_lost_are_removed(postgres: Postgres, tmp_path: Path) -> None:
+    """After a lossy promotion, the former leader can still store its events, although it cannot append to the journal."""
+
+    async def join(leader: coordinator.RunCoordinator, name: str) -> int:
+        leader.inbox.put_nowait(s.Join(name, "x", "model", 1))
+        await until(lambda: name in leader.state.durable.members and leader.events.written == leader.journal.seq)
+        await leader.leader.save()
+        return leader.journal.seq
+
+    async def check() -> None:
+        async with leading(postgres, tmp_path / "a") as (first, _):
+            seq = await join(first, "kept")
+            await join(first, "lost")
+        row = f"WHERE name = '{tmp_path.name}'"
+        postgres.sql(f"DELETE FROM plesio_blobs {row} AND seq > {seq}; UPDATE plesio_heads SET last_seq = {seq} {row}")
+        async with leading(postgres, tmp_path / "b") as (second, _):
+            await join(second, "new")
+
+    asyncio.run(check())
+    assert [event["name"] for event in read_events(tmp_path / "b") if event["type"] == "MemberJoined"] == ["kept", "new"]

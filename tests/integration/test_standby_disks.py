@@ -27,14 +27,13 @@ from plesio.pool.core.facts import TasksSubmitted
 from plesio.training.launch.joiner import Joiner, Joining
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.wire import token_file
-from tests.integration.test_run_standby import pin_lease, says, until
+from tests.integration.test_run_standby import TABLES, pin_lease, says, until
 from tests.integration.test_s3_folders import WAIT_S, ended
 from tests.integration.test_standby import host
 from tests.pages import ROOT
 
 pytestmark = pytest.mark.engines
 HELD = f"--token-file token --learners 1 {ROOT}/tests/scripts/held.py"
-TABLES = ("heads", "blobs", "notes")
 AHEAD = "import time; now = time.time; time.time = lambda: now() + 2 * 86400"
 
 

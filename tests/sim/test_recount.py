@@ -141,6 +141,8 @@ def test_an_older_folder_is_refused_until_the_journal_is_rewound_to_it(tmp_path:
             with pytest.raises(UserError, match="finds no snapshot"):
                 await restores.rewind(store, 1, tmp_path, print)
             (tmp_path / usable).touch()
+        else:  # the folder's events do not fit together, because their first lines are missing
+            log.path.write_bytes(b"".join((await StoredLog(store, log.path).read()).splitlines(keepends=True)[40:]))
         await restores.rewind(store, 1, tmp_path, print)
         await restores.check_match(store, tmp_path, print)
         run, expected = (await journal.load())[0], states[usable if is_thinned else old]

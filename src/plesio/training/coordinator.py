@@ -147,6 +147,7 @@ class RunCoordinator:
             await self._handle(batch)
 
     async def _handle(self, batch: list[s.Stimulus]) -> None:
+        await self.leader.check_losses(batch)
         unix_s, now_s = time.time(), time.monotonic()
         jump_s = 0.0 if self.unix_offset_s is None else unix_s - now_s - self.unix_offset_s
         self.unix_offset_s = unix_s - now_s

@@ -65,7 +65,7 @@ def test_new_events_are_written_after_a_power_cut_that_shortened_only_the_journa
     log = EventLog(tmp_path)
     log.open((merged(seq) for seq in range(1, 6)), 5)
     log.add(*merged(6))
-    assert [e.get("seq") for e in read_events(tmp_path)] == [*range(1, 10), None, None, 6]
+    assert [e.get("seq") for e in read_events(tmp_path)] == [*range(1, 6), None, 6]
 
 
 @pytest.mark.parametrize("room", [0, 30])

@@ -13,12 +13,14 @@ from pathlib import Path
 import msgspec
 
 from plesio.core.shared_facts import Fact
-from plesio.errors import Fenced
+from plesio.errors import Fenced, JournalRewound
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.store import Store
 from plesio.journal.urls import own_host, url_of
+from plesio.training.core import stimuli as s
 from plesio.training.core.state import DurableRun
+from plesio.training.failover import restores
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.followers.access import LOOPBACK
@@ -94,6 +96,15 @@ class RunLeader:
         ahead_s = await self._ahead_s()
         await self._publish(LeaderNote(name, host, port, self.secret, token_digest(token, self.secret), ahead_s))
         return 0.0 if former is None or former.ahead_s is None else ahead_s - former.ahead_s
+
+    async def check_losses(self, batch: list[s.Stimulus]) -> None:
+        """Raise JournalRewound if the run would skip the data of a deleted snapshot, although `--rewind` can repeat it."""
+        skips = self.journal.store.shared and any(isinstance(x, s.SnapshotUnusable) and x.used for x in batch)
+        if skips and (snapshot := await restores.lacking(self.journal.store, self.run_dir, print)):
+            raise JournalRewound(
+                f"the run's folder lacks {snapshot}, which the database names; the database has probably lost "
+                "acknowledged writes in a promotion. Give it a synchronous standby, and resume with --rewind"
+            )
 
     async def note_jump(self, by_s: float) -> None:
         """Record that this machine's clock was set, so that a successor does not count this jump again. Raises Fenced."""

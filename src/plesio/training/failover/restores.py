@@ -5,6 +5,7 @@ The events up to a commit are the journal of a run that was killed right after t
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -38,21 +39,26 @@ def has(files: Collection[str], snapshot: str, digest: str) -> bool:
     return snapshot in files or any(name.startswith(f"{Path(snapshot).stem}.{digest}") for name in files)
 
 
-async def check_match(store: Store, run_dir: Path, say: Say) -> None:
-    """Raise UserError if the folder lacks the journal's snapshot.
+async def lacking(store: Store, run_dir: Path, say: Say) -> str:
+    """Return the journal's snapshot if the folder lacks it; otherwise ''.
 
     If `rewind` cannot help, an earlier snapshot of the journal may stand in for it, although the run then loses data.
     """
     run, _ = await Journal(store, RUN).load()
-    files = saved_files(run_dir, say)
+    files = await asyncio.to_thread(saved_files, run_dir, say)
     found = [name for name, digest in run.digests.items() if has(files, name, digest)]
     if not run.snapshot or not files or run.snapshot in found:
-        return
-    if not found or any(_until_commit(rows, files) for rows in await _histories(store, run_dir)):
+        return ""
+    return run.snapshot if not found or any(_until_commit(x, files) for x in await _histories(store, run_dir)) else ""
+
+
+async def check_match(store: Store, run_dir: Path, say: Say) -> None:
+    """Raise UserError if the folder lacks the journal's snapshot; see `lacking`."""
+    if snapshot := await lacking(store, run_dir, say):
         behind = last_seq(run_dir / eventlog.FILE) > await store.last_seq()
         older = "the database is older than the folder" if behind else "the folder is older than the database"
         raise UserError(
-            f"the run's folder lacks {run.snapshot}, which the database names; probably {older}. Restore both from the "
+            f"the run's folder lacks {snapshot}, which the database names; probably {older}. Restore both from the "
             "same time, or add --rewind: the run then continues from the folder's snapshots, and repeats later data"
         )
 
@@ -108,6 +114,9 @@ def _states(rows: list[bytes]) -> Iterator[tuple[int, DurableRun]]:
         if event["type"] == "Thinned":
             run, thinned = unpack(event["state"], DurableRun), count + event["lines"]
         elif count > thinned and (fact := fact_of(event)) is not None:
-            apply(run, fact)
+            try:
+                apply(run, fact)
+            except LookupError:  # lines are missing, or belong to batches that the journal has lost
+                return
         if count >= thinned and event.get("seq") != following.get("seq"):
             yield count, run

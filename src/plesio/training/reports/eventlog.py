@@ -7,6 +7,7 @@ first, then half of the lines of the type that takes the most space. So rare eve
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -52,12 +53,26 @@ class EventLog:
 
         `by_user`: whether the user has just started or resumed the run.
         """
-        self.written = min(last_seq(self.path), newest)  # after a power cut, the journal may lack its last entries
+        found = last_seq(self.path)
+        if found > newest > 0:  # after a power cut or a database's promotion, the journal may lack its last entries
+            self._remove_after(newest)
+        self.written = min(found, newest)
         self.catch_up(batches)
         started = {"type": "CoordinatorStarted", "unix_s": time.time(), "pid": os.getpid(), "by_user": by_user}
         self._start_line = json.dumps(started) + "\n"
         if not self.trouble:
             self._append("")
+
+    def _remove_after(self, seq: int) -> None:
+        """Remove the lines of later journal entries, unless the totals of a thinned file contain them."""
+        rows = self.path.read_bytes().splitlines(keepends=True)
+        head = parse(rows[0]) or {}
+        if head.get("type") == "Thinned" and head["seq"] > seq:
+            return
+        while rows and (parse(rows[-1]) or {}).get("seq", seq + 1) > seq:
+            rows.pop()
+        with contextlib.suppress(OSError):  # `_append` reports a full disk
+            replace(self.path, b"".join(rows))
 
     def add(self, seq: int, unix_s: float, facts: list[Fact]) -> None:
         """Write the newest journal entry. After a failed write, this does nothing until `catch_up` has succeeded."""
