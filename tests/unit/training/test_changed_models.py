@@ -13,9 +13,10 @@ from transformers import BertConfig, BertModel
 from plesio.errors import UserError
 from plesio.training.learner.replica import Replica
 from plesio.training.prepared.changes import ModelChanges
+from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.tensors.models import config_files
-from tests.unit.training.test_prepared_loader import Dealer, Learner, trained
+from tests.unit.training.test_prepared_loader import Dealer, Engine, Learner, trained
 from tests.unit.training.test_prepared_surprises import loader_of
 
 
@@ -97,3 +98,11 @@ def test_a_model_that_only_contains_one_of_transformers_gets_no_configuration_fi
     outer: Any = nn.Sequential(inner)
     outer.config = inner.config  # as in sentence-transformers; `from_pretrained` would find none of the weights
     assert (list(config_files([inner])), list(config_files([outer]))) == (["file.config.json"], [])
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_the_samples_of_a_scripted_model_are_counted() -> None:
+    model = torch.jit.script(nn.Linear(2, 1))
+    script = PreparedScript(Engine(Dealer(), 0), [model], [torch.optim.SGD(model.parameters())], 0, False)  # type: ignore
+    model(torch.ones(3, 2))
+    assert script.samples == 3

@@ -134,7 +134,7 @@ class PreparedScript:
         self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
         self._hooked.skipping = self.late
         for model in models:
-            model.register_forward_hook(LossFinder(self))
+            torch.nn.Module.register_forward_hook(model, LossFinder(self))  # a scripted model hides this method
         for model in models:  # hooks on the first and the last parameter notice every backward pass
             trained = [p for p in model.parameters() if p.requires_grad]
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
