@@ -72,7 +72,7 @@ def test_tokens_and_names_do_not_repeat_and_a_running_client_is_told(
             assert "gone back to an earlier state" in capsys.readouterr().err
             with pytest.raises(LeaseLost, match="was not changed"):
                 counter.add(fence=stale)
-            with pytest.raises(TaskFailed, match="no task"):
+            with pytest.raises(TaskFailed, match="no task .* restore from a backup"):
                 survivor.follow([lost.name])[0].result(WAIT_S)
             assert counter.get() == 1 and survivor.submit("math:gcd", 6, 9).result(WAIT_S) == 3
             survivor.close()

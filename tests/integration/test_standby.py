@@ -229,4 +229,4 @@ def test_a_server_that_only_reads_is_called_a_standby(
     postgres: Postgres, tmp_path: Path, typed_in: Callable[..., Any]
 ) -> None:
     url = f"{postgres.url}?options=-cdefault_transaction_read_only%3Don"
-    assert "only a standby server answers" in typed_in(tmp_path, "up", "--store", url, code=1)
+    assert "only a standby or a read-only server answers" in typed_in(tmp_path, "up", "--store", url, code=1)

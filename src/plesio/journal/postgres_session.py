@@ -141,7 +141,7 @@ class PostgresSession:
 def _reason(error: psycopg.Error) -> str:
     lines = str(error).splitlines() or [type(error).__name__]
     reason = next((line for line in lines if any(part in line for part in REFUSALS)), lines[0]).rpartition("failed: ")[2]
-    return reason.replace("session is read-only", "only a standby server answers")
+    return reason.replace("session is read-only", "only a standby or a read-only server answers")
 
 
 def _break(connection: psycopg.AsyncConnection[Any]) -> None:
