@@ -1,6 +1,6 @@
 """Keep the other users of a machine out of plesio's folders and locks.
 
-Any user can create a path in a public folder such as /tmp, before the user who wants that path does. The files in the
+In a public folder such as /tmp, another user can create a path before plesio creates it. The files in the
 folder of a pool or a run decide which code plesio runs, so plesio refuses such a path.
 """
 

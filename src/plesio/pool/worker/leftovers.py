@@ -2,7 +2,7 @@
 
 After a task has failed, the slot frees all locks and messages that the task has taken. After a task has succeeded, they
 stay if the code still refers to their client, or to one of its locks, queues or messages: a later task may release them.
-A thread or an asyncio task that outlives the task keeps what it has taken, because it may still rely on that.
+A thread or an asyncio task that outlives the task keeps its own locks and messages, because it may still use them.
 """
 
 from __future__ import annotations

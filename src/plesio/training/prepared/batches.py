@@ -1,4 +1,4 @@
-"""Counts what is in a batch, whatever form the script's data has, and checks where the batch comes from."""
+"""Counts the samples and tokens of a batch, and checks that the script uses the prepared loader."""
 
 from __future__ import annotations
 
