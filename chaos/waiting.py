@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -31,6 +32,14 @@ def wait_for(condition: Callable[[], Any], what: str, seconds: float = 150.0) ->
             raise Hung(f"this did not happen within {seconds:.0f} s: {what}")
         time.sleep(POLL_S)
     return found
+
+
+def wait_printed(text: str) -> None:
+    """Wait until this process has printed `text` to stderr. The test must use pytest's fixture `capsys`.
+
+    A loop must not call `capsys.readouterr`, because that loses what another thread prints during the call.
+    """
+    wait_for(lambda: text in sys.stderr.getvalue(), f"{text!r} is printed")  # type: ignore[union-attr]
 
 
 def free_port() -> int:

@@ -18,7 +18,7 @@ import pytest
 
 import plesio
 from chaos.processes import descendants
-from chaos.waiting import wait_for
+from chaos.waiting import wait_printed
 from plesio.errors import TaskFailed, UserError
 from plesio.pool.address import running_pool
 from plesio.pool.client import Client
@@ -135,11 +135,6 @@ def run(client: Client, folder: Path) -> Callable[..., plesio.Future]:
     return lambda name, *args, **options: client.submit(f"{folder}/careless.py:{name}", *args, **options)
 
 
-def wait_printed(capsys: pytest.CaptureFixture[str], text: str) -> None:
-    printed: list[str] = []
-    wait_for(lambda: printed.append(capsys.readouterr().err) or text in "".join(printed), f"{text!r} is printed")
-
-
 def test_flush_raises_an_unread_refusal_once_so_that_the_message_is_not_acked(client: Client) -> None:
     orders = client.queue("orders")
     orders.put(7)
@@ -177,7 +172,7 @@ def test_the_flush_of_another_thread_does_not_hide_a_refusal_from_its_submitter(
 
 def test_a_program_that_never_flushes_is_told_of_a_refusal(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
     client.queue("late").put(1, delay_s=NEVER)
-    wait_printed(capsys, "the pool refused a message for queue 'late'")
+    wait_printed("the pool refused a message for queue 'late'")
     client.submit("math:sqrt", 1, delay_s=NEVER)
     client.shutdown()
     assert "the pool refused a task of math:sqrt" in capsys.readouterr().err
@@ -221,14 +216,24 @@ def test_a_callback_that_waits_for_the_pool_is_refused_and_changes_nothing(clien
     held.release()
 
 
-def test_an_async_callback_is_reported_because_it_would_never_run(
-    client: Client, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.parametrize("ended", [False, True])
+@pytest.mark.usefixtures("capsys")
+def test_an_async_callback_is_refused_because_it_would_never_run(client: Client, ended: bool) -> None:
     async def callback(_: object) -> None:
         pass
 
-    client.submit(abs, 1).add_done_callback(callback)
-    wait_printed(capsys, "a callback uses `async def`")
+    future = client.submit(abs, 1, delay_s=0 if ended else 3600)
+    if ended:
+        future.result(WAIT_S)
+    with pytest.raises(UserError, match="a callback uses `async def`"):
+        future.add_done_callback(callback)
+    if ended:  # only its call shows that this function returns a coroutine
+        with pytest.raises(UserError, match="a callback uses `async def`"):
+            future.add_done_callback(lambda done: callback(done))
+    else:
+        future.add_done_callback(lambda done: callback(done))
+        future.cancel()
+        wait_printed("a callback uses `async def`")
 
 
 @pytest.mark.parametrize("function", ["takes", "takes_in_thread", "takes_in_coroutine"])
@@ -292,7 +297,7 @@ def test_a_worker_checks_a_scheduled_name_that_the_program_has_not_imported(
 ) -> None:
     client.submit(abs, 1).result(WAIT_S)  # the worker then no longer looks for modules in `folder`
     client.schedule(f"{folder}/careless.py:keeps", cron=YEARLY)
-    wait_printed(capsys, "missing a required argument: 'name'")
+    wait_printed("missing a required argument: 'name'")
 
 
 def test_a_program_that_ends_before_the_first_start_of_its_schedule_is_told(pool: None, folder: Path) -> None:

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import pytest
 
 import plesio
+from chaos.waiting import wait_printed
 from plesio import permissions
 from plesio.errors import UserError
 from plesio.journal.urls import url_of
@@ -130,13 +130,11 @@ def test_a_program_that_waits_for_a_pools_lock_says_so(
             pass
 
     monkeypatch.setattr(address, "QUIET_S", 0.01, raising=False)
-    waiter, until_s = threading.Thread(target=wait), time.monotonic() + 30
+    waiter = threading.Thread(target=wait)
     with (tmp_path / "lock").open("a") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         waiter.start()
-        while f"waiting for the lock {tmp_path / 'lock'}" not in capsys.readouterr().err:
-            assert time.monotonic() < until_s
-            time.sleep(0.02)
+        wait_printed(f"waiting for the lock {tmp_path / 'lock'}")
         assert waiter.is_alive()
     waiter.join(30)
     assert not waiter.is_alive()

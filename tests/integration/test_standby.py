@@ -22,7 +22,7 @@ import pytest
 import plesio
 from chaos.pool_verdict import read_facts
 from chaos.postgres import PASSWORD, Postgres
-from chaos.waiting import free_port, wait_for
+from chaos.waiting import free_port, wait_for, wait_printed
 from plesio.errors import CannotSend, UserError
 from plesio.journal.lease import Candidate
 from plesio.journal.store import Store
@@ -189,7 +189,7 @@ def test_a_pool_says_that_its_database_reads_but_does_not_commit(
         with postgres.stalled():
             future = client.submit("math:gcd", 12, 18)
             wait_for(lambda: "its disk and its synchronous standby" in output(), "the host says that it waits")
-            wait_for(lambda: "has not stored new tasks" in capsys.readouterr().err, "the client says that it waits")
+            wait_printed("has not stored new tasks")
         assert future.result(WAIT_S) == 6
         wait_for(lambda: "the database works again" in output(), "the host says that the wait is over")
 
@@ -204,7 +204,7 @@ def test_calls_of_locks_and_counters_say_that_they_wait_for_the_pool_and_blame_n
             with ThreadPoolExecutor() as threads, postgres.stalled():
                 capsys.readouterr()
                 future = threads.submit(call)
-                wait_for(lambda: "barrier waits, because the pool" in capsys.readouterr().err, "the client says so", WAIT_S)
+                wait_printed("barrier waits, because the pool")
             assert future.result()
         client.ask("waiting", timeout=WAIT_S)  # the pool answers the client's earlier queries first
         assert "held by" not in capsys.readouterr().err

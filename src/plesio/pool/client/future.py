@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from plesio.deferred import check_ran
+from plesio.deferred import check_ran, check_will_run
 from plesio.errors import PlesioError, TaskCancelled, UserError
 from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
@@ -148,6 +148,7 @@ class Future(concurrent.futures.Future[Any]):
         The callback runs in the thread that receives the pool's messages, so it should return quickly. There, a call
         that waits for the pool, such as `counter.add`, raises UserError. `submit`, `put` and `ack` do not wait.
         """
+        check_will_run("a callback", callback)
         if getattr(callback, "__module__", None) == "asyncio.tasks":  # `asyncio.wait` expects the thread of its loop
             callback = functools.partial(in_loop, asyncio.get_running_loop(), callback)
         self._owner.add_callback(self, callback)

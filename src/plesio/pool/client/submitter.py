@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from plesio.deferred import check_ran
 from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import forks
 from plesio.pool.client.future import Future, in_callback, run_callback
@@ -233,7 +234,7 @@ class TaskSubmitter:
         if pending:
             self._link.wake()
         else:
-            callback(future)
+            check_ran("a callback", callback(future))
 
     def remove_callbacks(self, future: Future, matches: Callable[[object], bool]) -> None:
         """Remove the matching callbacks of a future whose task has not ended."""
