@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,9 +16,9 @@ import torch
 from torch import Tensor
 
 from plesio import registry
-from plesio.codecs import Codec, Packet, decode, kernels, parse
+from plesio.codecs import Codec, Packet, Stage, decode, kernels, parse
 from plesio.codecs.scales import SMALLEST_SCALE
-from plesio.testing.contracts import CHECKS, DTYPES, first_packet, tensors
+from plesio.testing.contracts import CHECKS, DTYPES, codec_contract, first_packet, tensors
 
 NAMES = sorted(registry.CODECS)
 TEXTS = [
@@ -37,6 +38,25 @@ COMPILED = (  # codecs with compiled loops
 @pytest.mark.parametrize("text", TEXTS)
 def test_codec_passes_the_contract(text: str, check: Callable[[Codec], None]) -> None:
     check(parse(text))
+
+
+@pytest.mark.parametrize(
+    ("write", "mend"),
+    [(lambda payload: None, "set every byte"), (lambda payload: payload.zero_(), "must return None")],
+)
+def test_the_contract_names_a_wrong_write(write: Callable[[Tensor], object], mend: str) -> None:
+    @dataclass(frozen=True, repr=False)
+    class Wrong(Stage):
+        name = "wrong"
+
+        def payload_bytes(self, numel: int, dtype: torch.dtype) -> int:
+            return numel
+
+        def write(self, flat: Tensor, payload: Tensor, state: Any) -> object:
+            return write(payload)
+
+    with pytest.raises(AssertionError, match=mend):
+        codec_contract(Wrong())
 
 
 def largest_error(text: str, tensor: Tensor) -> float:

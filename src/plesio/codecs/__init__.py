@@ -5,7 +5,7 @@
 - compose (chains, error feedback), lossless (zstd), roles, per_parameter, adaptive: codecs that use other codecs.
 - blocks, scales: the base of quantisers. picks: the base of codecs that send only some values.
 - stochastic, chance, noise: stochastic rounding. kernels: compiled loops, and kernels for GPUs.
-- Each other file contains one or more codecs.
+- Each other file contains one or more codecs. plesio/registry.py lists them by name.
 """
 
 from plesio.codecs.adaptive import Adaptive, LinkEstimate, with_link_estimate

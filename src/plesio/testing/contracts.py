@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor
 
-from plesio.codecs import Codec, ErrorFeedback, accumulate, decode, load_state, merged, parse, save_state
+from plesio.codecs import Codec, ErrorFeedback, Stage, accumulate, decode, load_state, merged, parse, save_state
 from plesio.codecs.packets import Packet, dtype_of
 from plesio.errors import CodecError
 
@@ -20,7 +20,10 @@ FEEDBACK_STEPS = 30
 
 
 def codec_contract(codec: Codec) -> None:
-    """Run all checks. Raises AssertionError for the first one that fails. The codec must be registered under its name."""
+    """Run all checks. The codec must be registered under its name.
+
+    Raises AssertionError for the first check that fails, or the exception that the codec has raised in a check.
+    """
     for check in CHECKS:
         check(codec)
 
@@ -61,6 +64,19 @@ def lost_energy(codec: Codec, tensor: Tensor) -> float:
     """Return the sum of the squared errors of the decoded packet. The codec encodes as it does under error feedback."""
     back = decode(first_packet(codec.under_feedback(), tensor))
     return energy(back.double() - tensor.double())
+
+
+def check_write(codec: Codec) -> None:
+    """A stage's `write` sets every byte of the payload, and returns a state only if `init` does."""
+    if not isinstance(codec, Stage) or not codec.can_end or type(codec).encode is not Stage.encode:
+        return
+    flat = torch.linspace(-1, 1, 71)
+    state, size_bytes = codec.init(flat), codec.payload_bytes(len(flat), flat.dtype)
+    payloads = [torch.full((size_bytes,), byte, dtype=torch.uint8) for byte in (0, 255)]
+    for payload in payloads:
+        after = codec.write(flat, payload, state)
+        assert state is not None or after is None, f"{codec!r}: `write` must return None, because `init` gives no state"
+    assert torch.equal(*payloads), f"{codec!r}: `write` must set every byte of `payload` in place, as with `payload.copy_`"
 
 
 def check_shapes_dtypes_and_sizes(codec: Codec) -> None:
@@ -201,6 +217,7 @@ def check_text(codec: Codec) -> None:
 
 
 CHECKS: tuple[Callable[[Codec], None], ...] = (
+    check_write,
     check_shapes_dtypes_and_sizes,
     check_accumulate,
     check_merged,

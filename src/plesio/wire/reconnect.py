@@ -1,8 +1,9 @@
 """Connect again after a lost connection, on an event loop or in a blocking thread.
 
 AccessRefused ends the retries, because no retry helps against a wrong token, protocol version or TLS setting.
-But a peer that was accepted before goes on while only a part of its list refuses it: such an address may have a new owner.
-A worker that was accepted before always goes on, because a stranger on its stopped pool's port can send any refusal.
+But a peer that was accepted before keeps retrying in two cases:
+- Only some of its addresses refuse it. Such an address may have a new owner.
+- It is a worker. While its pool is down, a stranger on the pool's port can send any refusal.
 """
 
 from __future__ import annotations

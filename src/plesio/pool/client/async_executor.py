@@ -1,4 +1,4 @@
-"""The state of a client, and its `async with` block for coroutines."""
+"""The base class of Client: its connection, locks, messages and schedules, and its `async with` block."""
 
 from __future__ import annotations
 

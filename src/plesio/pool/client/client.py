@@ -328,6 +328,7 @@ class Client(AsyncExecutor):
         """Return the pool's answer to a query: 'counts', 'tasks', 'task', 'queues', 'workers' or 'locks'.
 
         `argument`: for 'task' the task's name; for 'tasks' a state such as 'dead', or '' for tasks in all states.
+        'tasks' returns only the newest 200 tasks, and 'locks' at most 200 rows. 'counts' counts all tasks.
         Raises UserError if the query or the task is unknown, and TimeoutError if the pool does not answer in time.
         """
         return self._connection.ask(what, argument, timeout)

@@ -80,7 +80,7 @@ class ClientSubmissions:
         return groups
 
     def confirm(self, first: int, count: int) -> Group | None:
-        """Remove and return tasks that the pool has answered: `count` tasks from number `first` on. None: not found."""
+        """Remove and return `count` answered tasks, from number `first` on. Returns None if no sent group begins there."""
         group = self._sent.pop(first, None)
         if group is None:
             return None

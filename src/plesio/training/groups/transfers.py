@@ -37,7 +37,10 @@ AHEAD, AHEAD_BYTES = 4, 128 << 20  # limits of the decoded versions that wait fo
 
 
 class RankPieces:
-    """One rank's pieces. Owned by the event loop of `ranks`; the script's thread takes versions out of `prepared`."""
+    """Sends this rank's piece of each push, and decodes its piece of each version.
+
+    Owned by the event loop of `ranks`; the script's thread takes versions out of `prepared`.
+    """
 
     def __init__(self, ranks: Ranks, layout: Layout) -> None:
         self.ranks, self.layout = ranks, layout

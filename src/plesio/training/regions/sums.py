@@ -108,7 +108,7 @@ class RegionalSums:
         total = zeros(request.span[1] - request.span[0], self.layout)
         for code, factor in request.tree.pushes:
             if code not in known or request.span not in known[code].packets:
-                raise CodecError("the regional synchronizer does not have a push of this round")
+                raise CodecError("the regional synchronizer lacks one of the pushes of this round")
             codecs.accumulate(known[code].packets[request.span], total, factor)
         return total
 

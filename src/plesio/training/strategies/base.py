@@ -58,7 +58,8 @@ class Strategy(msgspec.Struct, frozen=True, kw_only=True):
     `every`: number of steps after which a learner has pushed all parameters once (H in papers).
     `fragments`: into how many parts the model is cut. A learner pushes one after `every / fragments` steps.
     `barrier`: when a round closes: `All()`, `Quorum(k)`, `Bounded(s)` or `Free()`.
-    `merge`: how pushes are weighted: 'mean', 'tokens', 'token-weighted', 'age-weighted', 'radial' or 'each'. With gradients,
+    `merge`: how pushes are weighted: 'mean', 'tokens', 'token-weighted', 'age-weighted', 'radial' or 'each'. A learner's
+        weight is its tokens with 'tokens', and its tokens times its tokens per step with 'token-weighted'. With gradients,
         'each' makes the synchronizer a parameter server. Otherwise, each learner's optimizer applies the mean gradient.
     `outer`: the optimizer that applies the merged delta.
     `overlap`: how many steps a learner may take until its push is merged (tau in papers); None: no limit.
