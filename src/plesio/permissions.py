@@ -39,9 +39,14 @@ def make_folder(folder: Path) -> None:
 
 def read(path: Path) -> bytes:
     """Return the content of a file. Raises UserError as `check` does, and OSError."""
-    with contextlib.suppress(PermissionError):  # a relative path can be readable although a parent folder is not
-        _check_parts(path)
+    check_way(path)
     return path.read_bytes()
+
+
+def check_way(path: Path) -> None:
+    """Raise UserError if another user has created a part of this path in a public folder. The path may be missing."""
+    with contextlib.suppress(OSError):  # a relative path can also be readable although a parent folder is not
+        _check_parts(path)
 
 
 def open_lock(path: Path) -> BinaryIO:

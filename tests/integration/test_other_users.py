@@ -16,6 +16,7 @@ import pytest
 import plesio
 from chaos.waiting import wait_printed
 from plesio import permissions
+from plesio.cli.placers import PlacerOptions
 from plesio.errors import UserError
 from plesio.journal.urls import url_of
 from plesio.pool import address
@@ -88,6 +89,29 @@ def test_a_planted_file_or_link_is_refused_also_in_an_own_folder(public: Path) -
     for read in (lambda: url_of(own), lambda: token_file.read(own / "store")):
         with pytest.raises(UserError, match="store belongs to the user"):
             read()
+
+
+@as_root
+def test_a_worker_imports_no_code_that_a_stranger_has_planted(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for folder in (public, public / "planted"):
+        (folder / "bait.py").write_text(f"open({str(public / 'ran')!r}, 'w')\ndef f(): ...")
+        os.chown(folder / "bait.py", STRANGER, STRANGER)
+    (public / "own.py").write_text("def f(): return 7\ndef imports(): import bait")
+    with plesio.connect(folder=public.parent / "pool", workers=1) as client:
+        assert client.submit(f"{public}/own.py:f").result(120) == 7
+        for name in ("own.py:imports", "bait.py:f", "planted/bait.py:f"):
+            assert "belongs to the user" in str(client.submit(f"{public}/{name}").exception(120))
+        monkeypatch.syspath_prepend(public / "planted")  # the task's own child processes would search this folder, too
+        assert "belongs to the user" in str(client.submit("statistics:mean", [1]).exception(120))
+    assert not (public / "ran").exists()
+
+
+@as_root
+def test_ray_is_not_used_if_a_stranger_has_planted_its_folder(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (public / "planted").rename(public / "ray")
+    monkeypatch.setenv("RAY_TMPDIR", str(public))
+    with pytest.raises(UserError, match="ray belongs to the user.*RAY_TMPDIR"):
+        PlacerOptions(ray=1).placer(None, False)
 
 
 @as_root

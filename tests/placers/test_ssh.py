@@ -15,6 +15,7 @@ import pytest
 from chaos.postgres import Postgres
 from chaos.processes import children, descendants, is_running, log_file, parent, send_signal, visible_text
 from chaos.waiting import free_port, wait_for
+from plesio.pool.placers.over_ssh import _default_python
 from plesio.pool.placers.placed_worker import risk_of
 from tests.placers.pools import MARK, Site, open_site, printed
 
@@ -158,6 +159,21 @@ def test_a_host_runs_no_code_from_a_path_that_another_user_has_created(site: Sit
     printed(trusted, f"another user may have created {scratch}/project")
     with site.client() as client:
         assert client.submit("shop:f").result(150) == "the code in the home folder"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+@pytest.mark.parametrize("planted", ["", "link", "venv"])
+def test_a_host_checks_the_links_on_the_way_to_its_python(tmp_path: Path, planted: str) -> None:
+    (tmp_path / "scratch/venv").mkdir(parents=True)
+    (tmp_path / "scratch").chmod(0o1777)
+    (tmp_path / "scratch/venv/python").symlink_to("/bin/echo")
+    (tmp_path / "scratch/link").symlink_to("../scratch/venv")
+    (tmp_path / "my venv").symlink_to(tmp_path / "scratch/link")
+    if planted:
+        os.lchown(tmp_path / "scratch" / planted, 65534, 65534)
+    script = f"{_default_python(tmp_path / 'my venv/python')} started"
+    said = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=60).stdout
+    assert ("another user may have created" in said and "started" not in said) if planted else said == "started\n"
 
 
 def test_a_folder_that_every_user_can_write_to_is_a_risk_but_an_own_folder_in_it_is_not(tmp_path: Path) -> None:

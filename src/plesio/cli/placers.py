@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Optional
 
 import typer
 
-from plesio import extras
+from plesio import extras, permissions
 from plesio.cli.options import is_loopback
 from plesio.errors import UserError
 
@@ -107,6 +107,10 @@ class PlacerOptions:
             raise UserError(
                 "--ray must run on a node of the cluster, but RAY_ADDRESS is a URL; run it there, without it"
             )
+        try:  # a file in this folder tells Ray to which cluster it connects
+            permissions.check(Path(os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp", "ray"))
+        except UserError as error:
+            raise UserError(f"{error}; RAY_TMPDIR chooses Ray's folder") from None
         extras.require("--ray", "ray", "ray")
         return RayPlacer(count, gpus)
 

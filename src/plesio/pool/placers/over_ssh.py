@@ -66,10 +66,15 @@ class SshPlacer:
 
 
 def _default_python(own: Path) -> str:
-    """Return a shell script that ends with the command for a host's Python. It checks `own` as `risk_of` checks a folder."""
-    paths = shlex.join(map(str, (*reversed(own.parents), own)))
+    """Return a shell script that ends with the command for a host's Python. It checks `own` as `risk_of` checks a folder.
+
+    It also checks the target of each link on the way.
+    """
     public = '[ -n "$(find -H "$(dirname "$path")" -prune -perm -002)" ]'
     foreign = '[ -z "$(find "$path" -prune -user 0 -o -prune -user "$(id -u)")" ]'
     refuse = 'echo "another user may have created $path; name a Python that you trust with --hosts-python"; exit 2'
-    check = f"for path in {paths}; do if {public} && {foreign}; then {refuse}; fi; done"
+    target = 'to=$(readlink "$path"); case $to in /*) ;; *) to=$(dirname "$path")/$to;; esac'
+    step = f'if {public} && {foreign}; then {refuse}; fi; if [ -L "$path" ]; then {target}; (walk "$to") || exit 2; fi'
+    walk = f'walk() {{ path=$1; while [ "$path" != "$(dirname "$path")" ]; do {step}; path=$(dirname "$path"); done; }}'
+    check = f'{walk}; walk "$python"'
     return f'python={shlex.quote(str(own))}; if [ -x "$python" ]; then {check}; else python=python3; fi; exec "$python"'

@@ -91,7 +91,7 @@ class RestartedCommand:
 
 def risk_of(folder: Path) -> str:
     """Return how any user of this machine could have put code into a folder, or ''. Raises OSError if it is missing."""
-    for path in (*reversed(folder.parents), folder):
+    for path in (*reversed(folder.parents), folder, *folder.resolve().parents, folder.resolve()):
         if path.lstat().st_uid not in (0, os.geteuid()) and path.parent.stat().st_mode & stat.S_IWOTH:
             return f"another user may have created {path}"
     return f"every user can write to {folder}" if folder.stat().st_mode & stat.S_IWOTH else ""

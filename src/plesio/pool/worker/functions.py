@@ -16,6 +16,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS, CodeOrigin, Recipe, client_of
 from plesio.pool.worker import modules
@@ -75,6 +76,11 @@ class Functions:
             if digest and not os.path.exists(module) and os.path.exists(Path(module).name):
                 module = Path(module).name  # another machine has a copy of the script in the worker's folder
             folders = tuple(dict.fromkeys((str(Path(module).resolve().parent), *folders)))
+        try:
+            for folder in folders:  # on this machine, another user may have created the client's folder
+                permissions.check_way(Path(folder))
+        except UserError as error:
+            raise NotImportable(str(error)) from None
         modules.use_folders(folders)
         modules.unload_if_edited()
         if digest:

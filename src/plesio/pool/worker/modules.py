@@ -20,6 +20,8 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import NamedTuple
 
+from plesio import permissions
+
 SCRIPT = "plesio_script_"  # a script is imported as a module whose name begins with this text
 INSTALLED = (Path(os.__file__).parent, Path(sys.executable).parent, Path(__file__).parents[2])
 
@@ -49,12 +51,14 @@ class _RecordingLoader(SourceFileLoader):
 
 
 class _RecordingFinder:
-    """Finds modules as Python does, and gives the user's modules to a _RecordingLoader."""
+    """Finds modules as Python does, and gives the user's modules to a _RecordingLoader. Refuses another user's file."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path, target)
-        if spec is not None and type(spec.loader) is SourceFileLoader and not is_installed(spec.loader.path):
-            spec.loader = _RecordingLoader(name, spec.loader.path)
+        if spec is not None and spec.origin is not None and not is_installed(spec.origin):
+            permissions.check_way(Path(spec.origin))
+            if type(spec.loader) is SourceFileLoader:
+                spec.loader = _RecordingLoader(name, spec.loader.path)
         return spec
 
 
@@ -169,6 +173,7 @@ def _unload() -> None:
 
 def import_script(path: str) -> ModuleType:
     """Import a script as a module. The part under `if __name__ == "__main__"` does not run."""
+    permissions.check_way(Path(path))
     file = Path(path).resolve()
     _search_first((str(file.parent),))
     name = SCRIPT + file.stem
