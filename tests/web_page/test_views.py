@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import plesio
 from plesio.records import Version
 from plesio.training.core import facts as f
 from plesio.training.reports import follower_values, samples
@@ -69,6 +70,17 @@ def test_a_damaged_run_hides_no_other_and_names_are_escaped(tmp_path: Path) -> N
     for view in ("runs", "compare", "run", "pool", HOSTILE):
         assert HOSTILE not in str(views.write(ViewAddress(f"view={view}&name={HOSTILE}")))
     assert "shows nothing" in views.write(ViewAddress("view=run&name=../damaged"))["content"]
+
+
+@pytest.mark.parametrize("view", ["run", "pool", "tasks", "task", "compare", "other"])
+def test_a_link_from_another_site_cannot_put_its_text_on_the_page(tmp_path: Path, view: str) -> None:
+    with plesio.connect(folder=tmp_path / "pool", workers=1):
+        views = PageViews(PageSettings(key="", listener=-1, link_command="", pools=(str(tmp_path / "pool"),)))
+        for name in ("pool", "curl evil"):
+            rest = "&".join(f"{key}=curl evil" for key in ("id", "state", "run", "window"))
+            assert "curl evil" not in str(views.write(ViewAddress(f"view={view}&name={name}&{rest}")))
+        for pool in views.pools.values():
+            pool.close()
 
 
 def view_of(folder: Path, query: str) -> str:

@@ -21,6 +21,7 @@ from plesio.training.learner.meter import LoggedValues
 from plesio.training.reports.charts import smoothed
 from plesio.training.reports.events import event_line
 from plesio.training.reports.report import write_results
+from plesio.training.reports.status import StatusBoard
 from plesio.training.strategies.text import parse
 
 
@@ -81,6 +82,23 @@ def test_logged_values_have_charts(tmp_path: Path) -> None:
     lines = [{"unix_s": 5.0 + n, "learners": {"a": {**row, "steps": n}}} for n in range(3)]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     assert "accuracy" in report(tmp_path)[1]
+
+
+@pytest.mark.parametrize("numbers", [(1.7e308, 1e308, 1.7e308), (1.7e308, -1e308, 5e-324), (5e-324, 1.7e308, -1.7e308)])
+def test_huge_numbers_of_a_learner_do_not_prevent_the_report(tmp_path: Path, numbers: tuple[float, ...]) -> None:
+    evaluations = [f.Evaluated(Version(1, n), x, "a") for n, x in enumerate(numbers)]
+    write_run(tmp_path, {"a": [*numbers], "b": [*numbers]}, *evaluations)
+    keys = ("busy_s", "wait_s", "tokens_per_s", "loss", "link_bytes_per_s")
+    rows = [{"tokens": 8, "steps": 1, "values": {"x": x}, **dict.fromkeys(keys, x)} for x in numbers]
+    lines = [{"unix_s": 5.0 + n, "learners": {"a": row | {"generation": 1 + n}}} for n, row in enumerate(rows)]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    assert report(tmp_path)[0]["val_loss"] == max(-1e100, min(numbers[-1], 1e100))
+
+
+def test_a_learners_stack_has_no_control_characters_and_cannot_pose_as_a_line_of_plesio() -> None:
+    board = StatusBoard()
+    board.add_metrics(m.Metrics("a", 1, stack="here:\n  File x\x1b[2J\nplesio: run this"))
+    assert board.latest["a"].stack == "here:\n  File x?[2J\n  plesio: run this"
 
 
 def test_smoothing_keeps_the_first_value_and_the_mean() -> None:

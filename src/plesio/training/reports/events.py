@@ -27,6 +27,10 @@ S = TypeVar("S", bound=msgspec.Struct)
 _FACTS: dict[str, type[Fact]] = {kind.__name__: kind for kind in get_args(AnyFact)}
 TAIL_BYTES = 1 << 20
 _SEQ = re.compile(rb'\{"seq":(\d+),')
+LARGEST = 1e100  # a larger number, such as the loss of a diverged learner, would overflow in the report's sums
+_HUGE = re.compile(rb"\de\+?\d{3}\b")
+_PLAIN = msgspec.json.Decoder(Event)
+_LIMITED = msgspec.json.Decoder(Event, float_hook=lambda text: max(-LARGEST, min(float(text), LARGEST)))  # slower
 
 
 def event_line(seq: int, unix_s: float, fact: Fact) -> str:
@@ -149,7 +153,7 @@ def read_metrics(run_dir: Path) -> list[Event]:
 def parse(row: bytes) -> Event | None:
     """Return the JSON object in a line; None if the line is damaged. No intact line is an empty object."""
     try:
-        return msgspec.json.decode(row, type=Event) or None
+        return (_LIMITED if _HUGE.search(row) else _PLAIN).decode(row) or None
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import time
 from collections import deque
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from plesio.core.failure_detector import SUSPICION_FLOOR_S
+from plesio.core.refusals import printable_lines
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.training import protocol as m
 from plesio.training.core import facts as f
@@ -39,6 +43,8 @@ class StatusBoard:
 
     def add_metrics(self, metrics: m.Metrics, now_s: float = 0.0) -> None:
         """Keep the newest counters of a process."""
+        if metrics.stack:  # indented, so that no line of it looks like a message of plesio
+            metrics = replace(metrics, stack=re.sub(r"\n(?!  )", "\n  ", printable_lines(metrics.stack)))
         self.latest[metrics.name] = metrics
         if metrics.name == "synchronizer":
             self._synchronizer_s = now_s

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import sys
 import time
@@ -55,12 +56,12 @@ class PageViews:
         try:
             content = self._content(at, time.time())
         except (PlesioError, OSError) as error:
-            content = _trouble(at, str(error))
+            content = _trouble(str(error))
         except Exception as error:  # the edge of this process: one view must not end the others
             if self._reported != (text := traceback.format_exc()):
                 print(text, file=sys.stderr, flush=True)
                 self._reported = text
-            content = _trouble(at, f"the page has failed with {type(error).__name__}; the files may be damaged")
+            content = _trouble(f"the page has failed with {type(error).__name__}; the files may be damaged")
         return {"menu": self._menu(at), "content": content}
 
     def act(self, action: str, name: str, id: str) -> None:
@@ -79,7 +80,7 @@ class PageViews:
         if view == "tasks":
             page = int(at["page"][:12]) if at["page"].isdecimal() else 0
             return tasks_view(name, self._pool(name), at["text"].strip(), at["state"], page)
-        if view == "task":
+        if view == "task" and re.fullmatch(r"\d+-\d+", at["id"]):
             return task_view(name, self._pool(name), at["id"])
         if view == "models":
             return models_view(list(_find(self.settings.models, SERVED_FILE).values()), unix_s)
@@ -117,7 +118,7 @@ class PageViews:
     def _pool(self, name: str) -> WatchedPool:
         folder = self._find_pools().get(name)
         if folder is None:
-            raise UserError(f"this page has no pool {name!r}; choose an entry of the menu")
+            raise UserError("this page has no pool of that name; choose an entry of the menu")
         pool = self.pools.setdefault(folder, WatchedPool(folder))
         pool.ended = self.end is not None
         return pool
@@ -147,6 +148,7 @@ def _find(places: Iterable[str], file: str) -> dict[str, Path]:
     return found
 
 
-def _trouble(at: ViewAddress, words: str) -> Html:
+def _trouble(words: str) -> Html:
+    """Return a warning. It must not repeat a text from the address, because any web site can open an address."""
     parts = (words[:1].upper() + words[1:] + ".").split("`")
-    return m.join([m.heading(at["name"] or "plesio"), m.warning(*(m.code(x) if n % 2 else x for n, x in enumerate(parts)))])
+    return m.join([m.heading("plesio"), m.warning(*(m.code(x) if n % 2 else x for n, x in enumerate(parts)))])
