@@ -6,6 +6,7 @@ a class instead of a function, each worker process creates one instance for each
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import inspect
 import sys
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from plesio import deferred
-from plesio.batch import records, torch_modules
+from plesio.batch import records, results, torch_modules
 from plesio.errors import UserError
 from plesio.pool.worker import modules
 from plesio.pool.worker.functions import Functions
@@ -33,10 +34,9 @@ _MISSING = object()
 
 
 class Prepared(msgspec.Struct, frozen=True):
-    """A function that is ready to be called. `batched`: it takes a list of records and returns a list of results."""
+    """A function that is ready to be called. It takes one record, unless it is a BatchedFunction."""
 
-    call: Callable[[Any], Any]
-    batched: bool
+    call: Callable[[Any], Any] | BatchedFunction
     module_names: set[str] = set()  # the function's module, and the modules that were first imported while it ran
     warning: str = ""
 
@@ -101,7 +101,8 @@ def _set_up(fn: str, batched: bool) -> Prepared:
     call = found if inspect.isroutine(found) or isinstance(found, type) else found.__call__
     if inspect.iscoroutinefunction(call):
         raise UserError(f"{fn!r} is a coroutine function; give an ordinary function, which may call asyncio.run")
-    return Prepared(found, batched, {_functions.module_name(fn), *(modules.loaded_names() - before)}, warning)
+    names = {_functions.module_name(fn), *(modules.loaded_names() - before)}
+    return Prepared(BatchedFunction(found) if batched else found, names, warning)
 
 
 def check(fn: str, batched: bool, form: str, run: Sequence[Any] = ()) -> tuple[str, Versions, str]:
@@ -155,7 +156,7 @@ def apply(
     prepared = _prepare_version(fn, batched, pinned or {}, MapRun(*run))
     before, began_s = modules.loaded_names(), time.monotonic()
     work = _Work(fn, form, records.unpack(form, payload), index)
-    if prepared.batched:
+    if isinstance(prepared.call, BatchedFunction):
         for first in range(0, len(work.raws), batch):
             work.call_together(prepared.call, range(first, min(first + batch, len(work.raws))))
     else:
@@ -195,8 +196,8 @@ class _Work:
                 kind = records.UNREADABLE if record is _MISSING else records.RAISED
                 self._add_dead(position, kind if value is _MISSING else records.RESULT, error)
 
-    def call_together(self, call: Callable[[Any], Any], positions: range) -> None:
-        """Call the function once with several records; see `call_batch`."""
+    def call_together(self, call: BatchedFunction, positions: range) -> None:
+        """Call the function once with several records."""
         read, readable, batch = records.READERS[self.form], [], []
         for position in positions:
             try:
@@ -204,7 +205,7 @@ class _Work:
                 readable.append(position)
             except USER_ERRORS as error:
                 self._add_dead(position, records.UNREADABLE, error)
-        values = call_batch(call, batch, lambda index: read(self.raws[readable[index]])) if batch else []
+        values = call(batch, lambda index: read(self.raws[readable[index]])) if batch else []
         for position, value in zip(readable, values, strict=True):
             if isinstance(value, Raised):
                 self._add_dead(position, records.RAISED, value.error)
@@ -226,16 +227,28 @@ class Raised(msgspec.Struct):
     error: BaseException
 
 
-def call_batch(call: Callable[[Any], Any], batch: list[Any], read_again: Callable[[int], Any]) -> Sequence[Any]:
-    """Return a result or Raised for each record. If the batched function raises, call it for each record separately.
+class BatchedFunction:
+    """Calls a user's function that takes a list of records, and gives each record its own result."""
 
-    `read_again`: returns a new copy of the record with this index, because the first call may have changed the records.
-    """
-    count = len(batch)
-    try:
-        return _as_list(call(batch), count)
-    except USER_ERRORS:
-        return [call_one(lambda index: _as_list(call([read_again(index)]), 1)[0], index) for index in range(count)]
+    def __init__(self, function: Callable[[list[Any]], Any]) -> None:
+        self._function = function
+        self._returns_rows = False  # whether a call with one record has shown that the results are no columns
+
+    def __call__(self, batch: list[Any], read_again: Callable[[int], Any]) -> list[Any]:
+        """Return a result or Raised for each record. If the function raises, call it for each record separately.
+
+        `read_again`: returns a new copy of the record with this index, because a call may have changed the records.
+        """
+        count = len(batch)
+        with contextlib.suppress(*USER_ERRORS):
+            values = results.split(self._function(batch), count)
+            if self._returns_rows or not results.is_columns(values, count):
+                return values
+            # For two records, `[labels, scores]` looks like two results. Only a batch of another size can tell.
+            self._returns_rows = not results.is_columns(call_one(self._function, [read_again(0)]), 1)
+            if self._returns_rows:
+                return values
+        return [call_one(lambda n: results.split(self._function([read_again(n)]), 1)[0], n) for n in range(count)]
 
 
 def call_one(call: Callable[[Any], Any], record: Any) -> Any:
@@ -244,16 +257,6 @@ def call_one(call: Callable[[Any], Any], record: Any) -> Any:
         return call(record)
     except USER_ERRORS as error:
         return Raised(error)
-
-
-def _as_list(values: Any, count: int) -> Sequence[Any]:
-    if not hasattr(values, "__len__") or isinstance(values, (str, bytes, dict)):
-        raise TypeError(f"a batched function must return a list, not a {type(values).__name__}")
-    if len(values) != count:
-        raise ValueError(
-            f"the function returned {len(values)} results for {count} records; it must return one for each record"
-        )
-    return list(values)
 
 
 def _to_plain(value: Any) -> Any:

@@ -68,7 +68,7 @@ def two(record: Any) -> Any:
 def pool(monkeypatch: pytest.MonkeyPatch) -> Pool:
     monkeypatch.setattr(flow, "WAIT_S", 0.0)
     monkeypatch.setattr(flow, "TASK_S", 0.0)  # one batch in each task
-    monkeypatch.setattr(work, "prepare", lambda fn, *_: work.Prepared({"one": one, "two": two}[fn], False))
+    monkeypatch.setattr(work, "prepare", lambda fn, *_: work.Prepared({"one": one, "two": two}[fn]))
     return Pool()
 
 

@@ -11,7 +11,7 @@ from zlib import crc32
 import msgspec
 import numpy as np
 
-from plesio.batch import work
+from plesio.batch import results, work
 from plesio.serving.batching import WaitingRecord, next_batch
 from plesio.serving.engines.base import InvalidRequest
 from plesio.serving.engines.isolation import StreamThread
@@ -68,6 +68,7 @@ class RecordEngine:
         self.modules = modules
         self.version = version
         self.settings = settings
+        self._batched = work.BatchedFunction(lambda records: model.batch(records))
         self._jobs: dict[int, RecordJob] = {}
         self._streams: dict[int, RecordStream] = {}
         self._waiting: list[WaitingRecord] = []
@@ -154,7 +155,7 @@ class RecordEngine:
         began_s = time.monotonic()
         batch = next_batch(records, began_s, self.settings.batch_tokens, self.settings.max_batch)
         if hasattr(self.model, "batch"):
-            values = work.call_batch(self.model.batch, [x.value for x in batch], lambda n: self._read(batch[n]))
+            values = self._batched([x.value for x in batch], lambda n: self._read(batch[n]))
         else:
             values = []
             while len(values) < len(batch) and (not values or time.monotonic() - began_s < STEP_S):
@@ -187,7 +188,7 @@ class RecordEngine:
         return RequestOutput(record.id, self.version, data, end="stop", usage=(job.tokens, 0, 0))
 
     def _items(self, record: Any) -> Generator[Any, None, None]:
-        yield from self.model.stream(record)
+        yield from results.items_of(self.model.stream(record))
 
     def _advance(self, stream: RecordStream) -> RequestOutput | None:
         """Make a stream's next item. Return None if a lost replica has sent this item already."""

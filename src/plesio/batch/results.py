@@ -1,0 +1,58 @@
+"""Checks the result of a user's function before plesio splits it by position, so that no record gets another's result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Set
+from typing import Any
+
+ONE_EACH = "it must return one for each record"
+
+
+def split(values: Any, count: int) -> list[Any]:
+    """Return the results of a batched function for `count` records. Raises TypeError or ValueError."""
+    squeezed = "; for a batch of one record, squeeze() also removes the dimension of the records" if count == 1 else ""
+    if isinstance(values, tuple):  # `return labels, scores` has the right length whenever a batch has two records
+        raise TypeError(
+            "a batched function must return a list, not a tuple; instead of `return labels, scores`, write "
+            "`return list(zip(labels, scores))`"
+        )
+    if isinstance(values, int | float) or getattr(values, "ndim", None) == 0:
+        raise TypeError(f"a batched function must return a list, not a single value{squeezed}")
+    if not hasattr(values, "__len__") or _is_one_value(values):
+        raise TypeError(f"a batched function must return a list, not a {type(values).__name__}; {_mend(values)}")
+    if len(results := list(values)) != count:
+        mend = "; zip several columns into rows" if is_columns(results, count) else squeezed if results else ""
+        raise ValueError(f"the function returned {len(results)} results for {count} records; {ONE_EACH}{mend}")
+    return results
+
+
+def is_columns(values: Any, count: int) -> bool:
+    """Return whether a result has the shape of several columns with a value for each of `count` records."""
+    return _length(values) > 1 and all(_length(column) == count for column in values)
+
+
+def items_of(stream: Iterable[Any]) -> Iterable[Any]:
+    """Return what a method `stream` has returned, if it consists of items. Raises TypeError."""
+    if _is_one_value(stream):
+        raise TypeError(f"stream(record) returned a {type(stream).__name__}; write `yield` for each item")
+    return stream
+
+
+def _is_one_value(value: Any) -> bool:
+    """Return whether a loop over this value would yield characters, keys or columns, or would have no order."""
+    return isinstance(value, str | bytes | bytearray | Mapping | Set) or _is_table(value)
+
+
+def _is_table(value: Any) -> bool:
+    return hasattr(value, "columns") and hasattr(value, "shape")  # as in pandas, polars and pyarrow
+
+
+def _length(value: Any) -> int:
+    """Return the length of a list, a tuple or an array; 0 for all other values."""
+    return len(value) if isinstance(value, list | tuple) or getattr(value, "ndim", 0) else 0
+
+
+def _mend(values: Any) -> str:
+    if _is_table(values):
+        return "return the table's rows, as pandas does with to_dict('records')"
+    return "return one result for each record, in the order of the records"

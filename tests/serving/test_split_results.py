@@ -1,0 +1,89 @@
+"""A record never gets another record's result, whatever a served or mapped `batch` returns."""
+
+from __future__ import annotations
+
+import json
+from collections import UserDict
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pyarrow
+import pytest
+import torch
+
+from plesio.batch import records, work
+from plesio.serving.engines.records import RecordEngine
+from plesio.serving.messages import ReplicaSettings, ServeRequest
+from tests.serving.test_text_engine import run, text
+
+Answers = list[tuple[bool, str]]  # for each record: whether it has a result, and the result or the error
+
+
+def served(model: Any, bodies: list[int], stream: bool = False) -> Answers:
+    engine = RecordEngine(model, [], "1", ReplicaSettings(model="m"))
+    for id, body in enumerate(bodies):
+        engine.submit(ServeRequest(id, "predict", b"%d" % body, stream))
+    return [(outputs[-1].end == "stop", text(outputs)) for _, outputs in sorted(run(engine).items())]
+
+
+class Mapped:
+    batch: Any = None
+
+
+@pytest.fixture(params=["serve", "map"])
+def answers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., Answers]:
+    def mapped(batch: Any, bodies: list[int]) -> Answers:
+        monkeypatch.setattr(Mapped, "batch", staticmethod(batch))
+        fn, payload = f"{__name__}:Mapped", records.pack("jsonl", [b"%d\n" % body for body in bodies])
+        out, dead, *_ = work.apply(fn, False, "jsonl", len(bodies), payload, 0, work.check(fn, False, "jsonl", id)[1], id)
+        return [(True, x) for x in out.tobytes().decode().split()] + [(False, json.loads(x)["message"]) for _, x in dead]
+
+    id = [str(tmp_path)]
+    return mapped if request.param == "map" else lambda batch, bodies: served(SimpleNamespace(batch=batch), bodies)
+
+
+@pytest.mark.parametrize(
+    ("batch", "words"),
+    [
+        (lambda xs: (xs, [-x for x in xs]), "not a tuple; instead of `return labels, scores`"),
+        (lambda xs: torch.tensor(xs)[:, None].max(1), "not a tuple"),
+        (lambda xs: [xs, [-x for x in xs]], "zip several columns into rows"),
+        (lambda xs: torch.stack([torch.tensor(xs), -torch.tensor(xs)]), "zip several columns into rows"),
+        (lambda xs: set(xs), "not a set"),
+        (lambda xs: UserDict(label=xs, score=xs), "not a UserDict"),
+        (lambda xs: pyarrow.table({"label": xs, "score": xs}), "return the table's rows"),
+        (lambda xs: bytearray(xs), "not a bytearray"),
+        (lambda xs: "".join(map(str, xs)), "not a str"),
+    ],
+)
+def test_a_result_that_only_happens_to_have_the_right_length_is_refused(answers: Any, batch: Any, words: str) -> None:
+    found = answers(batch, [2, 1])
+    assert [(ok, words in message) for ok, message in found] == [(False, True)] * 2, found
+
+
+@pytest.mark.parametrize("rows", [lambda xs: list(zip(xs, xs, strict=True)), lambda xs: torch.tensor([xs, xs]).T])
+def test_two_rows_of_two_values_are_results(answers: Any, rows: Any) -> None:
+    assert answers(rows, [2, 1]) == [(True, "[2,2]"), (True, "[1,1]")]
+
+
+def test_only_the_first_square_result_costs_a_further_call() -> None:
+    sizes: list[int] = []
+    function = work.BatchedFunction(lambda xs: sizes.append(len(xs)) or [[x, x] for x in xs])
+    for batch in ([1, 2, 3], [1, 2], [1, 2]):
+        assert function(batch, batch.__getitem__) == [[x, x] for x in batch]
+    assert sizes == [3, 2, 1, 2]
+
+
+@pytest.mark.parametrize("width", [1, 3])
+def test_squeeze_is_named_when_it_fails_a_lone_record(answers: Any, width: int) -> None:
+    [(ok, message)] = answers(lambda xs: torch.ones(len(xs), width).squeeze(), [1])
+    assert not ok and "squeeze() also removes the dimension of the records" in message
+
+
+def test_a_stream_is_not_made_of_characters_or_keys() -> None:
+    for value in ("hello", {"label": 1}):
+        [(ok, message)] = served(SimpleNamespace(stream=lambda _, value=value: value), [1], stream=True)
+        assert not ok and "write `yield` for each item" in message
+    assert served(SimpleNamespace(stream=lambda x: [x, x]), [1], stream=True) == [(True, "11")]
