@@ -104,3 +104,12 @@ def test_a_guests_push_that_cannot_be_merged_does_not_end_the_run(settings: list
     assert restart == s.SynchronizerUp("y+1", None), "the coordinator rolls the run back after this message"
     with pytest.raises(CodecError, match="the snapshots are intact"):
         merged(OWN)
+
+
+@pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.Adagrad])
+def test_a_push_that_overflows_only_the_optimizers_state_does_not_become_a_version(optimizer: Any) -> None:
+    run, parameter = HeldPushes("async"), torch.zeros(1, 2)
+    run.synchronizer.outer.theta.fill_(1e6)
+    assert run.push(GUEST, 0.0, rule=rule_of([optimizer([parameter], lr=0.0, weight_decay=9e14)], [parameter]))
+    run.merge()
+    assert run.synchronizer.versions.newest is None and "NaN or Inf" in run.told[0].reason

@@ -56,8 +56,8 @@ def state_file(extra: dict[str, torch.Tensor], fragment: bool = False) -> bytes:
     return pack_state(replica.layout, replica.base, {}, replica.state_tensors() | extra)
 
 
-def loaded(data: bytes) -> OuterState:
-    outer = OuterState("none")
+def loaded(data: bytes, downlink: str = "none") -> OuterState:
+    outer = OuterState(downlink)
     outer.load(data)
     return outer
 

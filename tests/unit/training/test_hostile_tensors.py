@@ -1,15 +1,21 @@
-"""torch does not check some of its inputs, and then writes outside of their memory. plesio refuses these inputs first."""
+"""plesio refuses the inputs with which torch would write outside of its memory, and states that have overflowed."""
 
 from __future__ import annotations
 
 import pytest
 import torch
 
+from plesio import codecs
 from plesio.errors import CodecError
+from plesio.records import Version
+from plesio.training.core.effects import CloseRound
 from plesio.training.learner.user_optimizers import SETTINGS, UserOptimizers
+from plesio.training.strategies.base import Outer, Strategy
 from plesio.training.tensors import optimizers
 from plesio.training.tensors.flat import Layout
+from plesio.training.tensors.served import ServedOptimizer, read_rule, rule_of
 from plesio.training.tensors.updates import Rows, Update
+from tests.unit.training.test_hostile_peers import loaded, state_file
 
 
 @pytest.mark.parametrize("index", [4, -1, 1 << 36])
@@ -58,3 +64,30 @@ def test_another_learners_settings_cannot_make_an_optimizer_fused() -> None:
     own.load({SETTINGS: optimizers.to_tensor([initial, [[{"fused": True, "params": [torch.ones(1)], "eps": 0.5}]]])})
     (group,) = optimizer.param_groups
     assert not group["fused"] and group["params"][0] is weight and group["eps"] == 0.5
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_a_parameter_server_refuses_inf_in_a_state_of_one_number_and_in_a_sparse_row(sparse: bool) -> None:
+    parameter = torch.zeros(3, 1) if sparse else torch.zeros(1)
+    rule = read_rule(rule_of([torch.optim.Adagrad([parameter])], [parameter]), 1)
+    server, gradient = ServedOptimizer([parameter], {}), torch.zeros_like(parameter)
+    gradient[-1] = 1.5e19  # the sum of two squares overflows
+    server.step(rule, [gradient.to_sparse(1) if sparse else gradient])
+    with pytest.raises(CodecError, match="NaN or Inf"):
+        server.step(rule, [gradient.to_sparse(1) if sparse else gradient])
+
+
+@pytest.mark.parametrize("state", ["momentum", "shadow"])
+def test_a_merge_refuses_inf_beside_finite_parameters(state: str) -> None:
+    outer = loaded(state_file({}), "bf16" if state == "shadow" else "none")
+    assert outer.outer_optimizer is not None
+    strategy = Strategy(every=2, sends="delta", outer=Outer(lr=1e-3, momentum=0.9, delayed=True))
+    if state == "shadow":
+        outer.theta.fill_(3e38)
+        outer.shadow = -outer.theta  # the difference overflows
+    else:
+        outer.outer_optimizer.momentum.fill_(3e38)
+    update = Update({(0, 2): codecs.parse("none").encode(torch.full((2,), 3e38 if state == "momentum" else 0.0), None)[0]})
+    order = CloseRound(Version(1, 1), (("a", 1, 1),), (0.5,), 1, False, "", "")
+    with pytest.raises(CodecError, match="NaN or Inf"):
+        outer.merge(order, [update], [b""], strategy)

@@ -85,6 +85,7 @@ class Versions:
         self.ends: tuple[int, ...] = ()  # number of the last version in each finished phase
         self.steps = 0  # how many optimizer steps of all learners the newest version contains
         self.newest: Version | None = None
+        self.needs_first = False  # whether the run has no version yet; `newest` is None after `give_up`, too
         self.state_of: Version | None = None  # the version whose parameters the driver holds
         self.held: dict[PushId, HeldPush] = {}
         self._held_by: dict[str, list[PushId]] = {}  # by learner: its pushes in `held`, and some that have left it
@@ -120,6 +121,7 @@ class Versions:
         self.held.clear()
         self.history.clear()
         self.newest = self.state_of = None
+        self.needs_first = order.version is None
         self.digest = ""
         self.created.clear()  # the learners' models have changed since their scripts created them
         self.waiting = set(subscribers)
@@ -132,6 +134,7 @@ class Versions:
         """
         self.incarnation = f"{self.incarnation.partition('+')[0]}+{self.lineage}"
         self.newest = self.state_of = self.snapshot = None
+        self.needs_first = False
         for table in (self.held, self.merged, self.history, self.donors):
             table.clear()
         return s.SynchronizerUp(self.incarnation, None)
@@ -143,7 +146,7 @@ class Versions:
         Returns the learners whose pushes arrived while no model was loaded. Disconnect them, so that they push again.
         """
         self.newest = self.state_of = version
-        self.digest = digest
+        self.digest, self.needs_first = digest, False
         too_early, self.too_early = self.too_early, set()
         return too_early
 
@@ -244,8 +247,9 @@ class Versions:
         """Return (whether a learner may upload this version's state file, messages to send to the coordinator)."""
         if version < Version(self.lineage, 0):
             return False, []  # after a reconnection, the learner repeated an upload from before a roll-back
-        on_disk = self.snapshot is not None and self.newest is not None and version <= self.snapshot.version
-        if learner in self.uploading or (self.donors.get(learner) != generation and not on_disk):
+        if self.snapshot is not None and self.newest is not None and version <= self.snapshot.version:
+            return False, [self.snapshot]  # saved already; the message about it may have been lost
+        if learner in self.uploading or self.donors.get(learner) != generation:
             return False, [s.refused(learner, "sent a state that it was not asked for")]
         self.uploading.add(learner)
         return True, []
@@ -260,9 +264,9 @@ class Versions:
         if not self.lineage or self.generation(learner) != generation:
             return None, []
         if self.newest is None:
-            return Version(self.lineage, 0), []
+            return (Version(self.lineage, 0) if self.needs_first else None), []
         if self.snapshot is not None and version <= self.snapshot.version:
-            return None, [self.snapshot]  # saved already; the message about it may have been lost
+            return None, [self.snapshot]  # saved while the upload was queued
         made = version.lineage == self.lineage and version.number <= self.newest.number
         return (version if made and self.strategy_of(version.number).kind == "replicated" else None), []
 

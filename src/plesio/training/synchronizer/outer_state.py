@@ -241,6 +241,8 @@ class OuterState:
         self.optimizer, self.served = without_state(self.optimizer), None
         for span, own in terms.items():
             self.outer_optimizer.step(order, strategy, span, own)
+            if strategy.outer.delayed:  # this momentum reaches theta only in a later round
+                _checked(self.outer_optimizer.momentum[slice(*span)])
         return self._encode_change(_disjoint(terms, self.layout), {}, order.codec)
 
     def merge_buffers(self, factors: Sequence[float], parts: Sequence[bytes]) -> bytes:
@@ -281,6 +283,7 @@ class OuterState:
             packets[start, stop] = self._encode(codec, (start, stop), theta if lossless else theta - shadow)
             if not lossless:
                 codecs.accumulate(packets[start, stop], shadow, 1.0)
+                _checked(shadow)
         for own in rows.values():
             _checked(own.values)
         write_rows(rows, self.layout, self.shadow)

@@ -112,7 +112,7 @@ class Synchronizer:
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_frame,
             on_close=self._on_close, on_refused=lambda peer, reason: self._tell(s.refused(str(peer), reason)), tls=self.tls,
-            role_tokens={FOLLOWER: follow_token, **self.role_tokens}, epoch=self.epoch,
+            role_tokens={FOLLOWER: follow_token, **self.role_tokens}, epoch=self.epoch, ticket_secret=secret,
         )  # fmt: skip
         self.address = m.SynchronizerListening(*listener.getsockname()[:2])
         connection = keep_connected(
@@ -224,6 +224,7 @@ class Synchronizer:
         elif isinstance(order, SendState):
             await self._send_state()
         elif isinstance(order, TakeUpload):
+            await self.writer.wait()  # `accept_upload` must know all snapshots, so that the upload replaces none
             await self._take_upload(order.upload, order.payload)
         elif isinstance(order, m.Committed):
             self.publisher.commit(order.version, order.snapshot, order.digest)

@@ -24,6 +24,7 @@ SERVED: dict[str, tuple[type[Optimizer], tuple[str, ...]]] = {
 }
 NOT_TRAINED = -1  # index for a parameter that belongs to the optimizer, but not to the trained model
 MAX_OPTIMIZERS = 32
+SQUARES = ("exp_avg_sq", "max_exp_avg_sq", "sum")  # the states by whose roots the optimizers divide a step
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True):
@@ -127,6 +128,21 @@ def _check_group(name: str, group: Group, parameters: int) -> None:
             raise CodecError(f"{key}={value!r} is not a valid setting for optimizer {name}")
 
 
+def _check_squares(optimizer: Optimizer) -> None:
+    """Raise CodecError if the last step has left NaN or Inf in a state of squared gradients.
+
+    With Inf there, a parameter stays finite, but never changes again. An overflow of another state shows in the parameter.
+    float16 is not checked, because honest gradients overflow in it.
+    """
+    for parameter, state in optimizer.state.items():
+        if (gradient := parameter.grad) is None or parameter.dtype == torch.float16:
+            continue
+        for key in state.keys() & SQUARES:
+            changed = state[key][gradient._indices()[0]] if gradient.is_sparse else state[key]
+            if changed.numel() and not math.isfinite(changed.max()):
+                raise CodecError(f"the optimizer's state {key!r} contains NaN or Inf")
+
+
 class ServedOptimizer:
     """The optimizers that the synchronizer runs, with settings from the learners. They keep their states between the steps.
 
@@ -140,7 +156,10 @@ class ServedOptimizer:
         self._layout: list[tuple[str, Any]] = []  # each optimizer's name and parameter groups
 
     def step(self, rule: Rule, gradients: Sequence[Tensor | None], rate_factor: float = 1.0) -> None:
-        """Take one step. gradients: one for each parameter. `rate_factor`: multiplies the learning rates."""
+        """Take one step. gradients: one for each parameter. `rate_factor`: multiplies the learning rates.
+
+        Raises CodecError if a state overflows. This object is then unusable.
+        """
         layout = [(name, [(g.members, bool(g.options.get("amsgrad"))) for g in groups]) for name, groups in rule.optimizers]
         if layout != self._layout:
             renamed = any(old[0] != new[0] for old, new in zip(self._layout, layout, strict=False))
@@ -154,6 +173,7 @@ class ServedOptimizer:
                 for parameter, index in zip(group["params"], wanted.members, strict=True):
                     parameter.grad = None if index in without else gradients[index]
             optimizer.step()
+            _check_squares(optimizer)
         for parameter in self.parameters:
             parameter.grad = None
 
