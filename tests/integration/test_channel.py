@@ -346,7 +346,7 @@ def test_a_peer_with_another_protocol_version_learns_what_to_do(monkeypatch: pyt
             assert answer["ok"] is False and "install the same version of plesio" in answer["error"]
             writer.close()
             monkeypatch.setattr(greeting, "Greeting", lambda v, *rest: {"v": v + 1})
-            with pytest.raises(ProtocolRefused, match="protocol version 5, but the server supports only 4"):
+            with pytest.raises(ProtocolRefused, match="protocol version 6, but the server supports only 5"):
                 await it.client()
             assert it.channels == []
 
@@ -362,7 +362,7 @@ def test_a_newer_peer_that_supports_this_version_is_accepted() -> None:
             writer.write(header(len(body), 0) + body)
             size = HEADER.unpack(await soon(reader.readexactly(HEADER.size)))[0]
             answer = msgspec.msgpack.decode(await soon(reader.readexactly(size)))
-            writer.write(header(32, 0) + greeting.proof(TOKEN, "client", body, answer["challenge"], False))
+            writer.write(header(32, 0) + greeting.proof(TOKEN, "client", body, answer["challenge"], b""))
             await it.until(lambda: bool(it.channels))
             assert answer["ok"] and answer["v"] == now == it.channels[0].version
             writer.close()

@@ -12,9 +12,10 @@ import msgspec
 import pytest
 
 from plesio.cli import cert
-from plesio.errors import PlesioError, TlsRefused, TokenRefused
-from plesio.wire import blocking, channel
+from plesio.errors import PlesioError, TlsRefused, TokenRefused, WireError
+from plesio.wire import blocking, channel, handshake
 from plesio.wire.frames import HEADER, header
+from plesio.wire.handshake import Ticket
 from plesio.wire.server import serve
 from plesio.wire.tls import Tls, load
 
@@ -53,8 +54,10 @@ async def real_server(tls: Tls | None = None, context: Any = None) -> AsyncItera
         await server.close()
 
 
-async def connect_to(answer: Answer, kind: str, seen: list[bytes]) -> None:
-    """Connect a client without TLS to the attacker, which records the client's frames and answers them."""
+async def connect_to(
+    answer: Answer, kind: str, seen: list[bytes], tls: Tls | None = None, token: str | Ticket = TOKEN
+) -> None:
+    """Connect a client to the attacker, which records the client's frames and answers them."""
 
     async def attack(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
@@ -63,12 +66,12 @@ async def connect_to(answer: Answer, kind: str, seen: list[bytes]) -> None:
                 body = await answer(seen[-1])
                 writer.write(header(len(body), 0) + body)
 
-    with contextlib.closing(await asyncio.start_server(attack, "127.0.0.1", 0)) as attacker:
+    with contextlib.closing(await asyncio.start_server(attack, "127.0.0.1", 0, ssl=tls and tls.server)) as attacker:
         address = attacker.sockets[0].getsockname()
         if kind == "blocking":
-            (await asyncio.to_thread(blocking.connect, *address, TOKEN, "client")).close()
+            (await asyncio.to_thread(blocking.connect, *address, token, "client", tls)).close()
         else:
-            (await channel.connect(*address, TOKEN, "client", "control", ignore, ignore)).close()
+            (await channel.connect(*address, token, "client", "control", ignore, ignore, tls)).close()
 
 
 def test_a_recorded_handshake_has_no_token_and_cannot_be_replayed(kind: str) -> None:
@@ -96,6 +99,43 @@ def test_a_client_that_forgets_tls_gives_away_neither_the_token_nor_access(kind:
                     await connect_to(answer, kind, seen)
             assert seen and TOKEN.encode() not in b"".join(seen)
 
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_with_tls_a_holder_of_a_servers_certificate_cannot_pass_a_handshake_on(kind: str, tmp_path: Path) -> None:
+    cert.make(tmp_path, ["a"], [], 1)
+    tls = load(f"{tmp_path}/a.pem,{tmp_path}/a-key.pem,{tmp_path}/ca.pem", serves=True)
+
+    async def main() -> None:
+        async with real_server(tls, tls.client) as answer:
+            with pytest.raises(TokenRefused):
+                await connect_to(answer, kind, [], tls)
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_a_ticket_grants_no_other_role_and_only_its_issuer_can_answer_it(kind: str) -> None:
+    ticket = Ticket.issue("the servers' secret", TOKEN)
+
+    async def pretend(body: bytes) -> bytes:
+        seen = frames[0], b"challenge", b"", handshake.PROTOCOL_VERSION, 0
+        return msgspec.msgpack.encode({"ok": True, "challenge": seen[1], "proof": handshake.proof(TOKEN, "server", *seen)})
+
+    async def main() -> None:
+        await connect_to(pretend, kind, frames)
+        frames.clear()
+        with pytest.raises(WireError, match="does not belong to the run"):
+            await connect_to(pretend, kind, frames, token=ticket)
+        server = await serve(
+            ("127.0.0.1", 0), token=TOKEN, on_channel=ignore, on_message=ignore, on_close=ignore,
+            role_tokens={"launcher": "another token"}, ticket_secret="the servers' secret",
+        )  # fmt: skip
+        (await channel.connect(*server.address, ticket, "learner", "control", ignore, ignore)).close()
+        with pytest.raises(WireError, match="ticket is from another run"):
+            await channel.connect(*server.address, ticket, "launcher", "control", ignore, ignore)
+        await server.close()
+
+    frames: list[bytes] = []
     asyncio.run(asyncio.wait_for(main(), WAIT_S))
 
 

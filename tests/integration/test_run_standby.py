@@ -28,15 +28,19 @@ from plesio.journal.urls import remember_store
 from plesio.training import coordinator
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
+from plesio.training.core.names import proof
 from plesio.training.core.spec import RunSpec
 from plesio.training.failover.checks import check_resume, check_standby
 from plesio.training.failover.lease_file import LeaseFile
+from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
+from plesio.training.learner.meter import Meter
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.reports.events import read_events
 from plesio.training.reports.history import fold
 from plesio.training.strategies.text import parse
 from plesio.wire import channel as wire
 from plesio.wire import token_file
+from plesio.wire.server import serve
 from tests.integration.test_s3_folders import URL, WAIT_S, Cloud, ended
 from tests.integration.test_s3_folders import cloud as cloud
 from tests.pages import ROOT, blocks
@@ -301,6 +305,42 @@ def test_only_the_secret_in_the_database_makes_a_standby(postgres: Postgres, tmp
     asyncio.run(check())
 
 
+@pytest.mark.parametrize("role", ["standby", "synchronizer"])
+def test_a_guest_on_the_former_address_of_a_server_gets_no_learner(postgres: Postgres, tmp_path: Path, role: str) -> None:
+    def ignore(*_: Any) -> None:
+        pass
+
+    async def check() -> None:
+        opened, refused = list[wire.Channel](), list[str]()
+        guest = await serve(
+            ("127.0.0.1", 0), token="t", epoch=10**6, on_channel=opened.append, on_message=ignore, on_close=ignore,
+            on_refused=lambda peer, reason: refused.append(reason),
+        )  # fmt: skip
+        async with leading(postgres, tmp_path / "a") as (leader, port):
+            me = LearnerIdentity("learner-0", "incarnation", "model", 1, generation=1, proof=proof("own", "t", "learner-0"))
+            learner = LearnerConnection(("127.0.0.1", port), "t", me, ignore, lambda: m.Metrics(me.name, 1), None, Meter())
+            learner.start()
+            try:
+                await until(lambda: me.name in leader.peers)
+                secret, offer = (
+                    (leader.leader.secret, m.StandbyListening) if role == "standby" else ("own", m.SynchronizerListening)
+                )
+                server = await wire.connect("127.0.0.1", port, secret, role, "control", ignore, ignore)
+                server.send(m.encode(offer(*guest.address)))
+                await until(lambda: opened or sum("ticket" in reason for reason in refused) > 3)
+                assert not opened
+                server.close()
+            finally:
+                await asyncio.to_thread(learner.stop)
+                await guest.close()
+        ticket = learner.coordinators.ticket()
+        assert ticket is not None
+        async with leading(postgres, tmp_path / "b") as (_, port):  # the real successor can answer the ticket
+            (await wire.connect("127.0.0.1", port, ticket, "learner", "control", ignore, ignore)).close()
+
+    asyncio.run(check())
+
+
 def test_a_standby_that_boots_before_the_database_waits_for_it(postgres: Postgres, tmp_path: Path) -> None:
     postgres.sql("CREATE DATABASE late OWNER plesio")
     postgres.sql("ALTER DATABASE late SET default_transaction_read_only = on")
@@ -313,6 +353,22 @@ def test_a_standby_that_boots_before_the_database_waits_for_it(postgres: Postgre
         assert not standby.done() and said[0].startswith("waiting: cannot use the database")
         postgres.sql("ALTER DATABASE late RESET default_transaction_read_only")
         await until(lambda: "waiting for the leader's first snapshot" in said)
+
+    asyncio.run(check())
+
+
+def test_a_resume_that_boots_before_the_database_waits_for_it(postgres: Postgres, tmp_path: Path) -> None:
+    postgres.sql("CREATE DATABASE later OWNER plesio")
+    postgres.sql("ALTER DATABASE later SET default_transaction_read_only = on")
+    said, spec = list[str](), RunSpec(run="r", learners=1, schedule=parse("sync"))
+
+    async def check() -> None:
+        url = f"{postgres.url.rpartition('/')[0]}/later"
+        resume = asyncio.create_task(check_resume(url, spec, tmp_path, False, said.append))
+        await until(lambda: said or resume.done())
+        assert not resume.done() and said[0].startswith("waiting: cannot use the database")
+        postgres.sql("ALTER DATABASE later RESET default_transaction_read_only")
+        await asyncio.wait_for(resume, WAIT_S)
 
     asyncio.run(check())
 

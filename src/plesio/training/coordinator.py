@@ -115,7 +115,7 @@ class RunCoordinator:
 
     async def _lead(self, batches: list[Batch[Fact]], listener: socket.socket, secret: str, name: str) -> None:
         jump_s = await self.leader.begin(name, listener, self.token)
-        self.proofs.secrets = secret, self.leader.secret
+        self.proofs.secrets, self.leader.own_secret = (secret, self.leader.secret), secret
         self.events.open(batches, self.journal.seq, self.gather)
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)
@@ -129,7 +129,7 @@ class RunCoordinator:
         (self.run_dir / journal_copies.PENDING).unlink(missing_ok=True)
         server = await serving.serve(
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
-            on_close=self._on_close, on_refused=self._on_refused, tls=self.tls,
+            on_close=self._on_close, on_refused=self._on_refused, tls=self.tls, ticket_secret=self.leader.secret,
             role_tokens=dict.fromkeys(m.TRUSTED_ROLES, secret) | {"standby": self.leader.secret}, epoch=self.journal.epoch,
         )  # fmt: skip
         self._carry_out(effects)
@@ -200,7 +200,7 @@ class RunCoordinator:
 
     def _send_to(self, channel: wire.Channel, message: msgspec.Struct) -> None:
         try:
-            channel.send(m.encode(message))
+            channel.send(m.encode(self.leader.with_ticket(message, channel.role, self.token)))
         except WireError:
             channel.abort()
 
@@ -249,7 +249,7 @@ class RunCoordinator:
             raise WireError(f"unexpected role {channel.role!r} on a {channel.kind!r} connection to the coordinator")
         self.channels.add(channel)
         channel.accept_frames(LIMITS[channel.role])
-        if self.standbys and channel.role == "learner":
+        if self.journal.store.shared and channel.role == "learner":
             self._send_standbys(channel)
 
     def _on_message(self, channel: wire.Channel, body: Any, payload: memoryview | None) -> None:
@@ -331,7 +331,7 @@ class RunCoordinator:
         if old is not None:
             old.abort()
         if channel.role == "learner" and self.synchronizer_at is not None:
-            channel.send(m.encode(self.synchronizer_at))
+            self._send_to(channel, self.synchronizer_at)
 
     def _answer_probe(self, channel: wire.Channel, probe: m.Probe) -> None:
         """Answer a Probe, which measures a viewer's link. To save memory, refuse it while the last answer is being sent."""

@@ -18,6 +18,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.versions import VersionMade as VersionMade
 from plesio.training.regions.messages import Site, StoredPush, StoredVersion
 from plesio.training.tracing import NOTHING, Timings
+from plesio.wire.handshake import Ticket
 from plesio.wire.resumable import MessagePart, PartialMessage
 from plesio.wire.typed import MessageTables, WireMessage
 
@@ -66,6 +67,7 @@ class SynchronizerAt(WireMessage, frozen=True):
 
     host: str
     port: int
+    ticket: Ticket | None = None  # with --store: for the learner's connections to this synchronizer
 
 
 class StandbyListening(WireMessage, frozen=True):
@@ -81,6 +83,7 @@ class Standbys(WireMessage, frozen=True):
 
     addresses: tuple[tuple[str, int], ...]
     full: tuple[tuple[str, int], ...] = ()  # the addresses of those that cannot take over; see StandbyListening
+    ticket: Ticket | None = None  # for the receiver's connections to all coordinators of this run
 
     @classmethod
     def of(cls, offers: Iterable[StandbyListening]) -> Standbys:

@@ -384,7 +384,7 @@ def join() -> Run:
     address = os.environ.get("PLESIO_COORDINATOR")
     if not address:
         return Run(None, first=True)
-    from plesio.training.core.names import PROOF_VARIABLE
+    from plesio.training.core.names import PROOF_VARIABLE, TICKET_VARIABLE
     from plesio.training.learner.participant import Settings
     from plesio.wire.tls import from_environment
 
@@ -393,7 +393,7 @@ def join() -> Run:
     token, name = _secret("PLESIO_TOKEN"), os.environ["PLESIO_NAME"]
     settings = Settings(
         (host, int(port)), token, name, os.environ["PLESIO_INCARNATION"], float(os.environ.get("PLESIO_SLOWDOWN", "1")),
-        from_environment(), os.environ.get("PLESIO_REGION", ""), _secret(PROOF_VARIABLE),
+        from_environment(), os.environ.get("PLESIO_REGION", ""), _secret(PROOF_VARIABLE), _secret(TICKET_VARIABLE),
     )  # fmt: skip
     run = Run(settings, first=name in ("learner-0", "pool-0"))
     signal.signal(signal.SIGTERM, lambda signum, frame: run._on_sigterm())

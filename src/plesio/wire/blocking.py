@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from plesio.errors import PlesioError, WireError
 from plesio.wire.addresses import HostPort, LeaderFile, LeaderSearch, is_list, split
 from plesio.wire.frames import BEFORE_AUTH, HEADER, Limits, lengths
-from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROBE, ClientHandshake, set_options
+from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROBE, ClientHandshake, Ticket, binding_of, set_options
 from plesio.wire.polling import AdaptivePoller
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ class BlockingChannel:
 
 
 def connect(
-    host: str, port: int, token: str, role: str, tls: Tls | None = None, answer_s: float = AUTH_DEADLINE_S,
+    host: str, port: int, token: str | Ticket, role: str, tls: Tls | None = None, answer_s: float = AUTH_DEADLINE_S,
     kind: str = "control",
 ) -> BlockingChannel:  # fmt: skip
     """Connect and authenticate. Raises the same exceptions as `channel.connect`.
@@ -203,7 +203,7 @@ def connect(
             sock = _wrapped(sock, tls, where)
         sock.settimeout(answer_s)
         channel = BlockingChannel(sock)
-        handshake = ClientHandshake(token, role, kind, where, tls is not None and not local)
+        handshake = ClientHandshake(token, role, kind, where, binding_of(None if tls is None or local else sock))
         frame: bytes | None = handshake.greeting
         while frame is not None:
             channel.send(frame)
@@ -222,7 +222,7 @@ def connect(
 
 
 def leader_search(
-    host: str, port: int, token: str, role: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S
+    host: str, port: int, token: str | Ticket, role: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S
 ) -> LeaderSearch | LeaderFile:
     """Return a search for the leader in a list of addresses. The arguments are those of `connect`."""
 

@@ -20,7 +20,15 @@ from plesio.errors import PlesioError, TlsRefused, WireError
 from plesio.wire.addresses import find_in_thread, is_list
 from plesio.wire.blocking import leader_search
 from plesio.wire.frames import BEFORE_AUTH, FrameReader, Limits, header
-from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROTOCOL_VERSION, ClientHandshake, set_options
+from plesio.wire.handshake import (
+    AUTH_DEADLINE_S,
+    CONNECT_S,
+    PROTOCOL_VERSION,
+    ClientHandshake,
+    Ticket,
+    binding_of,
+    set_options,
+)
 from plesio.wire.tls import Tls, explain
 from plesio.wire.tls_listener import IncomingConnection
 
@@ -54,7 +62,7 @@ class Channel(IncomingConnection):
         self.role = ""
         self.kind = ""
         self.peer = ""
-        self.encrypted = False
+        self.binding = b""  # identifies a TLS connection; empty without TLS
         self.bytes_sent = 0
         self.bytes_received = 0
         self._reader = FrameReader(limits or Limits())
@@ -75,16 +83,16 @@ class Channel(IncomingConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self.encrypted = transport.get_extra_info("sslcontext") is not None
+        self.binding = binding_of(transport.get_extra_info("ssl_object"))
         sock = transport.get_extra_info("socket")
         if sock is not None:
             set_options(sock)
-            if not self.encrypted and hasattr(os, "writev"):
+            if not self.binding and hasattr(os, "writev"):
                 self._direct_fd = sock.fileno()
         address = transport.get_extra_info("peername")
         self.peer = str(address[0] if address else "this machine")  # no port: it changes with each connection
         # asyncio must call `pause_writing` when it holds unsent data. Over TLS this needs high=1: 0 would always pause.
-        transport.set_write_buffer_limits(high=1 if self.encrypted else 0, low=0)
+        transport.set_write_buffer_limits(high=1 if self.binding else 0, low=0)
         if self._aborted:
             transport.abort()
 
@@ -285,7 +293,7 @@ class Channel(IncomingConnection):
 
 
 async def connect(
-    host: str, port: int, token: str, role: str, kind: str, on_message: OnMessage, on_close: OnClose,
+    host: str, port: int, token: str | Ticket, role: str, kind: str, on_message: OnMessage, on_close: OnClose,
     tls: Tls | None = None,
 ) -> Channel:  # fmt: skip
     """Connect and authenticate. `role`: what this client is, such as "learner". `kind`: one of KINDS.
@@ -300,11 +308,13 @@ async def connect(
         leave_for_successor(made, host, port, token, tls, leader)
         return made
     server = f"{host}:{port}"
-    handshake = ClientHandshake(token, role, kind, server, tls is not None)
     accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    handshake: ClientHandshake | None = None
 
     def on_reply(channel: Channel, body: bytes, payload: memoryview | None) -> None:
         try:
+            if handshake is None:
+                raise WireError(f"{server} is not a plesio server, because it answered before the greeting")
             if (answer := handshake.answer(body)) is not None:
                 channel.send(answer)
                 return
@@ -330,6 +340,7 @@ async def connect(
 
     channel = await _open(host, port, lambda: Channel(on_reply, on_lost, BEFORE_AUTH), tls)
     channel.role, channel.kind = role, kind
+    handshake = ClientHandshake(token, role, kind, server, channel.binding)
     try:
         channel.send(handshake.greeting)
         await asyncio.wait_for(accepted, AUTH_DEADLINE_S)
@@ -343,7 +354,7 @@ async def connect(
 
 
 def leave_for_successor(
-    channel: Channel, host: str, port: int, token: str, tls: Tls | None, leader: tuple[str, int] = ("", 0)
+    channel: Channel, host: str, port: int, token: str | Ticket, tls: Tls | None, leader: tuple[str, int] = ("", 0)
 ) -> None:
     """Close the channel when an address of this list answers with a higher epoch. `leader`: the channel's own address."""
     loop = asyncio.get_running_loop()

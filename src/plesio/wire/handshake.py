@@ -11,20 +11,36 @@ from __future__ import annotations
 import hmac
 import os
 import socket
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused, WireError
 
-PROTOCOL_VERSION = 4
-OLDEST_VERSION = 4  # the oldest protocol version that is still supported
+PROTOCOL_VERSION = 5
+OLDEST_VERSION = 5  # the oldest protocol version that is still supported
 KINDS = ("control", "bulk", "beat")  # kinds of channels: for messages, for tensors, for heartbeats
 PROBE = "probe"  # the kind of a handshake that only asks for the epoch; it opens no channel, so relaying it gains nothing
 NONCE_BYTES = 16
 AUTH_DEADLINE_S = 5.0
 CONNECT_S = 5.0
 DEAD_S = 15.0  # a connection counts as lost when the peer's machine has not answered for this time
+
+
+class Ticket(NamedTuple):
+    """A key for one client, which replaces the token in its handshakes. Other holders of the token cannot compute it.
+
+    A server computes `key` from `name` and its ticket secret. So only servers with that secret can answer this client.
+    """
+
+    name: str
+    key: str
+
+    @classmethod
+    def issue(cls, secret: str, token: str, name: str = "") -> Ticket:
+        """Return the ticket with this name, or a new one. It grants the same roles as `token`."""
+        name = name or os.urandom(NONCE_BYTES).hex()
+        return cls(name, hmac.digest(secret.encode(), msgspec.msgpack.encode(("ticket", name, token)), "sha256").hex())
 
 
 class Greeting(msgspec.Struct, frozen=True):
@@ -35,6 +51,7 @@ class Greeting(msgspec.Struct, frozen=True):
     role: str
     kind: str
     oldest: int = OLDEST_VERSION
+    ticket: str = ""  # the name of the client's Ticket, if it has one
 
 
 class GreetingVersion(msgspec.Struct, frozen=True):
@@ -80,28 +97,36 @@ class GreetingReply(msgspec.Struct, frozen=True):
     epoch: int = 0  # the epoch of a coordinator, see addresses.py
 
 
-def proof(token: str, side: str, greeting: bytes, challenge: bytes, encrypted: bool, *claims: int) -> bytes:
+def binding_of(tls_connection: Any) -> bytes:
+    """Return a value that both ends of one TLS connection share, and no other connection has; b'' for None."""
+    binding: bytes = b"" if tls_connection is None else tls_connection.get_channel_binding("tls-unique")
+    assert binding or tls_connection is None, "the TLS handshake must be complete"
+    return binding
+
+
+def proof(token: str, side: str, greeting: bytes, challenge: bytes, binding: bytes, *claims: int) -> bytes:
     """Return the proof that `side` ("client" or "server") has the token. It is valid for one connection only.
 
-    `encrypted`: whether the connection uses TLS. So a proof that was sent without TLS opens no server with TLS.
+    `binding`: see `binding_of`. So a proof that an attacker passes on opens no server with TLS.
     `claims`: the protocol version and the epoch in the server's reply.
     """
-    return hmac.digest(token.encode(), msgspec.msgpack.encode((side, greeting, challenge, encrypted, *claims)), "sha256")
+    return hmac.digest(token.encode(), msgspec.msgpack.encode((side, greeting, challenge, binding, *claims)), "sha256")
 
 
 class ClientHandshake:
     """The client's side of a handshake: send `greeting`, then pass each frame of the server to `answer`.
 
-    `kind`: one of KINDS, or PROBE. `server`: the server's address, for error messages.
+    `kind`: one of KINDS, or PROBE. `server`: the server's address, for error messages. `binding`: see `binding_of`.
     """
 
-    def __init__(self, token: str, role: str, kind: str, server: str, encrypted: bool) -> None:
-        self.greeting = msgspec.msgpack.encode(Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind))
+    def __init__(self, token: str | Ticket, role: str, kind: str, server: str, binding: bytes) -> None:
+        self._ticket, self._token = token if isinstance(token, Ticket) else ("", token)
+        greeting = Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind, OLDEST_VERSION, self._ticket)
+        self.greeting = msgspec.msgpack.encode(greeting)
         self.version = PROTOCOL_VERSION
         self.epoch = 0
-        self._token = token
         self._server = server
-        self._encrypted = encrypted
+        self._binding = binding
         self._challenge: bytes | None = None
 
     def answer(self, body: bytes) -> bytes | None:
@@ -109,9 +134,11 @@ class ClientHandshake:
         reply = _read_reply(body, self._server)
         if self._challenge is None:
             self._challenge = reply.challenge
-            return proof(self._token, "client", self.greeting, reply.challenge, self._encrypted)
-        expected = proof(self._token, "server", self.greeting, self._challenge, self._encrypted, reply.v, reply.epoch)
+            return proof(self._token, "client", self.greeting, reply.challenge, self._binding)
+        expected = proof(self._token, "server", self.greeting, self._challenge, self._binding, reply.v, reply.epoch)
         if not hmac.compare_digest(reply.proof, expected):
+            if self._ticket:  # the client keeps trying, because its run may come back at this or another address
+                raise WireError(f"{self._server} does not belong to the run that this process has joined")
             raise TokenRefused(
                 f"{self._server} does not have the token, so it is not your run or pool; check the address"
             )

@@ -17,6 +17,7 @@ from typing import TypeVar
 from plesio.errors import AccessRefused, ProtocolRefused, UnknownMessage, WireError
 from plesio.wire import channel as wire
 from plesio.wire.addresses import PROBE_S, is_list
+from plesio.wire.handshake import Ticket
 from plesio.wire.tls import Tls
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
@@ -51,13 +52,14 @@ async def keep_connected(
     host: str, port: int, token: str, role: str, on_connected: Callable[[wire.Channel], None],
     on_message: wire.OnMessage, kind: str = "control", on_lost: Callable[[], None] = lambda: None,
     tls: Tls | None = None, on_failed: Callable[[Exception], None] = lambda error: None,
-    address: Callable[[], tuple[str, int]] | None = None,
+    address: Callable[[], tuple[str, int]] | None = None, ticket: Callable[[], Ticket | None] = lambda: None,
 ) -> None:  # fmt: skip
     """Connect, and connect again whenever the connection ends, until cancelled. Raises AccessRefused.
 
     `on_connected` gets each new channel. `on_lost` is called when a channel has closed.
     `on_failed` is called after each failed attempt to connect. An exception from it ends the retries.
     `address`: returns the host and port for the next attempt, if they can change.
+    `ticket`: returns the ticket that replaces `token` in the next attempt, if there is one.
     """
     pauses, accepted, unknown = ReconnectPauses(), False, list[UnknownMessage]()
 
@@ -67,7 +69,7 @@ async def keep_connected(
     while True:
         host, port = address() if address is not None else (host, port)
         try:
-            channel = await wire.connect(host, port, token, role, kind, on_message, on_close, tls)
+            channel = await wire.connect(host, port, ticket() or token, role, kind, on_message, on_close, tls)
         except (OSError, WireError, AccessRefused) as error:
             if is_final(error, accepted):
                 raise

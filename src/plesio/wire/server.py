@@ -23,6 +23,7 @@ from plesio.wire.handshake import (
     PROBE,
     Greeting,
     GreetingReply,
+    Ticket,
     agree,
     proof,
     read_greeting,
@@ -42,6 +43,7 @@ class Server:
     ) -> None:  # fmt: skip
         self.token = token
         self.role_tokens: dict[str, str] = {}
+        self.ticket_secret = ""
         self.epoch = 0
         self.on_channel = on_channel
         self.on_message = on_message
@@ -91,14 +93,19 @@ class Server:
             return
         channel.version = agree(greeting.v, greeting.oldest)
         token, challenge = self.role_tokens.get(greeting.role, self.token), os.urandom(NONCE_BYTES)
-        expected = proof(token, "client", body, challenge, channel.encrypted)
-        own_proof = proof(token, "server", body, challenge, channel.encrypted, channel.version, self.epoch)
+        if greeting.ticket:
+            token = Ticket.issue(self.ticket_secret, token, greeting.ticket).key
+        expected = proof(token, "client", body, challenge, channel.binding)
+        own_proof = proof(token, "server", body, challenge, channel.binding, channel.version, self.epoch)
         own = msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof, epoch=self.epoch))
         channel.on_message = lambda channel, given, _: self._on_proof(channel, greeting, given, expected, own)
         channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, challenge=challenge)))
 
     def _on_proof(self, channel: Channel, greeting: Greeting, given: bytes, expected: bytes, own: bytes) -> None:
-        if not hmac.compare_digest(given, expected):
+        proved = hmac.compare_digest(given, expected)
+        if not proved and greeting.ticket:  # not final: after a resume, the coordinator sends the client a new ticket
+            self._refuse(channel, "the client's ticket is from another run, or from an earlier command of this run")
+        elif not proved:
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
         elif greeting.kind == PROBE:
@@ -199,6 +206,7 @@ async def serve(
     tls: Tls | None = None,
     role_tokens: dict[str, str] | None = None,
     epoch: int = 0,
+    ticket_secret: str = "",
 ) -> Server:
     """Start a server on `where`: a bound socket, or (host, port). Port 0 means any free port, see `Server.address`.
 
@@ -207,11 +215,12 @@ async def serve(
     ends with a WireError. The reason never contains the token.
     `role_tokens`: role -> the token that this role needs instead of `token`.
     `epoch`: the epoch of a coordinator. Peers leave a coordinator with a lower epoch for this one.
+    `ticket_secret`: the secret of the tickets that this server accepts; see `Ticket`.
 
     Raises PortInUse when the port is in use, and UserError for other problems with the address.
     """
     server = Server(token, on_channel, on_message, on_close, on_refused, max_connections, auth_deadline_s)
-    server.role_tokens, server.epoch = role_tokens or {}, epoch
+    server.role_tokens, server.epoch, server.ticket_secret = role_tokens or {}, epoch, ticket_secret
     loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
         start_listening(where)

@@ -11,6 +11,7 @@ from hashlib import sha256
 
 OWN = "learner-"
 PROOF_VARIABLE = "PLESIO_NAME_PROOF"
+TICKET_VARIABLE = "PLESIO_TICKET"  # the name and the key of a ticket; with it, only the run's coordinators get the proof
 
 
 def proof(secret: str, token: str, name: str) -> str:

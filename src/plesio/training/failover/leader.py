@@ -18,6 +18,7 @@ from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.store import Store
 from plesio.journal.urls import own_host, url_of
+from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.state import DurableRun
 from plesio.training.failover import restores
@@ -25,10 +26,12 @@ from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.followers.access import LOOPBACK
 from plesio.training.reports.events import last_seq
+from plesio.wire.handshake import Ticket
 
 NAME_VARIABLE = "PLESIO_CANDIDATE"  # the name under which a command's coordinators hold the lease
 ROOM_VARIABLE = "PLESIO_ROOM_BYTES"  # how much free disk space a standby needs to take over
 NOTE = "leader"
+TICKET_ROLES = ("learner", "joiner", "viewer")
 HISTORY = ("events.jsonl", "metrics.jsonl", "followers.jsonl")
 SAVE_S = 2.0  # a take-over loses the metrics of at most this time; it loses no event, because the journal has the facts
 ANSWER_S = 5.0  # the store's time is read again if the answer takes longer than this
@@ -36,7 +39,7 @@ SHARE_S = 0.2  # how often the lease is copied to the lease file
 
 
 class LeaderNote(msgspec.Struct, frozen=True):
-    """What a standby reads from the store about the newest leader. `secret`: grants the role 'standby'."""
+    """What a standby reads from the store about the newest leader. `secret`: for the role 'standby', and for tickets."""
 
     name: str
     host: str
@@ -72,6 +75,7 @@ class RunLeader:
         self.lease_file = LeaseFile(run_dir)
         self.logs = [StoredLog(journal.store, run_dir / name) for name in HISTORY if journal.store.shared]
         self.secret = secrets.token_hex(16)
+        self.own_secret = ""  # the secret that only this command, its coordinator and its synchronizer have
         self.moved = False  # whether another command has led the run before this coordinator
         self._note: LeaderNote | None = None
 
@@ -96,6 +100,13 @@ class RunLeader:
         ahead_s = await self._ahead_s()
         await self._publish(LeaderNote(name, host, port, self.secret, token_digest(token, self.secret), ahead_s))
         return 0.0 if former is None or former.ahead_s is None else ahead_s - former.ahead_s
+
+    def with_ticket(self, message: msgspec.Struct, role: str, token: str) -> msgspec.Struct:
+        """Add a new ticket to a message that names servers, if its receiver outlives them and has only the run's token."""
+        if isinstance(message, m.Standbys | m.SynchronizerAt) and self.journal.store.shared and role in TICKET_ROLES:
+            secret = self.secret if isinstance(message, m.Standbys) else self.own_secret
+            return msgspec.structs.replace(message, ticket=Ticket.issue(secret, token))
+        return message
 
     async def check_losses(self, batch: list[s.Stimulus]) -> None:
         """Raise JournalRewound if the run would skip the data of a deleted snapshot, although `--rewind` can repeat it."""

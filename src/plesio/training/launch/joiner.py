@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +15,7 @@ from plesio import permissions
 from plesio.errors import PlesioError, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
-from plesio.training.core.names import owner_of
+from plesio.training.core.names import TICKET_VARIABLE, owner_of
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.wire import token_file
@@ -24,7 +25,7 @@ END_S = 5.0  # seconds to wait for the end of the run after the scripts on this 
 SILENT_S = 10.0  # after this many seconds without an answer from the run, tell the user
 LOST_S = 300.0  # if the run does not answer for this many seconds, end the learners; resuming a run takes less time
 CHECK_S = 0.1  # seconds between two checks whether the learners must end
-REACH_S = 30.0  # seconds to wait for the first status from the run
+REACH_S = 30.0  # seconds to wait at least for the first status from the run
 GRACE_S = 25.0  # learners that have not sent their finished work after this many seconds are killed
 SECRET_FILE = "name-token"  # in the command's folder; only a command with this secret can use its names again
 
@@ -163,16 +164,25 @@ class Joiner(ProcessGroup):
         return f"{name}-{owner[:6]}"
 
     async def _reach(self) -> None:
-        """Wait for the first status of the run. Raises UserError after REACH_S."""
+        """Wait for the first status of the run, whose machine may still boot. Raises UserError if it takes too long."""
         host, port = self.joining.coordinator
-        for _ in range(int(REACH_S / 0.05)):
+        limit_s = REACH_S if self.joining.lost_s == math.inf else max(REACH_S, self.joining.lost_s)  # a pool tries again
+        advice = (
+            "check the address, that the run was started with --listen, and that its firewall opens ports "
+            f"{port} and {port + 1}; `plesio doctor {host}:{port}` can help"
+        )
+        for check in range(int(limit_s / 0.05)):
             if self.status is not None or self.stop_requested.is_set():
                 return
+            if check == int(SILENT_S / 0.05):
+                self.say(f"waiting up to {limit_s:.0f} s for a run at {host}:{port}; if it is running, {advice}")
             await asyncio.sleep(0.05)
-        raise UserError(
-            f"no run answered at {host}:{port} within {REACH_S:.0f} s; check the address, that the run was started with "
-            f"--listen, and that its firewall opens ports {port} and {port + 1}; `plesio doctor {host}:{port}` can help"
-        )
+        raise UserError(f"no run answered at {host}:{port} within {limit_s:.0f} s; {advice}")
+
+    @property
+    def secrets(self) -> dict[str, str]:
+        ticket = self.coordinators.ticket() if self.coordinators else None
+        return super().secrets | {TICKET_VARIABLE: " ".join(ticket or ())}
 
     def process(self, child: ManagedProcess) -> ProcessSpec:
         env = self.environment(child, self.coordinators.address() if self.coordinators else self.joining.coordinator)

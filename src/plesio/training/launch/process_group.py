@@ -356,8 +356,9 @@ class ProcessGroup:
         """Until cancelled, tell the coordinator which processes ended, and receive the status of the run."""
         known = self.coordinators = CoordinatorList((host, port), token, self.tls)
         await keep_connected(
-            host, port, token, self.role, self._on_connected, self._on_message, tls=self.tls, address=known.address
-        )
+            host, port, token, self.role, self._on_connected, self._on_message, tls=self.tls, address=known.address,
+            ticket=known.ticket,
+        )  # fmt: skip
 
     def on_standbys(self, channel: wire.Channel, message: m.Standbys) -> None:
         assert self.coordinators is not None

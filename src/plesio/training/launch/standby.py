@@ -25,6 +25,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import Exit
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
+from plesio.training.core.names import TICKET_VARIABLE
 from plesio.training.failover.checks import HEAD_S, IDLE_S, check_reach, room_to_lead
 from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, lack_of_room, read_note
@@ -34,6 +35,7 @@ from plesio.training.launch.process_group import HUNG_S, ManagedProcess
 from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
 from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, split, stop_listening
+from plesio.wire.handshake import Ticket
 
 CHECK_S = 0.1
 FULL = " (cannot take over until its disk has room)"
@@ -92,6 +94,11 @@ class FailoverSupervisor(Supervisor):
         for listener in self.sockets.values():
             stop_listening(listener)
         await super()._start_all()
+
+    @property
+    def secrets(self) -> dict[str, str]:
+        ticket = Ticket.issue(self.leader.secret, self.token) if self.leader is not None else ()
+        return super().secrets | {TICKET_VARIABLE: " ".join(ticket)}
 
     def environment(self, child: ManagedProcess, coordinator: HostPort) -> dict[str, str]:
         if not child.learner:  # a synchronizer obeys only the coordinator of its own machine

@@ -29,6 +29,7 @@ from plesio.training.regions.client import RegionClient
 from plesio.training.regions.messages import ShareWork
 from plesio.training.tracing import SpanRecorder
 from plesio.wire import channel as wire
+from plesio.wire.handshake import Ticket
 from plesio.wire.reconnect import keep_connected
 from plesio.wire.resumable import PartialMessage
 from plesio.wire.tls import Tls
@@ -47,6 +48,7 @@ class Settings(msgspec.Struct, frozen=True):
     tls: Tls | None = None
     region: str = ""
     proof: str = ""  # see core/names.py
+    ticket: str = ""  # see TICKET_VARIABLE there
 
 
 class LearnerIdentity(msgspec.Struct):
@@ -61,6 +63,7 @@ class LearnerIdentity(msgspec.Struct):
     created: str = ""  # before the first version: the digest of the state that the script has created
     region: str = ""
     proof: str = ""  # proves that the name is this learner's own
+    ticket: str = ""  # see Settings
 
 
 class LearnerConnection:
@@ -81,7 +84,8 @@ class LearnerConnection:
         meter: Meter,
     ) -> None:
         self.meter = meter
-        self.coordinators = CoordinatorList(coordinator, token, tls)
+        ticket = Ticket(*identity.ticket.split()) if identity.ticket else None
+        self.coordinators = CoordinatorList(coordinator, token, tls, ticket)
         self.token = token
         self.tls = tls
         self.identity = identity
@@ -90,7 +94,7 @@ class LearnerConnection:
         self.open_request: s.AskUnits | None = None  # repeated after each reconnection until it is None
         self.spans = SpanRecorder()  # timed spans of sending bulk messages
         self.shared = SharedClient(self.send, lambda: (self.identity.name, self.identity.generation))
-        self._heartbeats = HeartbeatThread(coordinator, token, self._heartbeat, tls)
+        self._heartbeats = HeartbeatThread(coordinator, token, self._heartbeat, tls, ticket)
         self._bulk = BulkTransfer(lambda *message: self.region.on_message(*message), self._subscription, self.spans)
         self.region: RegionClient = RegionClient(token, tls, self._on_version, self._bulk.tell, self._bulk.reconnect)
         self._thread = EventLoopThread(
@@ -100,6 +104,7 @@ class LearnerConnection:
         self._bulk_task: asyncio.Task[None] | None = None
         self.listens_everywhere = False  # whether the run listens on all addresses of its machine
         self._synchronizer: tuple[str, int] | None = None
+        self._bulk_ticket: Ticket | None = None
         self._leave: s.Leave | None = None
         self._hung = False  # whether the bulk connection is closed until the script continues
 
@@ -194,7 +199,7 @@ class LearnerConnection:
     def _connect_control(self) -> Coroutine[Any, Any, None]:
         return keep_connected(
             *self.coordinators.address(), self.token, "learner", self._on_connected, self._on_control,
-            on_lost=self._on_lost, tls=self.tls, address=self.coordinators.address,
+            on_lost=self._on_lost, tls=self.tls, address=self.coordinators.address, ticket=self.coordinators.ticket,
         )  # fmt: skip
 
     def _on_connected(self, channel: wire.Channel) -> None:
@@ -229,7 +234,7 @@ class LearnerConnection:
             address = (channel.peer if same_host else message.host, message.port)
             if address != self._synchronizer:  # after a take-over, the run has a synchronizer on another machine
                 self._close_bulk()
-            self._synchronizer, self.region.root_host = address, address[0]
+            self._synchronizer, self.region.root_host, self._bulk_ticket = address, address[0], message.ticket
             self._connect_bulk()
         elif isinstance(message, m.Standbys):
             self.coordinators.learn(channel, message)
@@ -244,8 +249,9 @@ class LearnerConnection:
             return
         bulk = self._bulk
         connection = keep_connected(
-            *self._synchronizer, self.token, "learner", bulk.on_connected, bulk.on_frame, "bulk", bulk.on_lost, self.tls
-        )
+            *self._synchronizer, self.token, "learner", bulk.on_connected, bulk.on_frame, "bulk", bulk.on_lost, self.tls,
+            ticket=lambda: self._bulk_ticket,
+        )  # fmt: skip
         self._bulk_task = asyncio.create_task(connection)
         self._bulk_task.add_done_callback(self._on_bulk_ended)
 

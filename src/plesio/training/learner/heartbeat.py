@@ -13,6 +13,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.learner.background import EventLoopThread
 from plesio.wire import channel as wire
+from plesio.wire.handshake import Ticket
 from plesio.wire.reconnect import keep_connected
 from plesio.wire.tls import Tls
 
@@ -23,16 +24,17 @@ class HeartbeatThread(EventLoopThread):
     """A thread that sends heartbeats. heartbeat: returns the message to send now, or None before the learner has joined."""
 
     def __init__(
-        self, coordinator: tuple[str, int], token: str, heartbeat: Callable[[], s.Beat | None], tls: Tls | None
-    ) -> None:
+        self, coordinator: tuple[str, int], token: str, heartbeat: Callable[[], s.Beat | None], tls: Tls | None,
+        ticket: Ticket | None,
+    ) -> None:  # fmt: skip
         self._heartbeat = heartbeat
         self._channel: wire.Channel | None = None
-        self._coordinators = CoordinatorList(coordinator, token, tls)
+        self._coordinators = CoordinatorList(coordinator, token, tls, ticket)
 
         def connect() -> Coroutine[Any, Any, None]:
             return keep_connected(
                 *coordinator, token, "learner", self._set_channel, self._on_message, "beat", self._set_channel, tls,
-                address=self._coordinators.address,
+                address=self._coordinators.address, ticket=self._coordinators.ticket,
             )  # fmt: skip
 
         # ignore errors, such as a refused token, because the control connection reports them, too
