@@ -6,16 +6,18 @@ the database's primary. After `open`, every call waits until a primary answers. 
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import replace
 from typing import Any
 
 from plesio.errors import Fenced, UserError
 from plesio.journal.leadership import LEASE_S, UNTOUCHED_S, Head, last_deleted
-from plesio.journal.postgres_session import PostgresSession, Rows
+from plesio.journal.postgres_session import PAUSE_S, PostgresSession, Rows
 from plesio.journal.sqlite import APPLICATION_ID, LAYOUT
 
 GRACE_S = 3.0  # after trouble with the database, the leader has this long to renew; connecting again takes up to 2.2 s
+PADDING = bytes(10_000)  # more than a jumbo frame, but little enough for TCP to send it in one round trip
 NOW = "extract(epoch FROM clock_timestamp())::float8"
 # A database that has lost an election grants its epoch again, so the holder is compared, too.
 LEADS = "name = %(name)s AND epoch = %(epoch)s AND holder = %(holder)s AND epoch > 0"
@@ -46,7 +48,7 @@ UPDATE plesio_heads SET epoch = CASE WHEN %(again)s THEN epoch ELSE epoch + 1 EN
 WHERE name = %(name)s AND xmin::text = %(version)s RETURNING epoch"""
 RENEW = f"""
 UPDATE plesio_heads SET expires_s = CASE WHEN %(ttl_s)s > 0 THEN greatest(expires_s, {NOW} + %(ttl_s)s) ELSE 0 END
-WHERE {LEADS} RETURNING 1"""
+WHERE {LEADS} RETURNING %(blob)s"""
 APPEND = f"""
 WITH head AS (UPDATE plesio_heads SET last_seq = %(seq)s WHERE {LEADS} AND last_seq = %(seq)s - 1 RETURNING name),
   added AS (INSERT INTO plesio_blobs SELECT name, %(seq)s, %(blob)s FROM head RETURNING 1)
@@ -135,7 +137,14 @@ class PostgresStore:
             self._session.troubled_s = time.monotonic()
 
     async def renew(self, epoch: int, ttl_s: float) -> None:
-        while not await self._renewals.run(RENEW, name=self.name, holder=self._own.holder, epoch=epoch, ttl_s=ttl_s):
+        # A leader that cannot commit must lose its lease, although its connection for renewals may still work.
+        # So it does not renew while its other session cannot connect. While a statement is slow there, a renewal
+        # sends and receives large packets. A link that drops them then stops the renewals, but a slow transfer does not.
+        while ttl_s > 0 and self._session.cannot_connect:
+            await asyncio.sleep(PAUSE_S / 4)
+        slow = ttl_s > 0 and time.monotonic() - self._session.busy_since_s > LEASE_S
+        values = {"name": self.name, "holder": self._own.holder, "epoch": epoch, "ttl_s": ttl_s}
+        while not await self._renewals.run(RENEW, **values, blob=PADDING if slow else b""):
             await self._check_leads(epoch)
 
     async def append(self, epoch: int, expected_seq: int, blob: bytes) -> int:

@@ -7,6 +7,7 @@ import contextlib
 import socket
 import sys
 import time
+from collections.abc import AsyncIterator
 from typing import Any
 
 import psycopg
@@ -44,6 +45,8 @@ class PostgresSession:
         self._connection: psycopg.AsyncConnection[Any] | None = None
         self._turn = asyncio.Lock()
         self.troubled_s = float("-inf")  # by time.monotonic(): when a statement last ended that the database had held up
+        self.busy_since_s = float("inf")  # by time.monotonic(): when the running statement began; inf: none runs
+        self.cannot_connect = False  # whether the running statement waits because an attempt to connect has failed
         self._warning = ""
 
     async def open(self) -> None:
@@ -67,19 +70,20 @@ class PostgresSession:
         The statement can use the value `again`, which is true if an earlier attempt may have been committed.
         """
         limit_s = LEASE_S + len(values.get("blob", b"")) / SLOWEST_BYTES_PER_S
-        async with self._turn:
+        async with self._turn, self._busy():
             began_s, again, said = time.monotonic(), False, False
             while True:
                 asked_s = float("inf")
                 try:
                     connection = self._connection or await self._connect()
-                    asked_s = time.monotonic()
+                    asked_s, self.cannot_connect = time.monotonic(), False
                     rows = await self._attempt(connection, statement, values and values | {"again": again}, limit_s)
                     break
                 except psycopg.Error as error:
                     if not isinstance(error, TRANSIENT) or isinstance(error, psycopg.errors.ProgramLimitExceeded):
                         advice = "check that the user may create and change the tables plesio_*"
                         raise StoreError(f"{self._problem(error)}; {advice}") from None
+                    self.cannot_connect = asked_s == float("inf")
                     if late := time.monotonic() - asked_s >= limit_s and error.sqlstate is None:
                         limit_s *= 2  # the answer may be large, or the link slow
                     if not said and time.monotonic() - began_s > SAY_S:
@@ -103,6 +107,14 @@ class PostgresSession:
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()
+
+    @contextlib.asynccontextmanager
+    async def _busy(self) -> AsyncIterator[None]:
+        self.busy_since_s = time.monotonic()
+        try:
+            yield
+        finally:
+            self.busy_since_s, self.cannot_connect = float("inf"), False
 
     async def _connect(self) -> psycopg.AsyncConnection[Any]:
         options: dict[str, Any] = {**DEFAULTS, **conninfo_to_dict(self._url), "target_session_attrs": "read-write"}

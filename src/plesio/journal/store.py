@@ -49,6 +49,7 @@ class Store(Protocol):
         """Let the lease run for at least `ttl_s` from now, on the store's own clock. `ttl_s=0` ends the lease.
 
         Raises Fenced, and changes nothing, unless `epoch` is the leader's. An expired lease can be renewed.
+        A shared store delays a renewal while this object's link cannot carry its other calls, so that the lease ends.
         """
 
     async def append(self, epoch: int, expected_seq: int, blob: bytes) -> int:

@@ -45,7 +45,7 @@ async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say
 
     `rewind`: first set the journal back, or forward, to the newest snapshot in the folder.
     """
-    async with _opened(url, spec, say) as store:
+    async with _opened(url, spec, say, waits=True) as store:
         await _load(store, url, spec, bool(restores.saved_files(run_dir, say)))
         epoch = await _elect(store, say)
         if rewind:

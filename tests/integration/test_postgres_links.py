@@ -1,0 +1,132 @@
+"""A leader whose link to a real database still carries the renewals of its lease, but not its other statements."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator
+
+import pytest
+
+from chaos.postgres import Postgres
+from plesio.errors import Fenced
+from plesio.journal.leadership import LEASE_S, Head
+from plesio.journal.lease import POLL_S, Candidate, LeaderLease, wait_to_lead
+from plesio.journal.store import Store
+from plesio.journal.urls import open_store
+
+pytestmark = pytest.mark.engines
+WAIT_S = 90.0
+PACKET_BYTES = 1400
+BLOB = bytes(100_000)
+
+
+class FaultyLink:
+    """Forwards connections to the database. Until `healed` is set, a connection hangs at a message above its limit."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.most_bytes = {"up": math.inf, "down": math.inf}
+        self.refuses = False  # whether new connections fail until `healed` is set
+        self.healed = asyncio.Event()
+        self.hangs = 0
+
+    async def serve(self, near: asyncio.StreamReader, to_near: asyncio.StreamWriter) -> None:
+        with contextlib.closing(to_near), contextlib.suppress(asyncio.CancelledError):
+            if not self.refuses or self.healed.is_set():
+                far, to_far = await asyncio.open_connection("127.0.0.1", self.port)
+                await asyncio.gather(self._forward(near, to_far, "up"), self._forward(far, to_near, "down"))
+
+    async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: str) -> None:
+        with contextlib.closing(sink), contextlib.suppress(OSError):
+            while data := await source.read(len(BLOB)):
+                if len(data) > self.most_bytes[direction]:
+                    self.hangs += 1
+                    await self.healed.wait()
+                sink.write(data)
+
+
+@contextlib.asynccontextmanager
+async def leading(postgres: Postgres, name: str) -> AsyncIterator[tuple[FaultyLink, Store, Store]]:
+    """Yield a link, the store of a leader that renews its lease through it, and a store with a direct connection."""
+    link = FaultyLink(postgres.ports[0])
+    async with asyncio.timeout(WAIT_S), contextlib.AsyncExitStack() as stack:
+        server = await asyncio.start_server(link.serve, "127.0.0.1", 0)
+        stack.callback(server.close)
+        url = postgres.url.replace(f":{link.port}/", f":{server.sockets[0].getsockname()[1]}/")
+        leader, other = open_store(url, name), open_store(postgres.url, name)
+        for store in (leader, other):
+            stack.push_async_callback(store.close)
+            await store.open()
+        lease = LeaderLease(leader, await leader.elect("a", LEASE_S))
+        await lease.renew()
+        await leader.put_note(1, "large", BLOB)
+        keeping = asyncio.create_task(lease.keep())
+        try:
+            yield link, leader, other
+        finally:
+            keeping.cancel()
+            await asyncio.gather(keeping, return_exceptions=True)
+
+
+async def follow(head: Head) -> None:
+    """Read nothing: these standbys need no state."""
+
+
+@pytest.mark.parametrize("fault", ["up", "down", "no new connection"])
+def test_a_standby_replaces_a_leader_that_cannot_commit(postgres: Postgres, fault: str) -> None:
+    async def work(leader: Store) -> None:
+        await leader.get_note("large")
+        await leader.append(1, 0, BLOB)
+
+    async def scenario() -> None:
+        async with leading(postgres, f"replaced {fault}") as (link, leader, standby):
+            if fault == "no new connection":
+                link.refuses, link.most_bytes["up"] = True, len(BLOB) / 5
+            else:
+                link.most_bytes[fault] = PACKET_BYTES
+            working = asyncio.create_task(work(leader))
+            assert await wait_to_lead(standby, Candidate("b"), follow) == 2
+            assert await standby.append(2, 0, b"new") == 1
+            link.healed.set()
+            with pytest.raises(Fenced, match="'b' leads"):
+                await working
+            assert await standby.read(0) == [(1, b"new")]
+
+    asyncio.run(scenario())
+
+
+def test_a_lone_leader_lets_its_lease_end_and_continues_when_its_link_works_again(postgres: Postgres) -> None:
+    async def scenario() -> None:
+        async with leading(postgres, "lone") as (link, leader, observer):
+            link.most_bytes["up"] = PACKET_BYTES
+            appending = asyncio.create_task(leader.append(1, 0, BLOB))
+            while await observer.now_s() < (await observer.head()).expires_s:
+                await asyncio.sleep(POLL_S)
+            link.healed.set()
+            assert await appending == 1
+            while await observer.now_s() > (await observer.head()).expires_s:
+                await asyncio.sleep(POLL_S)
+            assert (await observer.head()).epoch == 1
+
+    asyncio.run(scenario())
+
+
+def test_a_leader_renews_its_lease_while_a_transfer_is_only_slow(postgres: Postgres) -> None:
+    """Otherwise hosts with equally slow links would replace each other, and none would finish the transfer."""
+
+    async def scenario() -> None:
+        async with leading(postgres, "slow") as (link, leader, observer):
+            link.most_bytes["up"] = len(BLOB) / 5
+            appending = asyncio.create_task(leader.append(1, 0, BLOB))
+            while link.hangs < 2:  # the first attempt has taken too long
+                await asyncio.sleep(POLL_S)
+            later_s = await observer.now_s() + 1.5 * LEASE_S
+            while (await observer.head()).expires_s < later_s:
+                await asyncio.sleep(POLL_S)
+            assert not appending.done()
+            link.healed.set()
+            assert await appending == 1
+
+    asyncio.run(scenario())
