@@ -327,6 +327,12 @@ def test_wrong_uses_of_a_client_name_their_mend(client: Client) -> None:
         r"is_set\(\)": lambda: bool(client.event("unset")),
         r"\.write\(\)": lambda: contextlib.ExitStack().enter_context(client.rwlock("x")),
         r"message\.value": lambda: client.queue("dicts").get(WAIT_S)["id"],
+        "folder=": lambda: plesio.connect("runs/pool"),
+        r"key=str\(": lambda: client.submit("math:gcd", key=17),
+        "also a parameter of nsmallest": lambda: client.submit("heapq:nsmallest", 1, [1], key="k"),
+        "send one value with put": lambda: client.queue("letters").put_many("hello"),
+        r"future\.name": lambda: client.cancel([client.submit("math:gcd")]),
+        r"list\(client\.map": lambda: client.gather(client.map("math:gcd", [1])),
     }
     for mend, mistake in mistakes.items():
         with pytest.raises(UserError, match=mend):

@@ -52,7 +52,7 @@ def test_messages_come_in_order_within_their_priority(client: Client) -> None:
 def test_with_timeout_0_waiting_messages_arrive_and_none_means_that_the_queue_is_empty(client: Client) -> None:
     queue = client.queue("now")
     assert queue.get(timeout=0) is None and asyncio.run(queue.get_async(0)) is None
-    queue.put_many("ab")
+    queue.put_many(list("ab"))
     for message in (queue.get(timeout=0), asyncio.run(queue.get_async(0))):
         assert message is not None and message.attempts == 0
         message.ack()
@@ -69,7 +69,7 @@ def test_a_suspended_pool_does_not_look_like_an_empty_queue(client: Client, fold
             os.kill(pid, number)
 
     for take in (queue.drain, lambda: [message.value for message in asyncio.run(queue.get_many_async(3, 0))]):
-        queue.put_many("abc")
+        queue.put_many(list("abc"))
         tell(signal.SIGSTOP)
         again = threading.Timer(0.5, tell, (signal.SIGCONT,))
         again.start()
@@ -81,7 +81,7 @@ def test_a_suspended_pool_does_not_look_like_an_empty_queue(client: Client, fold
 
 def test_nacked_messages_are_delivered_again_in_their_old_positions(client: Client) -> None:
     queue = client.queue("again")
-    queue.put_many("abc")
+    queue.put_many(list("abc"))
     first, second = queue.get(WAIT_S), queue.get(WAIT_S)
     assert first is not None and second is not None
     second.nack()

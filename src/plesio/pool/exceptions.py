@@ -74,6 +74,10 @@ def unpack(kind: str, message: str, data: bytes) -> TaskFailed:
         original = next(filter(None, map(_find_class, sent.classes)))
         if original is not Exception and not issubclass(original, NOT_KEPT):
             return _rebuild(original, sent, kind, message)
+        if original is Exception:  # this program has not imported the class
+            error = TaskFailed(kind, message)
+            vars(error).update({x: decode(y) for x, y in sent.attributes.items() if x[:1] != "_" and not hasattr(error, x)})
+            return error
     return TaskFailed(kind, message)
 
 

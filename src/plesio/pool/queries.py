@@ -20,6 +20,7 @@ from plesio.pool.core.options import DEFAULT_QUEUE, RESERVED, SPARE, QueueSettin
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.spares import explain_stall
+from plesio.pool.core.task_waits import explain_deadlock, explain_lock_waits
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query, QueryReply
@@ -187,12 +188,22 @@ def _is_reserved(tags: Iterable[tuple[str, float]]) -> bool:
     return any(tag.startswith(RESERVED) for tag, _ in tags)
 
 
-def _unmet(state: PoolState, _: str) -> list[tuple[Any, str]]:
-    """Return the requirements of tasks that hang or that no worker can start, each with a message for the user."""
+def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
+    """Return the requirements of tasks that hang or that no worker can start, each with a message for the user.
+
+    `client`: a client's number, or ''. The answer then also has the locks that may delay this client's tasks.
+    """
     required = {ready.requires for ready in state.durable.tasks.ready_queues.values()}
     stall = explain_stall(state.volatile)
     unmet = [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
-    return unmet + [(task.recipe.requires, text) for task, text in explain_hung_tasks(state)]
+    unmet += [(task.recipe.requires, text) for task, text in explain_hung_tasks(state)]
+    return [*unmet, *(explain_lock_waits(state, int(client)) if client else ())]
+
+
+def _deadlock(state: PoolState, argument: str) -> str:
+    """Return why a thread would wait forever for a task, or ''. `argument`: 'TASK CLIENT OWNER'."""
+    name, client, owner = argument.split(" ", 2)
+    return explain_deadlock(state, id_of(name), (int(client), owner))
 
 
 def _waiting(state: PoolState, name: str) -> int:
@@ -245,5 +256,5 @@ def _holders(state: PoolState, argument: str) -> str:
 _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
     "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress, "holders": _holders, "load": _load,
-    "find": _find, "dead": _dead,
+    "find": _find, "dead": _dead, "deadlock": _deadlock,
 }  # fmt: skip

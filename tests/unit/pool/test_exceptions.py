@@ -76,3 +76,10 @@ def test_an_http_error_keeps_its_class_although_it_forwards_unknown_attributes()
     error = unpack("raised", "trace", pack(HTTPError("http://a", 404, "Not Found", None, None)))
     assert isinstance(error, HTTPError) and error.code == 404
     assert "HTTP Error 404" in "".join(traceback.format_exception(error))
+
+
+def test_an_exception_keeps_its_attributes_if_the_client_has_not_imported_its_class() -> None:
+    raised = type("Refused", (Exception,), {"__module__": "not_imported"})()
+    raised.status_code, raised.kind = 404, "its own"
+    error = unpack("raised", "the traceback", pack(raised))
+    assert (type(error), error.status_code, error.kind) == (TaskFailed, 404, "raised")

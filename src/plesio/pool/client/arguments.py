@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import functools
 import inspect
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from plesio.errors import UserError
@@ -20,7 +20,19 @@ def ids_of(names: Sequence[str]) -> list[int]:
     """Return the ids of the tasks with these names. Raises UserError if `names` is not a list of names."""
     if isinstance(names, str):
         raise UserError(f"this method needs a list of task names, but got one text; write [{names!r}]")
+    names = list(names)
+    if others := [name for name in names if not isinstance(name, str)]:
+        raise UserError(f"this method needs task names such as '3-17', but got {others[0]!r}; pass future.name")
     return [id_of(name) for name in names]
+
+
+def futures_in(futures: Iterable[Future]) -> list[Future]:
+    """Return the argument of `gather` as a list. Raises UserError if it contains something else than futures."""
+    found = list(futures)
+    if others := [item for item in found if not hasattr(item, "result")]:
+        kind = type(others[0]).__name__
+        raise UserError(f"gather needs futures, but got an object of type {kind}; for a map, write list(client.map(...))")
+    return found
 
 
 def seconds_of(delay_s: Any) -> float:
@@ -50,10 +62,13 @@ def with_references(value: Any, refer: Callable[[Future], Ref]) -> Any:
     return kind([with_references(part, refer) for part in value]) if kind in (list, tuple, set, frozenset) else value
 
 
-def check_keywords(fn: Callable[..., Any], count: int, keywords: Collection[str], options: Collection[str]) -> None:
+def check_keywords(
+    fn: Callable[..., Any], count: int, keywords: Collection[str], options: Collection[str], by_name: bool = False
+) -> None:
     """Raise UserError if an option may be meant for the function, or if the function does not take a keyword.
 
     `count`: the number of positional arguments. `keywords`, `options`: the names given for the function and for the task.
+    `by_name`: whether workers may run a newer version of the function, which may take other keywords.
     """
     names, takes_any = _open_parameters(fn, count)
     for name in options:
@@ -63,7 +78,7 @@ def check_keywords(fn: Callable[..., Any], count: int, keywords: Collection[str]
                 f"argument as kwargs={{{name!r}: ...}}"
             )
     for name in keywords:
-        if name not in names and not takes_any:
+        if name not in names and not (takes_any or by_name):
             known = (*names, *RECIPE_OPTIONS, "key", "delay_s")
             similar = difflib.get_close_matches(CELERY_OPTIONS.get(name, name), known, 1)
             advice = (

@@ -12,6 +12,7 @@ import numpy as np
 from plesio.errors import UserError
 from plesio.pool.client.counters import Counter
 from plesio.pool.client.future import Future
+from plesio.pool.client.notices import note_blocking
 from plesio.pool.worker import context
 
 SAY_S, LONGEST_PAUSE_S = 10.0, 0.05
@@ -51,6 +52,7 @@ def _wait(name: str, counters: list[Counter], step: int, timeout: float | None) 
         if waited_s > SAY_S and not said:
             said = True
             print(f"plesio: {text}; each party must call it with its own rank", file=sys.stderr)
+        note_blocking(waited_s)
         if context.in_slot():  # then a spare slot runs the other parties meanwhile
             context.note_waiting()
         time.sleep(pause_s := min(LONGEST_PAUSE_S, 2 * pause_s))

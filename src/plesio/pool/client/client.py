@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 from plesio.errors import CannotSend, PlesioError, UserError, WireError
 from plesio.pool import traces
-from plesio.pool.client.arguments import check_keywords, ids_of, refuse_key, seconds_of, with_references
+from plesio.pool.client.arguments import check_keywords, futures_in, ids_of, refuse_key, seconds_of, with_references
 from plesio.pool.client.async_executor import AsyncExecutor
 from plesio.pool.client.averaging import average
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
 from plesio.pool.client.dial import Address
-from plesio.pool.client.error_texts import CLOSED
-from plesio.pool.client.functions import ExceptionClasses, name_of, recipe_of
+from plesio.pool.client.error_texts import CLOSED, NOT_A_KEY
+from plesio.pool.client.functions import ExceptionClasses, imported, recipe_of
 from plesio.pool.client.future import Future
 from plesio.pool.client.locks import Lock, ReadWriteLock
 from plesio.pool.client.map_results import MappedTasks
@@ -134,6 +134,7 @@ class Client(AsyncExecutor):
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
         gets the older task's result, or fails if that task calls another function. The pool keeps the key and the result,
         however large, for a day; or until the Future is dropped and 10,000 newer tasks or messages have ended.
+        If the two calls have other arguments, the client warns. It cannot compare arguments with futures or large values.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
@@ -156,15 +157,12 @@ class Client(AsyncExecutor):
             fn = fn.func
         options = (queue, priority, timeout_s, retries, retry_for, backoff_s, requires, yields_s)
         plain = options == NO_OPTIONS
-        if (not plain or keywords or key != "" or delay_s or block is not True) and not isinstance(fn, str):
-            name_of(fn)  # refuses objects that are not functions
+        if (not plain or keywords or key != "" or delay_s or block is not True) and (function := imported(fn)):
             given = [name for name, value in zip(RECIPE_OPTIONS, options, strict=True) if value is not None]
             others = {"key": key != "", "delay_s": bool(delay_s), "block": block is not True}
-            check_keywords(fn, len(args), keywords, [*given, *filter(others.get, others)])
+            check_keywords(function, len(args), keywords, [*given, *filter(others.get, others)], function is not fn)
         if not isinstance(key, str):
-            raise UserError(
-                f"the option key must be a text, not {key!r}; give the function a key with kwargs={{'key': ...}}"
-            )
+            raise UserError(NOT_A_KEY.format(key))
         recipe = self._recipe(fn, options, plain and type(fn).__hash__ is not None)
         if traces.LIBRARY in sys.modules:
             traces.record_submission(recipe, keywords)
@@ -266,8 +264,8 @@ class Client(AsyncExecutor):
 
     def gather(self, futures: Iterable[Future], timeout: float | None = None) -> list[Any]:
         """Wait up to `timeout` seconds for each future in turn. Return all results, or raise the first error."""
-        # `futures` can be a generator that submits tasks. `list` makes it submit all tasks before `result` waits for one.
-        return [future.result(timeout) for future in list(futures)]
+        # `futures` can be a generator that submits tasks. It must submit all tasks before `result` waits for one.
+        return [future.result(timeout) for future in futures_in(futures)]
 
     def reduce(
         self,

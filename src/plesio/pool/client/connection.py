@@ -10,7 +10,6 @@ import atexit
 import contextlib
 import itertools
 import secrets
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -25,7 +24,8 @@ from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
-from plesio.pool.client.requirements import QUERY, RequirementWatch
+from plesio.pool.client.notices import note_blocking, note_unacked, say
+from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
@@ -179,6 +179,7 @@ class PoolConnection:
             self.check()
             if self.address.in_task and time.monotonic() - began_s > QUICK_S:
                 self.note_waiting()
+            note_blocking(time.monotonic() - began_s)
             left_s = READ_S if until_s is None else min(READ_S, until_s - time.monotonic())
             if left_s <= 0:
                 return False
@@ -220,8 +221,7 @@ class PoolConnection:
             self._say_if_stalled()
             if self.submitter.refusals.due_s <= time.monotonic():
                 self.submitter.refusals.print_due(time.monotonic())
-            if self.requirements.is_due(time.monotonic()):
-                self._send((QUERY,))
+            self._send(self.requirements.due(time.monotonic(), self.submitter.submissions.number))
             if self.address.in_task and (
                 self.submitter.is_awaited or self.consumer.is_awaited or self.locks.is_awaited
             ):
@@ -250,7 +250,7 @@ class PoolConnection:
             self._heard_s = time.monotonic()
         elif time.monotonic() - self._heard_s > WARN_S:
             self._heard_s = float("inf")
-            _say(f"the pool at {self.address} has not stored new tasks for {WARN_S:g} s; see its output for the reason")
+            say(f"the pool at {self.address} has not stored new tasks for {WARN_S:g} s; see its output for the reason")
 
     def _read(self, timeout_s: float) -> None:
         """Read the pool's messages from the socket and handle them. The caller must hold `_reading`."""
@@ -283,7 +283,7 @@ class PoolConnection:
             return
         if isinstance(message, m.QueryReply) and message.number in self._queries:
             self._queries[message.number] = message
-        elif isinstance(message, m.QueryReply) and message.number == QUERY.number and not message.error:
+        elif isinstance(message, m.QueryReply) and message.number == QUERY_NUMBER and not message.error:
             self.requirements.receive(message.body)
 
     # -- connecting and closing
@@ -303,7 +303,7 @@ class PoolConnection:
         channel, welcome, messages = answer
         self._term, self._seen = welcome.term, 0
         if welcome.rewound:
-            _say(f"warning: {REWOUND.format(self.address)}")
+            say(f"warning: {REWOUND.format(self.address)}")
             self.locks.interrupt(REWOUND.format(self.address))
         if self.submitter.submissions.number not in (0, welcome.client):
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
@@ -355,22 +355,26 @@ class PoolConnection:
                         break
                     if not said:
                         said, left = True, submissions.unconfirmed
-                        _say(f"waiting until a full queue takes {left} more tasks or messages; Ctrl-C drops them")
+                        say(f"waiting until a full queue takes {left} more tasks or messages; Ctrl-C drops them")
                         if context.in_coroutine():
-                            _say("this blocks the event loop; in a coroutine, write `async with plesio.connect()`")
+                            say("this blocks the event loop; in a coroutine, write `async with plesio.connect()`")
         finally:
             if submissions.unconfirmed:
                 why = self._error or "the pool did not accept them in time; to wait for longer, call flush() before close()"
-                _say(f"{submissions.unconfirmed} tasks or messages may be lost: {why}")
+                say(f"{submissions.unconfirmed} tasks or messages may be lost: {why}")
 
     def close(self, keep_results: bool = False) -> None:
-        """Release all locks, wait for the pool's confirmations, and disconnect."""
+        """Release all locks, wait for the pool's confirmations, requeue unsettled messages, and disconnect."""
         if self._closed:
             return
         atexit.unregister(self.close)
         self.flush()
         self.locks.release_all()
         self.wait_confirmed()
+        if self.is_usable and (unacked := self.consumer.requeue_all()):
+            if not self.block_has_failed:
+                note_unacked(unacked)
+            self.wait_settled()
         self.submitter.print_refusals()
         for id in () if keep_results else tuple(self.large.received):
             self.submitter.release(id, True)
@@ -389,7 +393,3 @@ class PoolConnection:
         self.submitter.end_all(error)
         self.consumer.end_all()
         self.locks.end_all(str(error))
-
-
-def _say(text: str) -> None:
-    print(f"plesio: {text}", file=sys.stderr, flush=True)

@@ -87,6 +87,14 @@ class MessageConsumer:
         self._link.send(settlement)
         return settlement.number
 
+    def requeue_all(self) -> int:
+        """Requeue the received messages that the program has neither acked nor nacked. Return their number."""
+        with self._lock:
+            ids = self.messages.held()
+        if ids:
+            self.settle(ids, False)
+        return len(ids)
+
     def wait_settled(self, number: int, timeout: float | None = None) -> None:
         """Wait until the pool has stored the acks or nacks of one call of `settle`. Raises TimeoutError."""
         if not self._link.wait_until(lambda: not self.messages.settling(number), timeout):

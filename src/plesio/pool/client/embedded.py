@@ -80,7 +80,7 @@ def connect(
             scheme = name.partition("://")[0]
             raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT without {scheme}://, as in --listen")
         if not name or not number.isdecimal():
-            raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT")
+            raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT, or give a pool's folder as folder=")
         if not token_file:
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
         return _open(Address(name.strip("[]"), int(number), read(Path(token_file)), load(tls) if tls else None))

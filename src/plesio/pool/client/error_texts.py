@@ -10,6 +10,9 @@ REWOUND = (
     "the pool at {} has gone back to an earlier state, probably through a restored backup or a power cut. This client has "
     "lost its locks, counters and events may have older values, and tasks and messages may be lost or repeated; check them"
 )
+NOT_A_KEY = (
+    "the option key must be a text, not {!r}; write key=str(...), or give the function a key with kwargs={{'key': ...}}"
+)
 IN_CALLBACK = (
     "a callback or a signal handler cannot wait for the pool, because it interrupts the thread that receives the pool's "
     "answers; make this call in another thread, for example with ThreadPoolExecutor.submit"

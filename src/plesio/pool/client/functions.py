@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 from numbers import Real
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, Literal, TypeVar, overload
 
 from msgspec.structs import replace
@@ -94,6 +94,16 @@ def name_of(function: str | Callable[..., Any]) -> str:
             "arguments), with a function at the top level of a module"
         )
     return _identify(function)[0]
+
+
+def imported(function: Any) -> Callable[..., Any] | None:
+    """Return the function that `submit` has got. Return None for a name that this program has not imported."""
+    name_of(function)  # refuses objects that are not functions
+    if isinstance(function, str):
+        module, _, path = function.rpartition(":")
+        function = getattr(sys.modules.get(module), "__dict__", {}).get(path)
+        return function if isinstance(function, FunctionType) and not module.startswith("plesio.") else None
+    return function  # type: ignore[no-any-return]
 
 
 def from_anywhere(name: str) -> str:

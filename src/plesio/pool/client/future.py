@@ -105,6 +105,7 @@ class Future(concurrent.futures.Future[Any]):
         """Wait for the task's end and return its result. Raises TaskFailed, TaskCancelled, or TimeoutError.
 
         If the function raised an exception, the TaskFailed is also an instance of that exception's class.
+        Without a timeout, the call raises WouldDeadlock if the task surely needs a lock that the calling thread holds.
         """
         if self._state == "PENDING":
             self._owner.wait(self, timeout)

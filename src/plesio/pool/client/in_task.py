@@ -8,6 +8,7 @@ import threading
 from plesio.pool.client.client import Client
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.dial import Address
+from plesio.pool.client.notices import note_unacked
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
 
@@ -34,6 +35,7 @@ class TaskClient(Client):
         self._connection.flush()
         self._connection.locks.release_all(self._held)
         if self._unsettled:
+            note_unacked(len(self._unsettled))
             self._connection.consumer.settle(sorted(self._unsettled), False)
         waits = last or self._held or self._unsettled
         self._held.clear()  # so that the task's end does not free them again

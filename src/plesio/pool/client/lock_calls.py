@@ -18,16 +18,19 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from plesio.errors import LeaseLost, UserError, WouldDeadlock
-from plesio.pool.client.future import in_loop
+from plesio.pool.client.future import Future, in_loop
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
 from plesio.pool.core.lock_table import BARRIER
+from plesio.pool.core.options import name_of
 from plesio.pool.core.stimuli import Acquire
 from plesio.pool.protocol import Query, QueryReply
+from plesio.pool.worker import context
 
 NOTICE_S = 10.0  # after a request has waited this long, the client asks the pool why, and prints the answer
 SILENT_S = 5.0  # the client tells the user if the pool does not even answer this query in this time
+CHECK_S = 1.0  # a thread that may hold a lock and waits for a task asks this often whether that is a deadlock
 AGAIN_S = 60.0  # seconds between further notices
 HOLDERS = -2  # the query about a request has this number, minus the request's number
 SILENT = "a call of a lock, counter, event or barrier waits, because the pool at {} does not answer; see its output"
@@ -40,9 +43,14 @@ _task_numbers: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
 
 def this_thread() -> str:
     """Return the name under which the current thread owns locks. No other thread in any program has this name."""
-    if not hasattr(_this_thread, "number"):
+    if not has_used_locks():
         _this_thread.number = next(_numbers)
     return _owner(threading.current_thread().name, _this_thread.number)
+
+
+def has_used_locks() -> bool:
+    """Return whether the current thread may hold a lock."""
+    return hasattr(_this_thread, "number")
 
 
 def this_task() -> str:
@@ -50,6 +58,14 @@ def this_task() -> str:
     task = asyncio.current_task()
     assert task is not None, "only coroutines call this"
     return _owner(task.get_name(), _task_numbers.setdefault(task, next(_numbers)))
+
+
+def wait_for_task(link: Link, client: int, future: Future) -> None:
+    """Wait until a task has ended. Raises WouldDeadlock if the task waits for a lock that the current thread holds."""
+    while not link.wait_until(future.done, CHECK_S):
+        with contextlib.suppress(TimeoutError):  # the pool may be restarting
+            if reason := link.ask("deadlock", f"{name_of(future.id)} {client} {this_thread()}"):
+                raise WouldDeadlock(reason)
 
 
 def _owner(name: str, number: int) -> str:
@@ -76,6 +92,11 @@ class LockRequests:
     def is_awaited(self) -> bool:
         """Whether a coroutine waits for a reply."""
         return bool(self._wake)
+
+    def calling_task(self, blocks: bool) -> tuple[int, bool]:
+        """Return `task` and `blocks_task` of an `Acquire`. `blocks`: whether the calling thread waits without a timeout."""
+        id, stands_still = context.calling_task() if self._link.address.in_task else (0, False)
+        return id, blocks and stands_still
 
     def call(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""

@@ -75,7 +75,8 @@ class Lock:
     """A lock, one side of a read-write lock, or a semaphore. `with` and `async with` acquire and release it.
 
     The owner of a lock is one thread, or one asyncio task, of one program. Owners get the lock in the order of their
-    requests. A request that could never succeed raises WouldDeadlock, for example if its owner already holds the lock.
+    requests. A request raises WouldDeadlock if owners would wait for each other's locks, or if its owner already holds the
+    lock. Release a lock before you wait for a task, a message or an event that needs it; see the guide to locks.
     """
 
     def __init__(
@@ -92,14 +93,15 @@ class Lock:
     def acquire(self, timeout: float | None = None) -> HeldLock:
         """Acquire the lock, as soon as it is free. Raises TimeoutError if that takes longer than `timeout` seconds."""
         owner = this_thread()
-        return self._hold(owner, self.requests.call(self._acquire(owner, timeout), timeout or None))
+        return self._hold(owner, self.requests.call(self._acquire(owner, timeout, timeout is None), timeout or None))
 
     async def acquire_async(self, timeout: float | None = None) -> HeldLock:
         owner = this_task()
         return self._hold(owner, await self.requests.call_async(self._acquire(owner, timeout), timeout or None))
 
-    def _acquire(self, owner: str, timeout: float | None) -> Callable[[ClientLocks], Acquire]:
-        return lambda requests: requests.acquire(self.kind, self.name, owner, self._shared, self._limit, timeout != 0)
+    def _acquire(self, owner: str, timeout: float | None, blocks: bool = False) -> Callable[[ClientLocks], Acquire]:
+        task = self.requests.calling_task(blocks)
+        return lambda requests: requests.acquire(self.kind, self.name, owner, self._shared, self._limit, timeout != 0, task)
 
     def _hold(self, owner: str, outcome: Outcome) -> HeldLock:
         assert isinstance(outcome, GrantLock)

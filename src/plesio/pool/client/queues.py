@@ -138,7 +138,7 @@ class MessageQueue:
 
         In a coroutine, a full queue causes a UserError. There, call `put` for each value, and await the futures.
         """
-        if isinstance(values, Mapping):
+        if isinstance(values, Mapping | str | bytes):
             raise UserError(f"put_many needs a list of values, not a {type(values).__name__}; send one value with put")
         self._connection.submitter.wait_stored([self.put(value, priority) for value in values])
 

@@ -12,7 +12,7 @@ import msgspec
 
 from plesio.deferred import check_ran
 from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
-from plesio.pool.client import forks
+from plesio.pool.client import forks, lock_calls, notices
 from plesio.pool.client.future import Future, in_callback, run_callback
 from plesio.pool.client.link import Link
 from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals
@@ -190,7 +190,9 @@ class TaskSubmitter:
         if self._link.address.in_task and timeout != 0 and future.submitted_by is not None:
             context.refuse_blocking()
         self._link.flush()
-        if not self._link.wait_until(future.done, timeout):
+        if timeout is None and lock_calls.has_used_locks():
+            lock_calls.wait_for_task(self._link, self.submissions.number, future)
+        elif not self._link.wait_until(future.done, timeout):
             raise TimeoutError(f"task {name_of(future.id)} has not ended within {timeout:g} s; it goes on")
 
     def wait_any(self, futures: Iterable[Future], timeout: float | None) -> None:
@@ -327,6 +329,8 @@ class TaskSubmitter:
         if group is None:
             return [], []
         self._large.release(group.args)
+        if isinstance(message, e.AcceptTasks) and message.differs_from:
+            notices.note_other_arguments(group, message.differs_from)
         ends = isinstance(message, e.DeclineTasks) or is_message(group)
         needed = ends or self._on_durable or self._by_task
         ids = self.submissions.task_ids(group.first, len(group.args)) if needed else []

@@ -32,11 +32,13 @@ class ClientLocks:
         self._unacknowledged = 0  # how many replies arrived after the last acknowledgement
         self._renewed_s = 0.0  # when the client last renewed the lease of its locks
 
-    def acquire(self, kind: str, name: str, owner: str, shared: bool, limit: int, wait: bool) -> Acquire:
-        """Create an `Acquire` request: to take a lock, to wait for an event, or to wait at a barrier."""
+    def acquire(
+        self, kind: str, name: str, owner: str, shared: bool, limit: int, wait: bool, task: tuple[int, bool] = (0, False)
+    ) -> Acquire:
+        """Create a request to take a lock, or to wait for an event or a barrier. `task`: the last fields of `Acquire`."""
         check_type(str, name=name)
         check_type(int, n=limit)
-        return self._await(Acquire(self.session, self._number(), kind, name, owner, shared, limit, wait))
+        return self._await(Acquire(self.session, self._number(), kind, name, owner, shared, limit, wait, *task))
 
     def release(self, request: int) -> Release:
         """Create a request that releases a lock, or ends the wait for it. `request`: the number of the `Acquire` request."""

@@ -70,6 +70,10 @@ class ClientMessages:
         """Return the ids of received messages without a confirmed settlement. The client reports them when it reconnects."""
         return tuple(self._unsettled)
 
+    def held(self) -> list[int]:
+        """Return the ids of received messages without any settlement."""
+        return sorted(self._unsettled.difference(*(settlement.ids for settlement in self._settling.values())))
+
     def resend(self) -> list[SettleMessages | TakeMessages]:
         """Return the unconfirmed settlements and the open requests, to send them again after a reconnection."""
         return [*self._settling.values(), *self._requests.values()]

@@ -24,13 +24,17 @@ class WelcomeClient(Effect, frozen=True):
 
 
 class AcceptTasks(Effect, frozen=True):
-    """Tell a client that `count` of its tasks, from number `first` on, are durable. `soon`: send this without delay."""
+    """Tell a client that `count` of its tasks, from number `first` on, are durable. `soon`: send this without delay.
+
+    `differs_from`: the id of an earlier task with the same key and other arguments; 0: none.
+    """
 
     session: str
     first: int
     count: int
     soon: bool = False
     facts: int = 0  # see CONFIRMATIONS
+    differs_from: int = 0
 
 
 class DeclineTasks(Effect, frozen=True):

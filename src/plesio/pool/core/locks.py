@@ -51,6 +51,7 @@ def acquire(tx: PoolTransaction, stimulus: s.Acquire) -> None:
     elif not handle_repeat(tx, client, number) and (session, number) not in tx.volatile.waits.tickets:
         waiter = Waiter(
             session, number, stimulus.kind, stimulus.name, client.number, stimulus.owner, stimulus.shared, stimulus.limit,
+            stimulus.task, stimulus.blocks_task,
         )  # fmt: skip
         problem = _find_problem(tx, waiter)
         if problem:

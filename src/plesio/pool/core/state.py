@@ -15,7 +15,7 @@ from plesio.pool.core.failures import BY_CRASHES
 from plesio.pool.core.lock_table import BarrierHistory, LockTable, SavedLockTable
 from plesio.pool.core.lock_table import thaw as thaw_locks
 from plesio.pool.core.options import MESSAGE, QueueSettings, Recipe, task_id
-from plesio.pool.core.tasks import TaskRecord, TaskTable
+from plesio.pool.core.tasks import TaskRecord, TaskTable, checksum_of
 
 TERMS_KEPT = 1000  # the pool remembers this many leaderships; it tells older clients that the journal was rewound
 
@@ -107,7 +107,7 @@ def freeze(state: DurablePool) -> SavedPool:
         indexes.setdefault(task.recipe, len(indexes))
     tasks = [
         (t.id, indexes[t.recipe], t.args, t.order, t.queued_s, t.due_s, t.needs, t.key, t.state, t.owner, t.failures,
-         t.crashes, t.losses, t.unmet, t.result, t.kind, t.message, t.ended_s, t.attempt, t.exception)
+         t.crashes, t.losses, t.unmet, t.result, t.kind, t.message, t.ended_s, t.attempt, t.exception, t.checksum)
         for t in table.records.values()
     ]  # fmt: skip
     queues = {name: queue.settings for name, queue in table.queues.items()}
@@ -182,7 +182,10 @@ def _tasks_submitted(state: DurablePool, fact: f.TasksSubmitted) -> None:
     order, id = table.order, task_id(fact.client, fact.first)
     for data in fact.args:
         order += 1
-        table.add(TaskRecord(id, recipe, data, order, fact.at_s, fact.due_s, fact.needs, fact.key, at, unmet=unmet))
+        task = TaskRecord(id, recipe, data, order, fact.at_s, fact.due_s, fact.needs, fact.key, at, unmet=unmet)
+        if fact.key:
+            task.checksum = checksum_of(data, fact.needs)
+        table.add(task)
         id += 1
     table.order = order
 

@@ -253,6 +253,7 @@ class Acquire(Stimulus, frozen=True):
     `shared`: whether other owners may hold the lock at the same time.
     `limit`: how many owners may share the semaphore, or for how many parties the barrier waits.
     `wait`: if False, the pool rejects a request that it cannot grant at once.
+    `task`: the id of the task that makes the request; 0: none. `blocks_task`: whether it can go on only with the lock.
     """
 
     session: str
@@ -263,6 +264,8 @@ class Acquire(Stimulus, frozen=True):
     shared: bool = False
     limit: int = 1
     wait: bool = True
+    task: int = 0
+    blocks_task: bool = False
 
 
 class Release(Stimulus, frozen=True):

@@ -24,7 +24,7 @@ from plesio.pool.core.clients import end_alias, fail_dependent, propagate_end, s
 from plesio.pool.core.options import CLIENT_SHIFT, MAX_NAME, MAX_PRIORITY, MESSAGE, Recipe, name_of, queue_of, task_id
 from plesio.pool.core.postponed import Destination, PostponedGroup, PostponedGroups
 from plesio.pool.core.state import ClientRecord
-from plesio.pool.core.tasks import FAILED
+from plesio.pool.core.tasks import FAILED, checksum_of
 from plesio.pool.core.transaction import PoolTransaction
 
 MAX_NEEDS = 10_000  # how many other tasks one task can need
@@ -237,7 +237,8 @@ def _submit_alias(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit)
         return False
     recipe = Recipe("", stimulus.recipe.queue)
     tx.emit(f.TasksSubmitted(client.number, stimulus.first, recipe, (b"",), tx.now_s, 0.0, "", (original,)))
-    tx.order(e.AcceptTasks(client.session, stimulus.first, 1))
+    old, new = tx.tasks.records[original].checksum, checksum_of(stimulus.args[0], stimulus.needs)
+    tx.order(e.AcceptTasks(client.session, stimulus.first, 1, differs_from=original if old and new and old != new else 0))
     alias = tx.tasks.records[task_id(client.number, stimulus.first)]
     if alias.state is TaskState.READY:  # the task that it needs, the original, is done: copy its result now
         end_alias(tx, alias)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import zlib
 from collections import defaultdict, deque
 
 import msgspec
 
 from plesio.core.task_states import TaskState, check_move
-from plesio.pool.core.options import MESSAGE, CodeOrigin, QueueSettings, Recipe
+from plesio.pool.core.options import LARGE_VALUE, MESSAGE, CodeOrigin, QueueSettings, Recipe
 
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
 ReadyKey = tuple[str, int, tuple[tuple[str, float], ...], int]  # (queue, priority, requirements, depth)
@@ -44,11 +45,17 @@ class TaskRecord(msgspec.Struct, gc=False):
     ended_s: float = 0.0
     attempt: int = 0  # number of the present attempt; the pool ignores reports about earlier attempts
     exception: bytes = b""  # what a dead task raised; see pool/exceptions.py
+    checksum: int = 0  # of the arguments of a task with a key, which are deleted when it is done; see `checksum_of`
 
     @property
     def ended(self) -> bool:
         """Is the task done, dead or cancelled?"""
         return self.state in (TaskState.DONE, TaskState.DEAD, TaskState.CANCELLED)
+
+
+def checksum_of(args: bytes, needs: tuple[int, ...]) -> int:
+    """Return a checksum of a task's arguments. Return 0 if they name segments or tasks, which differ for equal values."""
+    return 0 if needs or args[:1] == LARGE_VALUE else zlib.crc32(args)
 
 
 class ReadyQueue:

@@ -24,7 +24,7 @@ Owner = tuple[int, str]  # (client number, name of its thread or asyncio task)
 
 
 class Waiter(msgspec.Struct, frozen=True):
-    """A client's thread or asyncio task that waits for a lock, an event or a barrier. `limit`: see `Acquire`."""
+    """A client's thread or asyncio task that waits for a lock, an event or a barrier. Fields: see `Acquire`."""
 
     session: str
     number: int
@@ -34,6 +34,8 @@ class Waiter(msgspec.Struct, frozen=True):
     owner: str
     shared: bool
     limit: int
+    task: int = 0
+    blocks_task: bool = False
 
     @property
     def key(self) -> Key:

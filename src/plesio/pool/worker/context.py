@@ -53,6 +53,7 @@ def pool() -> PoolAddress | None:
 _slot: SlotSettings | None = None
 _tls: Tls | None = None
 _status: SlotStatus | None = None
+_pid = 0  # the slot's own process, as opposed to its forks
 on_progress: Callable[[int, bytes], None] | None = None  # the slot's function that sends the progress of a task
 concurrent_task: ContextVar[tuple[int, int]] = ContextVar("task")  # (id, depth) of a coroutine's or thread's task
 plain_task = (0, 0)  # (id, depth) of the slot's latest plain task; the threads that it starts see it, too
@@ -61,8 +62,8 @@ slot_loop: object = None  # the event loop of the slot's coroutines, which can a
 
 def enter(settings: SlotSettings, tls: Tls | None, status: SlotStatus) -> None:
     """Record that this process is the slot with these settings."""
-    global _slot, _tls, _status
-    _slot, _tls, _status = settings, tls, status
+    global _slot, _tls, _status, _pid
+    _slot, _tls, _status, _pid = settings, tls, status, os.getpid()
     if tls is not None:
         from plesio.wire.tls import VARIABLE as TLS_VARIABLE
 
@@ -77,6 +78,12 @@ def in_slot() -> bool:
 def child_depth() -> int:
     """Return the `Recipe.depth` of the tasks that the calling task submits."""
     return min(MAX_DEPTH, concurrent_task.get(plain_task)[1] + 1)
+
+
+def calling_task() -> tuple[int, bool]:
+    """Return the id of the calling task, and whether that task surely stands still while the calling thread blocks."""
+    is_main = threading.current_thread() is threading.main_thread() and os.getpid() == _pid
+    return concurrent_task.get(plain_task)[0], is_main
 
 
 def in_coroutine() -> bool:

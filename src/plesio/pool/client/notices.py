@@ -1,0 +1,78 @@
+"""Tells the user of mistakes that a client cannot refuse, because the same calls are sometimes right."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from types import FrameType
+
+from plesio.pool import traces
+from plesio.pool.client import forks
+from plesio.pool.core.client_submissions import Group
+from plesio.pool.core.options import name_of
+from plesio.pool.core.stimuli import Submit
+from plesio.pool.worker import context
+
+BLOCKED_S = 1.0  # the client warns if one call blocks an event loop for this long
+IN_COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+GATHER = "write `await asyncio.gather(*futures)`, with futures from submit"
+MENDS = {
+    "result": "write `await future`", "exception": "write `await future`", "gather": GATHER, "results": GATHER,
+    "__enter__": "write `async with`", "__exit__": "write `async with`", "__iter__": "write `async for`",
+}  # fmt: skip
+
+_said: set[object] = set()  # the lines of code and the functions of which this process has warned
+
+
+def say(text: str) -> None:
+    """Print a message for the user."""
+    print(f"plesio: {text}", file=sys.stderr, flush=True)
+
+
+def _say_once(subject: object, text: str) -> None:
+    if subject not in _said:
+        _said.add(subject)
+        say(text)
+
+
+def note_blocking(waited_s: float) -> None:
+    """Warn if a coroutine's call has blocked its event loop for long, once for each line of code.
+
+    A notebook runs its cells on an event loop, too. A cell without `await` is no coroutine, and gets no warning.
+    """
+    if waited_s < BLOCKED_S or not context.in_coroutine():
+        return
+    call = frame = sys._getframe()
+    while not frame.f_code.co_flags & IN_COROUTINE:
+        if frame.f_back is None or not frame.f_code.co_flags & inspect.CO_OPTIMIZED:  # a module's or a cell's own code
+            return
+        call, frame = frame if _is_ours(frame) else call, frame.f_back
+    if _is_ours(frame) or call.f_back is None:
+        return
+    name, place = call.f_code.co_name, f"{call.f_back.f_code.co_filename}:{call.f_back.f_lineno}"
+    kind = call.f_globals.get(call.f_code.co_qualname.partition(".")[0])
+    mend = f"await {name}_async instead" if hasattr(kind, f"{name}_async") else "run it with `await asyncio.to_thread(...)`"
+    what = "map" if name == "results" else call.f_code.co_qualname
+    _say_once(place, f"{what} at {place} blocks the event loop, so no other coroutine runs; {MENDS.get(name, mend)}")
+
+
+def _is_ours(frame: FrameType) -> bool:
+    return bool(frame.f_globals.get("__name__", "").startswith("plesio."))
+
+
+def note_other_arguments(group: Group, original: int) -> None:
+    """Warn, once for each function, that a task gets the result of a task with the same key and other arguments."""
+    assert isinstance(group, Submit)
+    fn = group.recipe.fn
+    if not fn.startswith("plesio.") and traces.KEYWORD.encode() not in group.args[0]:  # each call has another trace
+        text = f"the key {group.key!r} belongs to task {name_of(original)}, which calls {fn} with other arguments"
+        _say_once(fn, f"{text}; the new call does not run, and gets that task's result; use another key for other arguments")
+
+
+def note_unacked(count: int) -> None:
+    """Warn that a client closes with unsettled messages, unless an exception explains this."""
+    if not forks.program_has_failed():
+        say(
+            f"the client closes with unacked messages ({count}), so the pool delivers them again; call message.ack(), or "
+            "write `with queue.get() as value:`"
+        )

@@ -1,0 +1,60 @@
+"""Finds the tasks that wait for locks, for the programs that wait for these tasks. Pure."""
+
+from __future__ import annotations
+
+from plesio.pool.core.lock_table import HELD, admits
+from plesio.pool.core.options import client_of, name_of
+from plesio.pool.core.transaction import PoolState
+from plesio.pool.core.wait_queues import Owner, Waiter
+
+MAX_NAMED = 5  # a message names at most this many holders
+
+
+def _is_stuck(state: PoolState, waiter: Waiter, owner: Owner) -> bool:
+    """Is it certain that the waiter's task cannot end while `owner` keeps its locks?"""
+    task = state.durable.tasks.records.get(waiter.task)
+    if task is None or not waiter.blocks_task or task.recipe.timeout_s or task.id in state.volatile.copies:
+        return False
+    holds = state.durable.locks.by_key.get(waiter.key, {}).values()
+    return not admits([hold.shared for hold in holds if (hold.client, hold.owner) == owner], waiter.shared, waiter.limit)
+
+
+def explain_deadlock(state: PoolState, id: int, owner: Owner) -> str:
+    """Return why a task cannot end while `owner` keeps its locks. Return '' unless that is certain."""
+    records = state.durable.tasks.records
+    stuck = {waiter.task: waiter for waiter in state.volatile.waits.by_owner.values() if _is_stuck(state, waiter, owner)}
+    pending, seen = [id] if stuck else [], {id}
+    while pending:
+        task = records.get(pending.pop())
+        if task is None or task.ended:
+            continue
+        if (waiter := stuck.get(task.id)) is not None:
+            which = "which" if task.id == id else f"which needs task {name_of(task.id)}, which"
+            return (
+                f"this wait would be a deadlock: this thread holds {waiter.kind} {waiter.name!r} and waits for task "
+                f"{name_of(id)}, {which} waits for this {waiter.kind}; release it before you wait for the task"
+            )
+        pending.extend(set(task.needs) - seen)
+        seen.update(task.needs)
+    return ""
+
+
+def explain_lock_waits(state: PoolState, client: int) -> list[tuple[str, str]]:
+    """Return (lock, message) for each lock that may delay this client's tasks.
+
+    The pool does not know for what a task waits. So while one of the client's tasks waits for the pool, all locks count.
+    """
+    leases = state.durable.tasks.leases
+    waits = any(client_of(id) == client for slot in state.volatile.waiting for id in leases.get(slot, ()))
+    found: dict[str, str] = {}
+    for waiter in state.volatile.waits.by_owner.values():
+        lock = f"{waiter.kind} {waiter.name!r}"
+        if not waiter.task or waiter.kind not in HELD or lock in found:
+            continue
+        holds = list(state.durable.locks.by_key.get(waiter.key, {}).values())
+        if holds and (waits or client_of(waiter.task) == client or any(hold.client == client for hold in holds)):
+            found[lock] = (
+                f"task {name_of(waiter.task)} waits for {lock}, held by {', '.join(x.owner for x in holds[:MAX_NAMED])} "
+                "(host:pid thread); if a holder waits for this task, both wait forever, so release the lock before that wait"
+            )
+    return list(found.items())

@@ -1,0 +1,128 @@
+"""A client refuses a wait that cannot end, and reports the mistakes that it cannot refuse. With a real pool."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import plesio
+from chaos.waiting import wait_printed
+from plesio.errors import TaskFailed, WouldDeadlock
+from plesio.pool.client import Client
+
+WAIT_S = 120.0
+MODULE = """
+import plesio
+
+def locks(name):
+    with plesio.connect() as client, client.lock(name):
+        return 1
+
+def holds(name):
+    with plesio.connect() as client, client.lock(name):
+        return client.submit(locks, name).result()
+
+def delegates(name, to):
+    with plesio.connect() as client:
+        return client.submit(globals()[to], name).result()
+
+def holds_and_delegates(name):
+    with plesio.connect() as client, client.lock(name):
+        future = client.submit(delegates, name, "locks")
+        client.event(name).wait()
+    return future.result()
+"""
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    folder = tmp_path_factory.mktemp("waits")
+    (folder / "locking.py").write_text(MODULE)
+    with contextlib.closing(plesio.connect(folder=folder / "pool", workers=1)):
+        yield folder
+
+
+@pytest.fixture
+def client(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    monkeypatch.setattr("plesio.pool.client.notices._said", set())
+    with contextlib.closing(plesio.connect(folder=folder / "pool")) as client:
+        yield client
+
+
+def test_a_program_may_not_wait_for_a_task_that_needs_its_lock(client: Client, folder: Path) -> None:
+    lock = client.lock("program")
+    lock.acquire()
+    future = client.submit(f"{folder}/locking.py:locks", "program")
+    with pytest.raises(WouldDeadlock, match="holds lock 'program'"):
+        future.result()
+    lock.release()
+    assert future.result(WAIT_S) == 1
+
+
+def test_a_task_may_not_wait_for_a_child_that_needs_its_lock(client: Client, folder: Path) -> None:
+    with pytest.raises(TaskFailed, match="deadlock: this thread holds lock 'parent'"):
+        client.submit(f"{folder}/locking.py:holds", "parent").result(WAIT_S)
+
+
+def test_a_program_is_told_if_its_tasks_grandchild_waits_for_a_lock(
+    client: Client, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("plesio.pool.client.requirements.ASK_S", 0.05)
+    future = client.submit(f"{folder}/locking.py:holds_and_delegates", "deep")
+    wait_printed("waits for lock 'deep', held by")
+    client.event("deep").set()
+    assert future.result(WAIT_S) == 1
+
+
+@pytest.mark.parametrize(("call", "words"), [
+    (lambda client: client.queue("empty").get(0.01), ("MessageQueue.get at", "await get_async")),
+    (lambda client: client.event("unset").wait(0.01), ("Event.wait at", "await wait_async")),
+    (lambda client: client.barrier("alone", 2).wait(0.01), ("Barrier.wait at", "await wait_async")),
+    (lambda client: client.submit("math:gcd", delay_s=1e6).result(0.01), ("Future.result at", "`await future`")),
+    (lambda client: list(client.map("math:gcd", [1], delay_s=1e6, timeout=0.01)), ("map at", "asyncio.gather")),
+])  # fmt: skip
+def test_a_call_that_blocks_an_event_loop_is_reported_once_but_not_in_a_notebook(
+    client: Client, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
+    call: Callable[[Client], Any], words: tuple[str, str],
+) -> None:  # fmt: skip
+    monkeypatch.setattr("plesio.pool.client.notices.BLOCKED_S", 0.0)
+
+    def block() -> None:
+        with contextlib.suppress(TimeoutError):
+            call(client)
+
+    async def kernel() -> None:
+        exec("block()", {"block": block})
+
+    async def handler() -> None:
+        block()
+        block()
+
+    block()
+    asyncio.run(kernel())
+    assert "event loop" not in capsys.readouterr().err
+    asyncio.run(handler())
+    (line,) = [line for line in capsys.readouterr().err.splitlines() if "event loop" in line]
+    assert all(word in line for word in (*words, __file__))
+
+
+def test_a_key_with_other_arguments_is_reported(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    assert [client.submit("math:gcd", 4, key="k").result(WAIT_S) for _ in range(2)] == [4, 4]
+    client.flush(WAIT_S)
+    assert "other arguments" not in capsys.readouterr().err
+    assert client.submit("math:gcd", 6, key="k").result(WAIT_S) == 4
+    wait_printed("calls math:gcd with other arguments")
+
+
+def test_a_client_that_closes_reports_only_its_unacked_messages(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    queue = client.queue("mails")
+    queue.put_many(["a", "b", "c"])
+    queue.get(WAIT_S).ack()
+    assert [queue.get(WAIT_S).value for _ in range(2)] == ["b", "c"]
+    client.close()
+    assert "closes with unacked messages (2)" in capsys.readouterr().err
