@@ -49,7 +49,7 @@ def _is_table(value: Any) -> bool:
 
 def _length(value: Any) -> int:
     """Return the length of a list, a tuple or an array; 0 for all other values."""
-    return len(value) if isinstance(value, list | tuple) or getattr(value, "ndim", 0) else 0
+    return len(value) if isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0 else 0
 
 
 def _mend(values: Any) -> str:

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from plesio import deferred
-from plesio.batch import records, results, torch_modules
+from plesio import deferred, torch_modules
+from plesio.batch import records, results
 from plesio.errors import UserError
 from plesio.pool.worker import modules
 from plesio.pool.worker.functions import Functions

@@ -145,8 +145,11 @@ def _check(settings: ReplicaSettings) -> None:
     """Raise UserError if the options do not fit together."""
     shrinks, code = settings.int8 or settings.prune, is_code(settings.model)
     if settings.follow and ":" not in settings.follow and not is_run(settings.follow):
-        lack = "contains no run" if Path(settings.follow).is_dir() else "does not exist yet"
-        say(f"{settings.follow} {lack}; waiting for a run in this folder")
+        from plesio.training.followers.access import FollowedRun
+
+        if not (followed := FollowedRun(settings.follow, "", None)).has_begun():
+            lack = "contains no run" if Path(settings.follow).is_dir() else "does not exist yet"
+            say(f"{settings.follow} {lack}; waiting for a run in this folder{followed.guess()}")
     if settings.stages > 1:
         _check_stages(settings)
     if settings.link != "none" and settings.stages == 1:

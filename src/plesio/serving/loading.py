@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from plesio import extras
-from plesio.batch import torch_modules, work
+from plesio import extras, torch_modules
+from plesio.batch import work
 from plesio.errors import UserError
 from plesio.pool.worker.functions import NotImportable
 from plesio.serving.engines.base import Engine

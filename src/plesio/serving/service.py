@@ -191,6 +191,9 @@ class ModelService:
             self.say(f"{replica.name} is ready again")
         if status.trouble and status.trouble not in [other.trouble for other in self.replicas.values()]:
             self.say(f"still serving version {status.versions[-1]}: {status.trouble}")
+        troubled = [other for other in self.replicas.values() if other.trouble and other.state == "ready"]
+        if not status.trouble and len(troubled) == 1 and troubled[0] is replica:
+            self.say("the run's versions arrive again")
         replica.state, replica.trouble = "ready", status.trouble
         if replica.chain.on_status(replica.name, status) and self._admit(self.replicas[replica.chain.names[0]], status):
             self.was_ready.set()

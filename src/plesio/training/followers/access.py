@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import difflib
 import hmac
 import socket
 from pathlib import Path
@@ -21,6 +23,7 @@ from plesio.wire.tls import from_environment, load
 TOKEN_FILE, ADDRESS_FILE = "follow-token", "follow.json"
 TOKEN_VARIABLE = "PLESIO_FOLLOW_TOKEN"  # noqa: S105  only the variable's name
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  address that a server listens on -> how to reach it
+OTHER_FOLDERS = {"lock": "a pool", "serve.lock": "`plesio serve`"}  # a file that no run has -> the owner of its folder
 
 
 def start_of(identity: str) -> str:
@@ -49,6 +52,14 @@ def announce(run_dir: Path, host: str, port: int, token: str, tls: str) -> None:
         replace(run_dir / ADDRESS_FILE, msgspec.json.encode(RunAddress(host, port, socket.gethostname(), tls)))
     except OSError as error:
         raise UserError(f"cannot write to {run_dir}: {error.strerror}; check its disk and its permissions") from error
+
+
+def _runs_in(folder: Path) -> list[str]:
+    """Return the folders of the runs in this folder, or in its folder `runs`. The run that began last comes first."""
+    with contextlib.suppress(OSError):  # a run may be deleted meanwhile, or belong to another user
+        specs = [*folder.glob("*/run.json"), *folder.glob("runs/*/run.json")]
+        return [str(spec.parent) for spec in sorted(specs, key=lambda spec: -spec.stat().st_mtime)]
+    return []
 
 
 class FollowedRun:
@@ -80,6 +91,23 @@ class FollowedRun:
         except (FileNotFoundError, NotADirectoryError):
             return ""
         return f"{self.folder} {spec.started_unix_s}"
+
+    def has_begun(self) -> bool:
+        """Return whether the run exists. Raises UserError if the folder has another purpose, so that no run will come."""
+        if self.identity():
+            return True
+        folder, advice = Path(self.name), "name a run's folder or its HOST:PORT"
+        if runs := _runs_in(folder):
+            raise UserError(f"{self.name} is not a run, but contains runs; did you mean {runs[0]}?")
+        for file, owner in OTHER_FOLDERS.items():
+            if (folder / file).is_file():
+                raise UserError(f"{self.name} is the folder of {owner}, not of a run; {advice}")
+        return False
+
+    def guess(self) -> str:
+        """Return the end of a message that names a run with a similar name; '' if there is none."""
+        runs = {Path(run).name: run for run in reversed(_runs_in(Path(self.name).parent))}
+        return "".join(f"; did you mean {runs[x]}?" for x in difflib.get_close_matches(Path(self.name).name, runs, 1, 0.7))
 
     def synchronizer(self) -> Target:
         """Return how to reach the synchronizer now: a resumed run can have a new address. Raises OSError, UserError."""

@@ -12,9 +12,10 @@ from safetensors.torch import load
 
 from plesio.errors import AccessRefused, PlesioError, StoreError, TokenRefused, UserError, WireError
 from plesio.journal.driver import run_until
+from plesio.training.failover.coordinators import as_list
 from plesio.training.followers import images
 from plesio.training.followers import messages as m
-from plesio.training.followers.access import TOKEN_FILE, FollowedRun
+from plesio.training.followers.access import ADDRESS_FILE, TOKEN_FILE, FollowedRun
 from plesio.training.followers.publisher import ImageMaker, on_disk, result_of
 from plesio.training.followers.shared import DOWNLOADER, SharedWeights
 from plesio.training.launch import run_lock
@@ -22,6 +23,8 @@ from plesio.training.learner.bulk import STATE_BYTES
 from plesio.training.reports.follow import RunFolder
 from plesio.training.synchronizer import snapshots
 from plesio.wire import channel as wire
+from plesio.wire.addresses import split
+from plesio.wire.handshake import PROBE
 from plesio.wire.reconnect import ReconnectPauses, is_final
 from plesio.wire.resumable import Assembler, MessagePart
 
@@ -50,6 +53,7 @@ class Downloader(threading.Thread):
         self._images: dict[m.Stream, tuple[m.WeightsLabel, memoryview]] = {}  # the newest weights of this connection
         self._published_s = 0.0
         self._accepted = False  # whether this thread has ever been connected
+        self._probed = False  # whether this thread has asked if the address is a pool's
         self._over = False  # whether the synchronizer has said that the run is finished
         self._files = RunFolder(followed.folder or Path())
 
@@ -81,7 +85,8 @@ class Downloader(threading.Thread):
                 raise UserError(f"{folder} {REPLACED}")
             if folder is not None and (self._over or not _has_command(folder)):
                 self._read_folder(folder, wanted)
-                self._say(f"the run is not running; `plesio resume {self.followed.name}` continues a stopped run")
+                if not self._share_result(wanted) and not _has_command(folder):
+                    self._say(f"the run is not running; `plesio resume {self.followed.name}` continues a stopped run")
             elif self._over:
                 shared.write(MISSED, b"yes")
             else:
@@ -120,13 +125,31 @@ class Downloader(threading.Thread):
                 channel.abort()
             if self._images:
                 pauses.reset()
-            self._say("the run has closed the connection")
+            if not self._over:
+                self._say("the run has closed the connection")
         except (OSError, WireError, AccessRefused) as error:
             if self.followed.folder is None and is_final(error, self._accepted):  # a folder's address can be outdated
                 advice = f"give token_file= or --token-file the file {TOKEN_FILE} of the run that listens there now"
                 refused = TokenRefused(f"the run at {self.followed.name} refused the token; {advice}")
                 raise (refused if isinstance(error, TokenRefused) else error) from None
-            self._say(f"the run does not answer ({str(error) or 'timeout'})")
+            unknown = self.followed.folder is None and not self._accepted
+            advice = "; name the address of a run, not of a pool, and open the next port, too" if unknown else ""
+            self._say(f"the run does not answer ({str(error) or 'timeout'}){advice}")
+            if unknown and not self._probed:
+                with contextlib.suppress(OSError, WireError):  # a busy pool may answer the next probe
+                    await self._refuse_pool()
+                    self._probed = True
+
+    async def _refuse_pool(self) -> None:
+        """Raise UserError if the named port itself accepts the token. That port of a run never accepts a follow token."""
+        to, (host, _, port) = self.followed.synchronizer(), self.followed.name.rpartition(":")
+        named = as_list(split(host, int(port)))
+        with contextlib.suppress(ConnectionError, AccessRefused):
+            (await wire.connect(*named, to.token, m.ROLE, PROBE, lambda *_: None, lambda *_: None, to.tls)).abort()
+            raise UserError(
+                f"{self.followed.name} is a pool, or the token is one for learners; name a run's folder, or the run's own "
+                f"HOST:PORT and its file {TOKEN_FILE}. For a run on a pool, {ADDRESS_FILE} in its folder names the port"
+            )
 
     def _on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
         part = m.decode("down", body)

@@ -17,6 +17,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
+from plesio import torch_modules
 from plesio.errors import AccessRefused, UserError, WireError
 from plesio.records import Version
 from plesio.training.followers import loading
@@ -245,6 +246,23 @@ def _wait_until(done: Callable[[], object], timeout_s: float | None, reason: Cal
         time.sleep(min(0.05, 0.001 + waited_s / 8))
 
 
+def _check_arguments(run: object, models: tuple[object, ...]) -> None:
+    """Raise UserError for arguments of the wrong kind, and warn of a model in training mode."""
+    if not isinstance(run, str | os.PathLike):
+        raise UserError(
+            f"plesio.follow needs a run's folder or HOST:PORT first, but got a {type(run).__name__}; "
+            'write plesio.follow("runs/NAME", model)'
+        )
+    for model in models:
+        if not isinstance(model, torch.nn.Module):
+            mend = "pass the torch.nn.Module itself, and plesio loads the weights into it"
+            mend = "pass a token as token=, or its file as token_file=" if isinstance(model, str | os.PathLike) else mend
+            raise UserError(f"plesio.follow needs models, but got a {type(model).__name__}; {mend}")
+    named = {"model" if len(models) == 1 else f"models[{index}]": model for index, model in enumerate(models)}
+    if warning := torch_modules.mode_warning(named):
+        _say(f"{warning}, and before plesio.follow")
+
+
 def follow(
     run: str | os.PathLike[str], *models: torch.nn.Module, token: str = "", token_file: str | Path | None = None,
     tls: str | None = None, committed: bool = False, timeout_s: float | None = 600.0,
@@ -256,15 +274,15 @@ def follow(
     `tls`: CERT,KEY,CA if the run uses TLS; by default, a task or a learner uses its own files.
     `committed`: take only versions that are on the run's disk.
     `timeout_s`: how long to wait for the run, and for its first version; None: no limit.
+    Prints a warning if dropout or batch norm is in training mode; call `model.eval()` first.
     Raises ModelMismatch if the names or shapes of the weights differ, and UserError if no version arrives in time.
     """
-    for model in models:
-        if not isinstance(model, torch.nn.Module):
-            raise UserError(f"plesio.follow needs models, but got a {type(model).__name__}; pass a token as token=")
+    _check_arguments(run, models)
     followed = FollowedRun(os.fspath(run), tokens.read(Path(token_file)) if token_file else token, tls)
-    _wait_until(followed.identity, timeout_s, lambda: f"waiting for a run to begin in the folder {followed.folder}")
+    waiting = f"waiting for a run to begin in the folder {followed.folder}"
+    _wait_until(followed.has_begun, timeout_s, lambda: waiting + followed.guess())
     if not (identity := followed.identity()):
-        raise UserError(f"{followed.folder} contains no run; name a run's folder or its HOST:PORT")
+        raise UserError(f"{followed.folder} contains no run; name a run's folder or its HOST:PORT{followed.guess()}")
     shared = SharedWeights(private_root(), identity)
     downloader = Downloader(followed, identity, shared)
     with contextlib.ExitStack() as stack:

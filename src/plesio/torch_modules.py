@@ -31,7 +31,12 @@ def training_warning(model: Any) -> str:
     """Return a warning if a layer is in training mode and therefore computes other results; otherwise ''."""
     if "torch" not in sys.modules:
         return ""
-    for name, module in (attributes(model) | inner(model) | _globals(model)).items():
+    return mode_warning(attributes(model) | inner(model) | _globals(model))
+
+
+def mode_warning(modules: Named) -> str:
+    """Return the warning of `training_warning` for these modules."""
+    for name, module in modules.items():
         for path, layer in module.named_modules(prefix=name):
             if getattr(layer, "training", False) and _depends_on_mode(layer):
                 return (

@@ -1,0 +1,116 @@
+"""What `plesio.follow` says about ordinary mistakes, and that it reports no trouble when a run ends normally."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import pytest
+from torch import nn
+
+import plesio
+from chaos.waiting import wait_for
+from plesio.cli import serve
+from plesio.errors import UserError
+from plesio.serving.messages import ReplicaSettings, ReplicaStatus
+from plesio.serving.service import ModelService
+from plesio.training.followers import downloader
+from plesio.training.followers.access import announce
+from plesio.training.launch import run_lock
+from plesio.training.launch.supervisor import bind_pair
+from plesio.wire import server
+from tests.followed_by_hand import TOKEN, HandRun
+
+
+def build() -> nn.Module:
+    return nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+
+
+@pytest.fixture
+def run(tmp_path: Path, one_thread: None) -> Iterator[HandRun]:
+    run = HandRun(tmp_path, build())
+    yield run
+    for weights in run.followers:
+        weights.close()
+    run.stop()
+
+
+def test_a_forgotten_eval_gets_a_warning(run: HandRun, capsys: pytest.CaptureFixture[str]) -> None:
+    run.follow(build().eval())
+    assert "training mode" not in capsys.readouterr().err
+    run.follow(model := build())
+    assert "model.1 (BatchNorm1d) is in training mode" in capsys.readouterr().err and model.training
+
+
+def test_arguments_of_the_wrong_kind_get_their_own_advice() -> None:
+    model: Any = build()
+    cases = {"HOST:PORT first": (model, "r"), "Module itself": ("r", model.state_dict()), "as token=": ("r", model, "abc")}
+    for words, arguments in cases.items():
+        with pytest.raises(UserError, match=words):
+            plesio.follow(*arguments, timeout_s=0)
+
+
+def test_a_folder_with_another_purpose_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("runs/rent/run.json", "runs/pool/lock", "runs/serve/serve.lock", "host/lock", "host/runs/a/run.json"):
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).touch()
+    cases = {
+        "runs": "contains runs; did you mean runs/rent", "host": "contains runs; did you mean host/runs/a",
+        "runs/pool": "is the folder of a pool", "runs/serve": "is the folder of `plesio serve`",
+    }  # fmt: skip
+    for name, words in cases.items():
+        with pytest.raises(UserError, match=words):
+            plesio.follow(name, timeout_s=10)
+        with pytest.raises(UserError, match=words):
+            serve._check(ReplicaSettings(model="a.py:A", follow=name))
+    for name in ("rent", "runs/rnet"):  # such a run may still begin, so `follow` waits for it
+        with pytest.raises(UserError, match="contains no run.*did you mean runs/rent"):
+            plesio.follow(name, timeout_s=0)
+
+
+def test_the_address_of_a_pool_is_refused() -> None:
+    def ignore(*_: object) -> None:
+        pass
+
+    async def follow_a_pool() -> None:  # a pool's handshake is that of this server
+        pool = await server.serve(listener, token=TOKEN, on_channel=ignore, on_message=ignore, on_close=ignore)
+        try:
+            await asyncio.to_thread(plesio.follow, f"127.0.0.1:{pool.address[1]}", token=TOKEN, timeout_s=60)
+        finally:
+            await pool.close()
+
+    listener, silent = bind_pair("127.0.0.1", 0)  # so no other test's server answers on the next port
+    with listener, silent, pytest.raises(UserError, match="is a pool"):
+        asyncio.run(follow_a_pool())
+
+
+@pytest.mark.parametrize("by_folder", [False, True])
+def test_a_normal_end_is_no_trouble(run: HandRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_folder: bool) -> None:
+    said, say = list[str](), downloader.Downloader._say
+    monkeypatch.setattr(downloader.Downloader, "_say", lambda self, text: said.append(text) or say(self, text))
+    (tmp_path / "run.json").write_bytes(msgspec.json.encode(run.spec))
+    announce(tmp_path, "127.0.0.1", run.port - 1, TOKEN, "")
+    name = tmp_path if by_folder else run.address
+    with run_lock.holding(tmp_path, "", print, False), plesio.follow(name, token=TOKEN, timeout_s=60):
+        said.clear()
+        run.step()
+        run.finish()
+        wait_for(lambda: said, "the downloader has seen the end of the connection")
+        assert said == [""]
+
+
+def test_a_server_says_once_that_its_trouble_is_over() -> None:
+    said, unused = list[str](), cast(Any, None)
+
+    async def report() -> None:
+        service = ModelService(ReplicaSettings(model="m", follow="r"), 2, unused, said.append)
+        for trouble in ("", "the run is away", "", ""):
+            for replica in service.replicas.values():
+                service._on_status(replica, ReplicaStatus(("1.5",), trouble, 0))
+
+    asyncio.run(report())
+    assert said == ["still serving version 1.5: the run is away", "the run's versions arrive again"]
