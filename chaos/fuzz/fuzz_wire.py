@@ -21,7 +21,7 @@ from plesio.training.core import ledger
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.presets import Async, Decoupled, Elastic, Hierarchical, StreamingDiLoCo, Sync
 from plesio.wire.frames import BEFORE_AUTH, BUFFER_BYTES, HEADER, FrameReader, Limits, header
-from plesio.wire.handshake import PROTOCOL_VERSION, Greeting, read_greeting
+from plesio.wire.handshake import PROTOCOL_VERSION, Greeting, Ticket, read_greeting
 from plesio.wire.resumable import Assembler
 
 LIMITS = (BEFORE_AUTH, Limits(1 << 12, 1 << 12), Limits(1 << 16, 1 << 20), Limits(1 << 18, 0))
@@ -35,6 +35,8 @@ def sample(rng: random.Random, kind: Any) -> Any:
     origin, arguments = get_origin(kind), get_args(kind)
     if kind is Strategy:  # nearly all random settings contradict each other
         return rng.choice([Sync, Async, StreamingDiLoCo, Decoupled, Hierarchical, Elastic])()
+    if kind is Ticket:
+        return Ticket(sample(rng, str), sample(rng, str))
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         hints = get_type_hints(kind)
         for _ in range(ATTEMPTS):

@@ -200,7 +200,7 @@ class RunCoordinator:
 
     def _send_to(self, channel: wire.Channel, message: msgspec.Struct) -> None:
         try:
-            channel.send(m.encode(self.leader.with_ticket(message, channel.role, self.token)))
+            channel.send(m.encode(self.leader.with_ticket(message, channel, self.token)))
         except WireError:
             channel.abort()
 

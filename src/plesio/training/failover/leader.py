@@ -26,6 +26,7 @@ from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.followers.access import LOOPBACK
 from plesio.training.reports.events import last_seq
+from plesio.wire.channel import Channel
 from plesio.wire.handshake import Ticket
 
 NAME_VARIABLE = "PLESIO_CANDIDATE"  # the name under which a command's coordinators hold the lease
@@ -101,9 +102,9 @@ class RunLeader:
         await self._publish(LeaderNote(name, host, port, self.secret, token_digest(token, self.secret), ahead_s))
         return 0.0 if former is None or former.ahead_s is None else ahead_s - former.ahead_s
 
-    def with_ticket(self, message: msgspec.Struct, role: str, token: str) -> msgspec.Struct:
+    def with_ticket(self, message: msgspec.Struct, to: Channel, token: str) -> msgspec.Struct:
         """Add a new ticket to a message that names servers, if its receiver outlives them and has only the run's token."""
-        if isinstance(message, m.Standbys | m.SynchronizerAt) and self.journal.store.shared and role in TICKET_ROLES:
+        if isinstance(message, m.Standbys | m.SynchronizerAt) and self.journal.store.shared and to.role in TICKET_ROLES:
             secret = self.secret if isinstance(message, m.Standbys) else self.own_secret
             return msgspec.structs.replace(message, ticket=Ticket.issue(secret, token))
         return message
