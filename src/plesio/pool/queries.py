@@ -20,10 +20,10 @@ from plesio.pool.core.options import DEFAULT_QUEUE, RESERVED, SPARE, QueueSettin
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.spares import explain_stall
-from plesio.pool.core.task_waits import explain_deadlock, explain_lock_waits
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query, QueryReply
+from plesio.pool.task_waits import explain_deadlock, explain_lock_waits
 
 MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
 MAX_SEARCHED = 50_000  # a search reads only the newest tasks, because the pool does nothing else meanwhile
