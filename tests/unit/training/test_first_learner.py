@@ -30,6 +30,20 @@ def test_a_role_that_comes_too_late_is_reported(last_seen: bool | None, capsys: 
     assert (TOO_LATE in capsys.readouterr().err) == (last_seen is False)
 
 
+@pytest.mark.parametrize(("came_late", "further"), [(True, 0), (True, 36), (False, 36)])
+def test_steps_that_no_script_has_saved_are_reported(
+    came_late: bool, further: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    steps = [60]
+    role, ended = FirstRole("learner-1", lambda: steps[0]), SetFirst("learner-1", 2, True, epochs=4)
+    role.on_handled(ended, came_late)
+    steps[0] += further
+    role.on_handled(ended, came_late)  # the coordinator repeats this message
+    role.check_end(role.held)
+    said = capsys.readouterr().err
+    assert ("lack this learner's last 36 steps" in said) if came_late and further else not said
+
+
 def test_the_terminal_follows_the_role_but_not_while_a_resumed_run_gathers(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

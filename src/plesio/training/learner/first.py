@@ -14,6 +14,11 @@ TOO_LATE = (
     "that the script saves under `if run.first:` may be missing or old; use model.safetensors in the run's folder instead. "
     "Read `run.first` right before each save, and do not keep its value in a variable"
 )
+NOT_SAVED = (
+    "the script of the first learner (`run.first`) ended before the training did, so its files and results lack this "
+    "learner's last {} steps; use model.safetensors in the run's folder instead. If the script stops at a number of steps "
+    "that it counts itself, remove this limit, or compare it with `run.step`"
+)
 
 
 class FirstRole:
@@ -22,10 +27,13 @@ class FirstRole:
     If the first learner dies, its successor has the role at once, even while its script validates. If the first learner's
     script ends by itself, the successor gets the role only when it trains on. Otherwise both would save the same result.
     `on_take_over`: called on the connection's thread when this learner takes the role from a dead one.
+    `steps`: returns how many steps this learner has taken.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, steps: Callable[[], int] = lambda: 0) -> None:
         self._name = name
+        self._steps = steps
+        self._unsaved_from: int | None = None  # `steps()` when the first learner's script ended, if no other one saves
         self._told = name in ("learner-0", "pool-0")  # owned by the main thread
         self._took_over = False  # owned by the connection's thread
         self._announced = False
@@ -49,11 +57,15 @@ class FirstRole:
     def on_handled(self, message: SetFirst, came_late: bool) -> None:
         """Take or give up the role. Called on the main thread, when the script calls plesio."""
         self._told = _gives_role(message, came_late)
+        if message.first and not self._told and self._unsaved_from is None:
+            self._unsaved_from = self._steps()
 
     def check_end(self, last_seen: bool | None) -> None:
-        """Warn if the role came too late for the script. `last_seen`: its last value of `run.first`, if it has read one."""
+        """Warn if no script has saved the last model. `last_seen`: the last `run.first` that the script has read."""
         if self._took_over and last_seen is False:
             logs.warn(TOO_LATE)
+        elif self._unsaved_from is not None and (unsaved := self._steps() - self._unsaved_from):
+            logs.warn(NOT_SAVED.format(unsaved))
 
 
 def _gives_role(message: SetFirst, came_late: bool) -> bool:

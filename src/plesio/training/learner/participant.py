@@ -54,7 +54,7 @@ class Participant:
         self.units, self.edits = LeasedUnits(), WeightEdits(replica)
         self.final_version: Version | None = None  # the run's last version, once the run is over
         self.evaluation: e.EvaluatePart | None = None  # the newest answer to a request for a part of an evaluation
-        self.first = FirstRole(settings.name)
+        self.first = FirstRole(settings.name, lambda: self.meter.steps)
         self.came_late = False  # whether the run had begun before this learner joined
         self.leaving = False
         self.may_exit = False  # whether the coordinator has allowed this learner to leave
