@@ -107,3 +107,24 @@ def remember_store(folder: Path, url: str, name: str) -> None:
 def store_of(folder: Path, sync: Literal["normal", "full"] = "normal") -> Store:
     """Return the store of the run or pool in this folder, which the caller then opens."""
     return open_store(url_of(folder) or folder / EMBEDDED, sync=sync)
+
+
+class JournalWatch:
+    """Notices that a folder loses its journal, or the journal's URL. `store_of` would then begin an empty journal."""
+
+    def __init__(self, folder: Path) -> None:
+        self._paths = [folder / POINTER, folder / EMBEDDED]  # after a call has found one of them, only that one
+        self._lost = False
+
+    def is_lost(self) -> bool:
+        """Return whether the file that an earlier call found was missing or empty in any call since then."""
+        for path in self._paths:
+            try:
+                if path.stat().st_size:
+                    self._paths = [path]
+                    return self._lost
+            except OSError as error:
+                if not isinstance(error, FileNotFoundError | NotADirectoryError):
+                    return self._lost  # the disk has trouble, but the file may still exist
+        self._lost = len(self._paths) == 1
+        return self._lost

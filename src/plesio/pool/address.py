@@ -160,6 +160,8 @@ def announce(folder: Path, pool: RunningPool) -> None:
 
 def withdraw(folder: Path) -> None:
     """Delete the pool's address and its Unix socket from its folder, so that clients no longer find the pool."""
+    if (pool := running_pool(folder)) is not None and pool.pid != os.getpid():
+        return  # the folder was deleted, and another pool has started in it
     for name in (SOCKET, ADDRESS):
         with contextlib.suppress(OSError):
             (folder / name).unlink()

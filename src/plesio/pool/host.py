@@ -23,7 +23,7 @@ from plesio import registry
 from plesio.clock import SystemClock
 from plesio.errors import Fenced, PlesioError, UserError
 from plesio.journal.lease import Candidate
-from plesio.journal.urls import url_of
+from plesio.journal.urls import JournalWatch, url_of
 from plesio.pool import standby
 from plesio.pool.address import HostSettings, disk_problem, leader_host, reachable_host, socket_path, withdraw
 from plesio.pool.coordinator import PoolCoordinator
@@ -85,10 +85,26 @@ class PoolHost:
             self.tracker = ForkedProcess(lambda: self._track(local), logs_folder / "leader.log", RestartPolicy())
             name = f"host-{self.candidate.name.partition(' ')[0].replace(':', '-')}"
             node = msgspec.structs.replace(node, host=leader_host(settings.folder), name=name, pool="", own=False)
-        self.node = WorkerNode(node, self.tls, self._ended, self._close_listeners, self.say, self._kill_stopped)
+        self.node = WorkerNode(node, self.tls, self._ended, self._close_listeners, self.say, self._check)
         children = {"the coordinator": self.coordinator, "the HTTP process": self.web, "the leader's tracker": self.tracker}
         self._watches = [(name, child, FreezeWatch()) for name, child in children.items() if child is not None]
         self._checked_s = 0.0
+        self._journal = JournalWatch(Path(settings.folder))
+
+    def _check(self, now_s: float) -> None:
+        # A user may delete the folder of an embedded pool as soon as the program has ended, so that is no error yet.
+        if self._journal.is_lost() and not self.settings.embedded:
+            self.node.leaving = self.node.hurry = True
+            self._require_journal()
+        self._kill_stopped(now_s)
+
+    def _require_journal(self) -> None:
+        """Raise UserError if the folder has lost the journal. A child calls this before it opens the journal."""
+        if self._journal.is_lost():
+            advice = "restore the folder and start the pool again; without it, the pool starts empty"
+            if self.candidate is not None:
+                advice = "the database still has the pool; start this host again with --store"
+            raise UserError(f"{self.settings.folder} or its journal was deleted or moved while the pool used it; {advice}")
 
     def _kill_stopped(self, now_s: float) -> None:
         """Kill a child that stays stopped, so that `_ended` restarts it. One that waits for a busy disk may be healthy."""
@@ -110,6 +126,7 @@ class PoolHost:
     def _track(self, local: str) -> None:
         assert self.candidate is not None
         self._close_listeners()
+        self._require_journal()
         folder = Path(self.settings.folder)
         asyncio.run(standby.track_leader(folder, self.settings.token, self.candidate, local, self._say_in_child))
 
@@ -123,6 +140,7 @@ class PoolHost:
 
     def run(self) -> None:
         """Run until the pool ends, or until SIGINT or SIGTERM. Raises UserError if the coordinator cannot run."""
+        self._require_journal()
         self.coordinator.start()
         if self.web is not None:
             self.web.start()
@@ -196,6 +214,7 @@ class PoolHost:
         pool = PoolCoordinator(
             folder, settings.token, SystemClock(), self.tls, settings.sync, settings.embedded, policies
         )
+        self._require_journal()
         pool.say = self._say_in_child
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, pool.stopping.set)
         await pool.run(self.listener, self.local, self.candidate)

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from plesio.core.shared_facts import Fact
-from plesio.errors import Fenced, JournalRewound
+from plesio.errors import Fenced, JournalRewound, UserError
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.store import Store
@@ -86,6 +86,8 @@ class RunLeader:
         Returns by how many seconds this machine's clock is ahead of the former leader's clock.
         """
         if not self.journal.store.shared:
+            if name:  # only a command with --store names its coordinators
+                raise UserError(f"{self.run_dir} has lost the URL of its journal; continue in a new folder, with --store")
             return 0.0
         if (former := await read_note(self.journal.store)) is not None:
             self.secret, self.moved = former.secret, former.name != name

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import math
 import secrets
 import shutil
@@ -23,6 +22,7 @@ import msgspec
 
 from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError, WireError
+from plesio.journal.urls import JournalWatch
 from plesio.processes import logs
 from plesio.processes.launcher import SEED_VARIABLE, Exit, ProcessSpec
 from plesio.processes.local import LocalLauncher
@@ -35,13 +35,13 @@ from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.groups.messages import RESTART
 from plesio.training.launch import gpus
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
+from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
 from plesio.wire.tls import VARIABLE as TLS_VARIABLE
 from plesio.wire.tls import Tls
 
-USER_ERRORS = ("UserError", "ModelMismatch", "TokenRefused", "TlsRefused", "ProtocolRefused", "UnknownName")
 # The launcher imports these modules before it forks the learners: torch's optimizers need torch._dynamo, which takes
 # seconds to load. With a GPU, it imports none of them: an import may start CUDA, which then fails in forked processes.
 SCRIPT_MODULES = (
@@ -114,6 +114,7 @@ class ProcessGroup:
         self.ranks = LocalRanks()
         self.name_secret = ""  # the proofs of the learners' names are derived from it
         self.watch = m.WatchStatus()
+        self.journal_watch = JournalWatch(run_dir)
 
     def add_regional(self, listener: socket.socket) -> None:
         """Also run a synchronizer for `region`, which listens on this socket."""
@@ -267,7 +268,8 @@ class ProcessGroup:
         """Until this group stops its processes, print which learners delay the run for more than a few seconds."""
         reporter, said = WaitReporter(self.region), set[str]()
         while not self.ending:
-            if self.status is not None and any(c.id for c in self.children.values()) and not self.run_dir.is_dir():
+            began = self.status is not None and any(c.id for c in self.children.values())
+            if self.journal_watch.is_lost() or (began and not self.run_dir.is_dir()):
                 raise self._deleted()
             waiting = [c for c in self.learners if not c.done and c.name == c.member]
             starting, running = ([c.name for c in waiting if bool(c.id) is has_process] for has_process in (False, True))
@@ -322,16 +324,19 @@ class ProcessGroup:
     async def _start_again(self, child: ManagedProcess, pause_s: float) -> None:
         await asyncio.sleep(pause_s)
         if not self.ending:
+            if self.journal_watch.is_lost():
+                raise self._deleted()
             await self.start(child)
 
     def _deleted(self) -> UserError:
-        return UserError(f"{self.run_dir} was deleted or moved while the run used it; restore it, or start a new run")
+        what = f"the journal in {self.run_dir}" if self.run_dir.is_dir() else self.run_dir
+        return UserError(f"{what} was deleted or moved while the run used it; restore it, or start a new run")
 
     def _script_error(self, child: ManagedProcess) -> PlesioError:
         """Return the error that ended a process. If the user's script raised it, the message names the script's line."""
         log = self.run_dir / "logs" / f"{child.name}.log"
         path = Path(f"{log}.error")
-        if not self.run_dir.is_dir():
+        if self.journal_watch.is_lost() or not self.run_dir.is_dir():
             return self._deleted()
         if not (path.exists() and path.read_bytes().endswith(b"\n")):
             tail = printable_lines(logs.last_line(log))
@@ -342,13 +347,7 @@ class ProcessGroup:
             if child.learner:
                 return UserError(f"{child.name}: the script ended with an error{last}; see {log}")
             return PlesioError(tail or f"{child.name} ended with an error; see {log}")
-        raw = {key: printable_lines(str(value)) for key, value in json.loads(path.read_text()).items()}
-        if raw["type"] in USER_ERRORS:
-            return UserError(f"{child.name}: {raw['message']}")
-        if not child.learner:
-            return PlesioError(f"{child.name}: {raw['message']} (see {log})")
-        where = f"{Path(raw['file']).name}, line {raw['line']}"
-        return UserError(f"{child.name}: the script raised {raw['type']}: {raw['message']} ({where}); see {log}")
+        return recorded_error(child.name, child.learner, log)
 
     # -- the coordinator
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from plesio.errors import Fenced, JournalRewound, PlesioError
+from plesio.errors import Fenced, JournalRewound, PlesioError, UserError
 from plesio.journal.leadership import LEASE_S
 from plesio.journal.outages import report_outages
 from plesio.journal.urls import store_of
@@ -83,8 +83,16 @@ class FailoverSupervisor(Supervisor):
             self.spawn(self._watch_store((await self.store.head()).epoch))
             self.spawn(report_outages(self.plan.run_dir, self.store, self.say))
             await super().run()
+        except FileNotFoundError as error:
+            if self.lease_file.path.exists():
+                raise
+            raise self._deleted() from error
         finally:
             await self.store.close()
+
+    def _deleted(self) -> UserError:
+        advice = "if a standby takes over, start this machine again with `plesio run --standby`, or else resume with --store"
+        return UserError(f"{self.run_dir} or a file in it was deleted or moved while the run used it; {advice}")
 
     def on_signal(self, signum: int) -> None:
         self._stops_run |= signum == signal.SIGINT
