@@ -34,6 +34,7 @@ from plesio.cli.scripts import ScriptCommand
 from plesio.cli.watching import commands as watching
 from plesio.cli.watching import page
 from plesio.errors import PlesioError, UserError
+from plesio.processes.terminal import queued_stderr
 from plesio.version import VERSION
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
@@ -341,7 +342,8 @@ def main() -> None:
     """Run the command that the user typed. Print an error as one line or, with --debug, as a traceback."""
     debug = sys.argv[1:2] == ["--debug"]  # a later --debug can be an argument of the user's script
     try:
-        app(args=sys.argv[1:], prog_name="plesio", standalone_mode=True)
+        with queued_stderr():  # a command must restart its processes even while nobody reads its output
+            app(args=sys.argv[1:], prog_name="plesio", standalone_mode=True)
     except PlesioError as error:
         if debug:
             raise

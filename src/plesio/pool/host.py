@@ -35,6 +35,7 @@ from plesio.processes import logs
 from plesio.processes.forked import ForkedProcess
 from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.restarts import RestartPolicy, describe_exit
+from plesio.processes.terminal import QueuedOutput
 from plesio.wire.polling import polling_event_loop
 from plesio.wire.tls import Tls, load
 
@@ -55,7 +56,7 @@ class PoolHost:
         self.placer = placer
         self.settings = settings
         self.say = say or (lambda message: None)
-        self._terminal = os.dup(2) if say is not None else -1  # the children's own stderr is a log
+        self._terminal = QueuedOutput(os.dup(2)) if say is not None else None  # the children's own stderr is a log
         self.listener = socket.socket(fileno=settings.listener)
         self.local = socket.socket(fileno=settings.local) if settings.local >= 0 else None
         self.tls: Tls | None = load(settings.tls, serves=True) if settings.tls else None
@@ -120,8 +121,8 @@ class PoolHost:
                 os.kill(child.pid, signal.SIGKILL)
 
     def _say_in_child(self, text: str) -> None:
-        with contextlib.suppress(OSError):
-            os.write(self._terminal, f"plesio: {text}\n".encode())
+        if self._terminal is not None:
+            self._terminal.write(f"plesio: {text}\n".encode())
 
     def _track(self, local: str) -> None:
         assert self.candidate is not None

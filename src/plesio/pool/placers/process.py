@@ -19,6 +19,7 @@ from plesio.pool.worker.node import DRAIN_S
 from plesio.processes import logs
 from plesio.processes.forked import ForkedProcess
 from plesio.processes.restarts import RestartPolicy, describe_exit
+from plesio.processes.terminal import QueuedOutput
 from plesio.wire.addresses import LeaderFile
 
 POLL_S = 0.5
@@ -56,13 +57,13 @@ class PlacerProcess:
         )
         self.refusal = ""  # why the placer could not start
         self._in_child: Callable[[], None] = lambda: None
-        self._terminal = -1  # a copy of the host's stderr, because the child's own stderr is its log
+        self._terminal: QueuedOutput | None = None  # the host's stderr, because the child's own stderr is its log
         self._leave_s = 0.0  # in the child: when the host asked it to end
         self._printed: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=REMEMBERED))
 
     def start(self, in_child: Callable[[], None]) -> None:
         """Start the process. It first calls `in_child`."""
-        self._in_child, self._terminal = in_child, os.dup(2)
+        self._in_child, self._terminal = in_child, QueuedOutput(os.dup(2))
         self.process.start()
 
     def ended(self, code: int, leaving: bool) -> bool:
@@ -124,5 +125,5 @@ class PlacerProcess:
                 self._say(f"{source}: {text}")
 
     def _say(self, text: str) -> None:
-        with contextlib.suppress(OSError):
-            os.write(self._terminal, f"plesio: {text}\n".encode())
+        if self._terminal is not None:
+            self._terminal.write(f"plesio: {text}\n".encode())
