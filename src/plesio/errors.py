@@ -121,7 +121,7 @@ class QueueFull(PlesioError):
 
 
 class LeaseLost(PlesioError):
-    """The pool heard nothing from this program for too long and released its lock; another program may hold it now."""
+    """The pool heard nothing from this program for too long, so another program may have its lock or message now."""
 
 
 class WouldDeadlock(PlesioError):

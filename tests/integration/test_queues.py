@@ -17,7 +17,7 @@ import pytest
 import plesio
 from chaos.processes import children
 from chaos.waiting import wait_for
-from plesio.errors import QueueFull, TaskCancelled, UserError, WireError
+from plesio.errors import LeaseLost, QueueFull, TaskCancelled, UserError, WireError
 from plesio.pool.address import running_pool
 from plesio.pool.client import Client
 from plesio.pool.client.consumer import MessageConsumer
@@ -223,6 +223,18 @@ def test_messages_that_a_client_took_are_requeued_when_it_closes(client: Client,
         assert len(held) == 5
         held[0].ack(wait=True)
     assert [m.value for m in queue.get_many(5, WAIT_S)] == [1, 2, 3, 4]
+
+
+def test_an_ack_that_waits_raises_if_the_pool_has_requeued_its_message(client: Client) -> None:
+    queue = client.queue("late")
+    queue.put_many(["x"])
+    [message] = queue.get_many(1, WAIT_S)
+    client._connection.consumer.settle([message.id], False)  # the pool requeues the message, as after a disconnection
+    with pytest.raises(LeaseLost, match="the ack came too late"):
+        message.ack(wait=True)
+    [again] = queue.get_many(1, WAIT_S)
+    assert again.id == message.id
+    again.ack(wait=True)
 
 
 def test_an_event_loop_is_not_blocked_while_it_puts_and_gets(client: Client) -> None:

@@ -11,8 +11,8 @@ import typer
 
 from plesio.cli import tasks
 from plesio.cli.options import POOL, AsJson, Folder, Tls, To, TokenFile, open_client, pool_command, read_value
-from plesio.cli.output import print_json, show_record, show_rows
-from plesio.errors import UserError, WireError
+from plesio.cli.output import print_json, say, show_record, show_rows
+from plesio.errors import LeaseLost, UserError, WireError
 from plesio.pool.core.options import DEFAULT_QUEUE
 
 if TYPE_CHECKING:
@@ -158,7 +158,10 @@ def get(
             taken.append(plain(message.value))
             if not as_json:
                 print(json.dumps(taken[-1]), flush=True)
-        queue.ack_many(messages, wait=True)
+        try:
+            queue.ack_many(messages, wait=True)
+        except LeaseLost:
+            say("warning: the pool has requeued some of these messages before their ack arrived; it delivers them again")
         wait_s = 0.0
     if as_json:
         print_json({"messages": taken})

@@ -100,3 +100,12 @@ def test_a_receiver_that_waits_for_more_messages_keeps_its_messages() -> None:
     bench = hung_receiver()
     bench.handle(s.TakeMessages(ANN, 3, DEFAULT_QUEUE, 1))
     assert receivers(live(bench, 100)) == []
+
+
+def test_a_late_ack_is_named_but_a_repeated_one_is_not() -> None:
+    bench, acked, taken_away = hung_receiver(), task_id(1, 1), task_id(1, 2)
+    assert receivers(live(bench, 31)) == [BOB]
+    assert e.ConfirmSettled(ANN, 3, (taken_away,)) in bench.handle(s.SettleMessages(ANN, 3, (acked, taken_away), True))
+    assert e.ConfirmSettled(ANN, 4) in bench.handle(s.SettleMessages(ANN, 4, (taken_away,), False))
+    for _ in range(2):
+        assert e.ConfirmSettled(BOB, 2) in bench.handle(s.SettleMessages(BOB, 2, (taken_away,), True))

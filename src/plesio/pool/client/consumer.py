@@ -10,10 +10,12 @@ from typing import Any
 
 import msgspec
 
+from plesio.errors import LeaseLost
 from plesio.pool.client.future import in_loop
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
+from plesio.pool.core.options import name_of
 
 
 class MessageConsumer:
@@ -96,10 +98,16 @@ class MessageConsumer:
         return len(ids)
 
     def wait_settled(self, number: int, timeout: float | None = None) -> None:
-        """Wait until the pool has stored the acks or nacks of one call of `settle`. Raises TimeoutError."""
+        """Wait until the pool has stored the acks or nacks of one call of `settle`. Raises TimeoutError, LeaseLost."""
         if not self._link.wait_until(lambda: not self.messages.settling(number), timeout):
             raise TimeoutError(
                 f"the pool did not confirm the ack or nack within {timeout:g} s; it may deliver the messages again"
+            )
+        if ids := self.messages.requeued.get(number):
+            more = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
+            raise LeaseLost(
+                f"the ack came too late: the pool has requeued message {name_of(ids[0])}{more} for another delivery, "
+                "because this program was disconnected or slow; if it is slow, use client.queue(name, hold_s=...)"
             )
 
     # -- called by the connection

@@ -63,7 +63,10 @@ class ReceivedMessage:
             self._large = error
 
     def ack(self, wait: bool = False) -> None:
-        """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack."""
+        """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
+
+        With `wait`, raises LeaseLost if the pool has requeued the message, unless another program has acked it since.
+        """
         self._settle(True, 0.0, wait)
 
     def nack(self, delay_s: float = 0.0) -> None:
@@ -85,7 +88,7 @@ class ReceivedMessage:
             self.wait_settled()
 
     def wait_settled(self, timeout: float | None = None) -> None:
-        """Wait until the pool has stored the ack or nack. Raises TimeoutError after `timeout` seconds."""
+        """Wait until the pool has stored the ack or nack. Raises TimeoutError after `timeout` seconds. Also see `ack`."""
         self._refuse_if_inherited()
         self._consumer.wait_settled(self._number, timeout)
 
@@ -181,7 +184,7 @@ class MessageQueue:
         return messages
 
     def ack_many(self, messages: Iterable[ReceivedMessage], wait: bool = False) -> None:
-        """Acknowledge several messages at once. `wait`: wait until the pool has stored the acks."""
+        """Acknowledge several messages at once. `wait`: wait until the pool has stored the acks. See `ack` for errors."""
         messages = list(messages)
         for message in messages:
             message._refuse_if_inherited()

@@ -25,6 +25,7 @@ class ClientMessages:
         self._deliveries: dict[int, DeliverMessages] = {}  # by request number: messages that no caller has taken yet
         self._unsettled: set[int] = set()  # ids of received messages whose settlement the pool has not confirmed
         self._settling: dict[int, SettleMessages] = {}  # by number: settlements that the pool has not confirmed
+        self.requeued: dict[int, tuple[int, ...]] = {}  # by number of a settlement: see ConfirmSettled
 
     def request(self, queue: str, count: int, hold_s: float = 0.0) -> TakeMessages:
         """Create a request for up to `count` messages of a queue. The pool answers as soon as the queue has a message."""
@@ -59,6 +60,8 @@ class ClientMessages:
 
     def confirm(self, message: ConfirmSettled) -> None:
         """Forget a settlement and its messages, because the pool has confirmed that the settlement is durable."""
+        if message.requeued:  # this is first, because another thread reads it as soon as `settling` is false
+            self.requeued[message.number] = message.requeued
         settlement = self._settling.pop(message.number, None)
         self._unsettled.difference_update(settlement.ids if settlement is not None else ())
 

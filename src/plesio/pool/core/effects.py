@@ -109,10 +109,14 @@ class DeliverMessages(Effect, frozen=True):
 
 
 class ConfirmSettled(Effect, frozen=True):
-    """Tell a client that its `SettleMessages` with this number is durable."""
+    """Tell a client that its `SettleMessages` with this number is durable.
+
+    `requeued`: the messages whose ack came too late, and that no other client has acknowledged yet.
+    """
 
     session: str
     number: int
+    requeued: tuple[int, ...] = ()
 
 
 class GrantLock(Effect, frozen=True):

@@ -6,6 +6,7 @@ GRACE_S, or if it hangs (see hangs.py), the pool requeues its messages.
 
 from __future__ import annotations
 
+from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
@@ -128,9 +129,12 @@ def settle(tx: PoolTransaction, stimulus: s.SettleMessages) -> None:
     client = tx.connected_client(stimulus.session)
     if client is None:
         return
-    tx.order(e.ConfirmSettled(client.session, stimulus.number))
     owner = owner_of(client.number)
     held = tx.tasks.leases.get(owner, {})
+    # A message that is done may have got this very ack before, because a client repeats its acks after a reconnection.
+    others = [tx.tasks.records.get(id) for id in stimulus.ids if id not in held] if stimulus.ok else []
+    requeued = tuple(x.id for x in others if x is not None and x.state not in (TaskState.DONE, TaskState.CANCELLED))
+    tx.order(e.ConfirmSettled(client.session, stimulus.number, requeued))
     messages = [held[id] for id in dict.fromkeys(stimulus.ids) if id in held]
     if len(longest_s := tx.volatile.longest_hold_s) > MAX_OBSERVED:
         longest_s.clear()
