@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 from plesio.errors import UserError
@@ -86,6 +87,18 @@ def test_a_trainer_that_takes_over_keeps_the_best_checkpoint_and_no_epoch_is_add
 
 
 @pytest.mark.slow
+def test_the_summary_and_the_model_of_the_run_are_the_last_ones_if_a_trainer_loads_its_best_model(tmp_path: Path) -> None:
+    best = ("metric_for_best_model='loss'", "greater_is_better=True", "load_best_model_at_end=True")  # the first epoch's
+    train(tmp_path, "trainer.py", str(tmp_path), "num_train_epochs=2", *best, strategy="sync", learners=1)
+    first, last, loaded = logged(json.loads((tmp_path / "0.json").read_text()), "eval_loss")
+    assert loaded == first != last
+    assert json.loads((tmp_path / "runs/run/summary.json").read_text())["val_loss"] == pytest.approx(last)
+    saved = load_file(tmp_path / "checkpoints/checkpoint-48/model.safetensors")
+    of_run = load_file(tmp_path / "runs/run/model.safetensors")
+    torch.testing.assert_close({name: of_run[name] for name in saved}, saved)
+
+
+@pytest.mark.slow
 def test_a_trainer_repeats_what_a_roll_back_has_lost_and_still_trains_all_epochs(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("KILL_SYNCHRONIZER", "1")
     train(tmp_path, "trainer.py", str(tmp_path), "num_train_epochs=2", strategy="sync", learners=1)
@@ -101,10 +114,43 @@ def test_lightning_repeats_what_a_roll_back_has_lost_and_still_trains_all_epochs
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("case", ["steady", "kill"])
+def test_lightning_without_a_validation_trains_each_batch_once_in_each_epoch(tmp_path: Path, case: str) -> None:
+    outputs = train(tmp_path, "lightning_epochs.py", case, strategy="async")
+    assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([3.0] * 13, abs=0.1)
+    assert "equally many steps" not in "".join(outputs)
+
+
+@pytest.mark.slow
 def test_lightning_validates_one_model_and_saves_it_once(tmp_path: Path) -> None:
     first, second = train(tmp_path, "real/lightning_digits.py", "--max-epochs", "2", strategy="sync")
     assert first.splitlines()[-1] == second.splitlines()[-1] and "val_acc" in first
     assert len(list(tmp_path.glob("lightning_logs/*/checkpoints/*.ckpt"))) == 1
+
+
+@pytest.mark.slow
+def test_all_learners_load_the_same_checkpoints_of_lightning_after_a_kill_and_after_a_resume(tmp_path: Path) -> None:
+    def plesio(*words: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "plesio", *words]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+
+    def found(stage: str) -> list[dict[str, Any]]:
+        return [json.loads((tmp_path / f"{stage}-{index}.json").read_text()) for index in range(2)]
+
+    script = str(SCRIPTS / "best_lightning.py")
+    ran = plesio("run", "--learners", "2", "--name", "run", "--strategy", "localsgd(every=1)", script)
+    assert re.search("on purpose.*to get its model, correct the script and continue with `plesio resume`", ran.stderr), ran
+    restarted, survivor = found("new")
+    assert restarted == survivor and "best-epoch=1-" in survivor["best"] and "epoch=4-" in survivor["last"]
+
+    ran = plesio("resume", "runs/run")
+    assert ran.returncode == 0, ran
+    first, elsewhere = found("resumed")
+    assert first == survivor, "the resumed run stops early at the same epoch, and keeps the checkpoints"
+    assert set(tmp_path.glob("logs/**/*.ckpt")) == {tmp_path / first["best"], tmp_path / first["last"]}
+    assert "saves them on another machine" in ran.stdout + ran.stderr
+    of_run = load_file(tmp_path / "runs/run/model.safetensors")["layer.bias"].item()
+    assert of_run == first["last bias"] == elsewhere["best bias"] != first["best bias"]
 
 
 @pytest.mark.slow

@@ -80,6 +80,8 @@ def main(out: str, *words: str) -> None:
     trainer.add_callback(watch := Watch(out, "kill" in words))
     watch.run = run = attach(trainer)
     trainer.train()
+    if arguments.load_best_model_at_end:
+        trainer.evaluate()
     trainer.save_model(f"{out}/model")
     with open(f"{out}/{run.index}.json", "w") as file:
         state = trainer.state

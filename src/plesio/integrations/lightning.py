@@ -14,6 +14,8 @@ import torch
 from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
+from plesio.integrations.best_model import keep_last_version
+from plesio.integrations.lightning_callbacks import SharedCallbacks
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.schedules import set_scale
 from plesio.training.run import Run, join
@@ -22,6 +24,12 @@ if TYPE_CHECKING:
     from lightning.pytorch.strategies import SingleDeviceStrategy
 else:
     SingleDeviceStrategy = object
+
+
+def _package() -> str:
+    """Return the name of the package that the script has imported."""
+    older = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
+    return "pytorch_lightning" if older else "lightning.pytorch"
 
 
 class PlesioStrategy(SingleDeviceStrategy):
@@ -33,10 +41,7 @@ class PlesioStrategy(SingleDeviceStrategy):
 
     def __new__(cls, *args: Any, **kwargs: Any) -> PlesioStrategy:
         """Inherit from SingleDeviceStrategy of the package that the script has imported: lightning or pytorch_lightning."""
-        older = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
-        strategies = importlib.import_module(
-            "pytorch_lightning.strategies" if older else "lightning.pytorch.strategies"
-        )
+        strategies = importlib.import_module(f"{_package()}.strategies")
         made: PlesioStrategy = object.__new__(type(cls.__name__, (cls, strategies.SingleDeviceStrategy), {}))
         return made
 
@@ -50,6 +55,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._missed_steps = 0  # how many steps each learner had taken when this one joined
         self._added = 0  # see `_add_batch`
         self._ignoring = ExitStack()
+        self._callbacks: SharedCallbacks | None = None  # only while this learner trains
+        self._loaded = False  # whether the model has a checkpoint's weights, and no longer the run's
 
     def _set_rank(self) -> None:
         """Tell Lightning which process this is. Its process 0 saves and logs; see Run.first."""
@@ -64,7 +71,7 @@ class PlesioStrategy(SingleDeviceStrategy):
 
     @property
     def is_global_zero(self) -> bool:
-        return self.run.first
+        return self.run.first and (self._callbacks is None or self._callbacks.saves)
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
@@ -80,6 +87,10 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
         self._missed_steps = self.run.step
+        callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
+        trainer.callbacks.insert(0, callbacks.LambdaCallback(on_train_epoch_end=lambda *_: self._complete_epoch()))
+        self._callbacks = SharedCallbacks(self.run, trainer)
+        self._callbacks.follow()
         for config in self.lr_scheduler_configs:
             if config.interval == "epoch":
                 set_scale(config.scheduler, None)
@@ -92,7 +103,20 @@ class PlesioStrategy(SingleDeviceStrategy):
                 "a run cannot resume from a checkpoint of Lightning; to begin with its weights, load the model with "
                 "load_from_checkpoint(path), and call trainer.fit(...) without ckpt_path"
             )
+        if self.run.script is not None and not self._loaded:
+            self._loaded = True
+            keep_last_version(self.run.script.engine)
         return super().load_checkpoint(*args, **kwargs)
+
+    def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        super().save_checkpoint(*args, **kwargs)
+        if self._callbacks is not None:
+            self._callbacks.write()
+
+    def remove_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        if self._callbacks is not None:
+            self._callbacks.write()  # first, so that the record never names a deleted file
+        super().remove_checkpoint(*args, **kwargs)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         assert self.lightning_module is not None
@@ -127,10 +151,10 @@ class PlesioStrategy(SingleDeviceStrategy):
         Lightning cannot know how many batches this learner gets.
         """
         script = self.run.script
-        if script is None:
+        if script is None or self._callbacks is None:
             return
         self._set_rank()
-        self._keep_patience()
+        self._callbacks.begin_batch(first_of_epoch=not batch_idx)
         trainer = self.lightning_module.trainer
         self._ignoring.close()
         if not batch_idx:
@@ -159,10 +183,14 @@ class PlesioStrategy(SingleDeviceStrategy):
 
     def on_validation_start(self) -> None:
         self._complete_epoch()
+        if self._callbacks is not None:
+            self._callbacks.follow()
 
     def on_validation_end(self) -> None:
+        if self._callbacks is not None:
+            self._callbacks.follow()
         loss = self.lightning_module.trainer.callback_metrics.get("val_loss")
-        if loss is not None and self.run.script is not None and self.run.first:
+        if loss is not None and self.run.script is not None and self.run.first and not self._loaded:
             self.run.script.engine.participant.report_loss(float(loss), 0.0)
 
     def on_train_end(self) -> None:
@@ -170,11 +198,9 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._complete_epoch()
         if self.run.script is not None:
             self.run.script.engine.settle()
-
-    def _keep_patience(self) -> None:
-        """Keep EarlyStopping from counting the epochs that this learner only replays."""
-        for callback in self.lightning_module.trainer.early_stopping_callbacks if self.run.replaying else ():
-            callback.wait_count = -1
+        if self._callbacks is not None:
+            self._callbacks.end()
+            self._callbacks = None
 
     def _complete_epoch(self) -> None:
         for loader in self._loaders:
@@ -214,14 +240,15 @@ class EpochLoader:
         if batches is not None and script is not None:
             script.use_equal_parts("lets Lightning count its batches", skips_missed=True)
         self.complete()
-        for _ in range(1 + self._again):
+        if self._again:
+            yield from self._divided
             self._again = False
-            self._pass = iter(self._divided)
-            yield from self._pass
+        self._pass = iter(self._divided)
+        yield from self._pass
 
     def at_end(self) -> bool:
         """Return whether the loader has no further batch for now."""
-        self._ended = bool(getattr(self._divided, "last", False))
+        self._ended = bool(getattr(self._divided, "last", False)) and not self._again
         return self._ended
 
     def complete(self) -> None:

@@ -14,6 +14,7 @@ from transformers import EarlyStoppingCallback, Trainer
 from transformers.trainer_callback import DefaultFlowCallback
 
 from plesio.errors import UserError
+from plesio.integrations.best_model import keep_last_version
 from plesio.processes import logs as messages
 from plesio.training.prepared.accelerated import number_process
 from plesio.training.prepared.schedules import set_scale
@@ -146,6 +147,7 @@ class RunFlow(DefaultFlowCallback):
         self.needs_result = False  # whether every learner needs the results of evaluations, e.g. to stop early
         self.knows_best = False  # whether the Trainer's state names the best checkpoint that any learner has saved
         self.warned = False  # whether this learner has printed SILENT_CALLBACKS
+        self.loaded = False  # whether the model has the best checkpoint's weights, and no longer the run's
 
     @property
     def evaluates(self) -> bool:
@@ -191,10 +193,15 @@ class RunFlow(DefaultFlowCallback):
         if ends:
             assert self.run.script is not None
             self.run.script.engine.settle()
+            if args.load_best_model_at_end:
+                keep_last_version(self.run.script.engine)
             self._apply(args, state, control, state.global_step)
         control.should_evaluate = control.should_evaluate and self.evaluates
         control.should_save = control.should_save and self.run.first
         return control
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self.loaded = bool(args.load_best_model_at_end and state.best_model_checkpoint)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
         values = {name: value for name, value in (logs or {}).items() if isinstance(value, (int, float))}
@@ -207,7 +214,7 @@ class RunFlow(DefaultFlowCallback):
             print(logs, flush=True)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **kwargs: Any) -> None:
-        if self.run.script is not None and self.run.first and "eval_loss" in (metrics or {}):
+        if self.run.script is not None and self.run.first and not self.loaded and "eval_loss" in (metrics or {}):
             participant = self.run.script.engine.participant
             participant.report_loss(metrics["eval_loss"], metrics.get("eval_runtime", 0.0))
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from plesio.core.refusals import printable_lines
-from plesio.errors import PortInUse, UserError
+from plesio.errors import PlesioError, PortInUse, UserError
 from plesio.processes.frozen import FreezeWatch
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
@@ -69,6 +69,7 @@ class Supervisor(ProcessGroup):
         self.sockets: dict[str, socket.socket] = {}
         self.gathers = True  # whether the first round waits for this machine's learners
         self.reports = True  # after `run`: whether this command writes the run's report
+        self._of_script: UserError | None = None  # the error with which a learner's script has ended the run
 
     def may_upload(self) -> bool:
         """Return whether this command may write to the run's shared folder now. Any thread may call it."""
@@ -101,8 +102,17 @@ class Supervisor(ProcessGroup):
             await self.close()
             for listener in self.sockets.values():
                 listener.close()
+        if self.error is not None and self.error is self._of_script and self.status is not None and self.status.tokens:
+            advice = f"the run has kept its training; to get its model, correct the script and {self.how_to_continue()}"
+            raise UserError(f"{self.error}; {advice}")
         if self.error is not None:
             raise self.error
+
+    def _script_error(self, child: ManagedProcess) -> PlesioError:
+        error = super()._script_error(child)
+        if child.learner and isinstance(error, UserError) and self.run_dir.is_dir() and self.error is None:
+            self._of_script = error
+        return error
 
     async def _start_all(self) -> None:
         """Start all processes. This is a background task, so that Ctrl-C works during the slow import of torch."""
@@ -222,6 +232,9 @@ class Supervisor(ProcessGroup):
             await self.wait_for_scripts()
         grace_s = 0.0 if self.stop_requested.is_set() and self.error is None else GRACE_S  # Ctrl-C: do not wait
         await self.stop(self.learners, grace_s)
+        if self._of_script is not None and self.status is not None and self.status.learners:
+            self.stop_requested.clear()  # the script may have failed after its training, which must not be lost
+            await self._commit_all(time.monotonic() + DRAIN_S + min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S))
         for name in ("synchronizer", "coordinator"):
             await self.stop([self.children[name]], grace_s / 2)
 
@@ -236,7 +249,10 @@ class Supervisor(ProcessGroup):
         )
         large_s = min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S) if self.status is not None else 0.0
         await self.leave(GRACE_S + large_s / 10)
-        until_s = max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + large_s
+        await self._commit_all(max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + large_s)
+
+    async def _commit_all(self, until_s: float) -> None:
+        """Wait until all learners have left and all versions are committed, but not beyond `until_s` or a Ctrl-C."""
         while time.monotonic() < until_s and not self.stop_requested.is_set() and not self.finished.is_set():
             self.send(s.Drain())
             before = self.status

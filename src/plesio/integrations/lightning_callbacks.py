@@ -1,0 +1,176 @@
+"""Gives all learners of a run the same checkpoints of Lightning's ModelCheckpoint.
+
+The names of checkpoints differ between learners, because each one has its own step count and its own logger's version.
+So the first learner records the state of its callbacks in the run's folder, and the other learners read that record.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from plesio.processes import logs
+from plesio.training.run import Run
+
+CHECKPOINT_FIELDS = (
+    "dirpath", "best_model_path", "best_model_score", "best_k_models", "kth_best_model_path", "kth_value", "current_score",
+    "last_model_path", "_last_checkpoint_saved",
+)  # fmt: skip
+STOPPING_FIELDS = ("wait_count", "best_score")
+# How long a learner waits for the first learner's last checkpoint. The short wait is for a learner that has stopped within
+# an epoch: the first learner may train on, and then needs the batches that this learner holds.
+WAIT_S, SHORT_WAIT_S = 600.0, 10.0
+BEGINS_ANEW = (
+    "this learner saves the checkpoints from now on, but it cannot find the earlier ones on its machine. "
+    "So ModelCheckpoint chooses the best one only among the later checkpoints"
+)
+OWN_CHECKPOINT = (
+    "this learner cannot get the first learner's last checkpoints, because that learner {}. Here, `best_model_path` and "
+    'ckpt_path="best" give this learner\'s last model instead ({}). The first learner has the results of the best model'
+)
+
+
+class SharedCallbacks:
+    """The ModelCheckpoint and EarlyStopping callbacks of one learner during `trainer.fit`. Owned by the main thread.
+
+    `saves`: whether this learner has continued the record, so that it may write and delete checkpoints.
+    """
+
+    def __init__(self, run: Run, trainer: Any) -> None:
+        assert run.script is not None and run.script.engine.arrivals.spec is not None
+        self._run, self._trainer, self._engine = run, trainer, run.script.engine
+        started = round(run.script.engine.arrivals.spec.started_unix_s * 1000)  # a folder can serve several runs
+        self._path = Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{started}-lightning")
+        self._checkpoints = [x for x in trainer.checkpoint_callbacks if hasattr(x, "best_k_models")]
+        self._initial = _states(self._checkpoints, CHECKPOINT_FIELDS)
+        self._replays = run.replaying
+        self._epoch = 0  # the epoch of this learner's newest batch
+        self.saves = False
+
+    def follow(self) -> None:
+        """Continue the record if this learner's replay has ended, or if it has become the first learner."""
+        if self._replays and not self._run.replaying:
+            self._replays = False
+            _restore(self._trainer.early_stopping_callbacks, self._read().get("stopping", {}))
+        saved, self.saves = self.saves, self._run.first and not self._replays
+        if self.saves and not saved:
+            self._take_over()
+
+    def begin_batch(self, first_of_epoch: bool) -> None:
+        """Record a new epoch. In a replay, stop early only where the first learner has done so."""
+        self._epoch = self._trainer.current_epoch
+        self.follow()
+        if self._replays:
+            for callback in self._trainer.early_stopping_callbacks:
+                callback.wait_count = -1
+            if (record := self._read()).get("stopped") and record["epoch"] <= self._epoch:
+                self._trainer.should_stop = True
+        elif first_of_epoch:
+            self.write()
+
+    def write(self, ended: bool = False) -> None:
+        """Record the callbacks' state, if this learner saves. `ended`: no further checkpoint follows."""
+        if not self.saves:
+            return
+        record = {
+            "checkpoints": _states(self._checkpoints, CHECKPOINT_FIELDS),
+            "stopping": _states(self._trainer.early_stopping_callbacks, STOPPING_FIELDS),
+            "epoch": self._epoch, "ended": ended, "stopped": ended and bool(self._trainer.should_stop),
+        }  # fmt: skip
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        torch.save(record, self._path)  # in one step; see `save_whole_files`
+
+    def end(self) -> None:
+        """After the training, make each ModelCheckpoint name files that exist and that no learner deletes."""
+        if not self._checkpoints or (self.saves and self._run.first):
+            self.write(ended=True)
+            return
+        record = self._await_end()
+        if record.get("ended") and self._adopt(record):
+            return
+        if self._run.first:  # the former first learner has died, perhaps before it saved the last epoch
+            self.saves = True
+            self._take_over()
+            self._save_last_epoch()
+            self.write(ended=True)
+        else:
+            self._save_own("still trains" if record and not record["ended"] else "saves them on another machine")
+
+    def _save_last_epoch(self) -> None:
+        """Repeat what each ModelCheckpoint does at the end of an epoch, now that this learner may write."""
+        progress = self._trainer.fit_loop.epoch_progress.current
+        completed, progress.completed = progress.completed, self._epoch  # Lightning has counted the epoch already
+        for callback in self._checkpoints:
+            callback._last_global_step_saved = -1
+            for hook in (callback.on_validation_end, callback.on_train_epoch_end, callback.on_train_end):
+                hook(self._trainer, self._trainer.lightning_module)
+        progress.completed = completed
+
+    def _await_end(self) -> dict[str, Any]:
+        """Wait until the first learner has ended its training, begins a further epoch, or dies. Return the record."""
+        trainer = self._trainer
+        all_end = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch or 0 < trainer.max_steps <= self._run.step
+        until_s = time.monotonic() + (WAIT_S if all_end or self._engine.arrivals.run_over else SHORT_WAIT_S)
+        say_s = time.monotonic() + SHORT_WAIT_S
+        while (record := self._read()) and not record["ended"] and record["epoch"] <= self._epoch:
+            if self._run.first or time.monotonic() > until_s:
+                break
+            if self._engine.exit_requested:
+                raise SystemExit(0)
+            if time.monotonic() > say_s:
+                say_s = until_s
+                print(f"plesio: waiting up to {WAIT_S:.0f} s for the first learner's last checkpoint", file=sys.stderr)
+            time.sleep(0.1)
+        return record
+
+    def _take_over(self) -> None:
+        if not self._adopt(self._read()):
+            _restore(self._checkpoints, self._initial)  # this learner has not written the files that its callbacks name
+            if self._epoch and self._checkpoints:
+                logs.warn(BEGINS_ANEW)
+        self.write()
+
+    def _adopt(self, record: dict[str, Any]) -> bool:
+        """Give the recorded state to each ModelCheckpoint. Return False if this machine lacks the state or its files."""
+        states = record.get("checkpoints", {})
+        for callback in self._checkpoints:
+            state = states.get(callback.state_key)
+            if state is None or (state["best_model_path"] and not callback._fs.exists(state["best_model_path"])):
+                return False
+        _restore(self._checkpoints, states)
+        return True
+
+    def _save_own(self, reason: str) -> None:
+        """Save this learner's model in the run's folder, and let each ModelCheckpoint name that file."""
+        path = str(self._path.with_name(f"{self._path.name}-{self._engine.settings.name}") / "last.ckpt")
+        for callback in self._checkpoints:
+            score = self._trainer.callback_metrics.get(callback.monitor)
+            callback.dirpath, callback.best_model_score = os.path.dirname(path), score
+            callback.best_model_path = callback.kth_best_model_path = callback.last_model_path = path
+            callback.best_k_models = {} if score is None else {path: score}
+        checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=True)
+        self._trainer.strategy.checkpoint_io.save_checkpoint(checkpoint, path)
+        logs.warn(OWN_CHECKPOINT.format(reason, path))
+
+    def _read(self) -> dict[str, Any]:
+        """Return the record; an empty one if this machine has none."""
+        return dict(torch.load(self._path, map_location="cpu", weights_only=True)) if self._path.exists() else {}
+
+
+def _states(callbacks: list[Any], fields: tuple[str, ...]) -> dict[str, dict[str, Any]]:
+    def plain(value: Any) -> Any:
+        return os.fspath(value) if isinstance(value, os.PathLike) else copy.copy(value)
+
+    return {callback.state_key: {name: plain(getattr(callback, name)) for name in fields} for callback in callbacks}
+
+
+def _restore(callbacks: list[Any], states: dict[str, dict[str, Any]]) -> None:
+    for callback in callbacks:
+        for name, value in states.get(callback.state_key, {}).items():
+            setattr(callback, name, copy.copy(value))
