@@ -7,6 +7,7 @@ import io
 import os
 import select
 import signal
+import stat
 import sys
 import threading
 from collections.abc import Iterator
@@ -43,6 +44,9 @@ class QueuedOutput(io.RawIOBase):
     def write(self, data: Any) -> int:
         if self._pid != os.getpid():  # a forked process has neither the thread nor a duty to write its parent's output
             self._reset()
+        with contextlib.suppress(OSError):
+            if stat.S_ISREG(os.fstat(self.name).st_mode):  # a log file has no reader to wait for
+                return os.write(self.name, data)
         with self._changed:
             if len(self._queued) >= self._limit_bytes:
                 self._dropped_bytes += len(data)
