@@ -46,3 +46,15 @@ def test_the_learners_and_the_saved_model_have_the_change_once_for_each_step(
 def test_a_learner_that_has_missed_the_first_change_gets_the_weights_of_the_others(tmp_path: Path) -> None:
     saved, *learners = train(tmp_path, "late")
     assert learners == [saved, saved]
+
+
+@pytest.mark.parametrize(("loop", "strategy"), [("loader", "sync"), ("counter", "localsgd(every=5)")])
+def test_weights_that_a_script_loads_after_its_training_are_not_the_runs_model(
+    tmp_path: Path, loop: str, strategy: str
+) -> None:
+    script = str(SCRIPT.with_name("loads_best.py"))
+    spec = RunSpec(run="r", learners=1, schedule=parse(strategy), script=script, argv=(loop,))
+    supervisor = Supervisor(Plan(spec=spec, run_dir=tmp_path, token="0" * 32), lambda _: None, lambda _: None)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 180))
+    assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(7, abs=0.1)
+    assert "measured 2.0" in (tmp_path / "logs/learner-0.log").read_text()

@@ -14,7 +14,6 @@ import torch
 from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
-from plesio.integrations.best_model import keep_last_version
 from plesio.integrations.lightning_callbacks import SharedCallbacks
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.schedules import set_scale
@@ -103,9 +102,7 @@ class PlesioStrategy(SingleDeviceStrategy):
                 "a run cannot resume from a checkpoint of Lightning; to begin with its weights, load the model with "
                 "load_from_checkpoint(path), and call trainer.fit(...) without ckpt_path"
             )
-        if self.run.script is not None and not self._loaded:
-            self._loaded = True
-            keep_last_version(self.run.script.engine)
+        self._loaded = self.run.script is not None
         return super().load_checkpoint(*args, **kwargs)
 
     def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:

@@ -14,7 +14,6 @@ from transformers import EarlyStoppingCallback, Trainer
 from transformers.trainer_callback import DefaultFlowCallback
 
 from plesio.errors import UserError
-from plesio.integrations.best_model import keep_last_version
 from plesio.processes import logs as messages
 from plesio.training.prepared.accelerated import number_process
 from plesio.training.prepared.schedules import set_scale
@@ -193,8 +192,6 @@ class RunFlow(DefaultFlowCallback):
         if ends:
             assert self.run.script is not None
             self.run.script.engine.settle()
-            if args.load_best_model_at_end:
-                keep_last_version(self.run.script.engine)
             self._apply(args, state, control, state.global_step)
         control.should_evaluate = control.should_evaluate and self.evaluates
         control.should_save = control.should_save and self.run.first

@@ -256,8 +256,8 @@ class Run(StateKeeper):
         if self._engine is not None and self._engine.participant.came_late and self._engine.participant.first.held:
             # measure again: the run's result can be that of an older model, but this learner saves the newest one
             name += " " + self._engine.settings.incarnation
-        began_s = time.monotonic()
-        found = evaluate(self._engine, loader, measure, name, self.script.learners if self.script else 1)
+        began_s, alone = time.monotonic(), self.script and self.script.loaded_weights.in_model  # of this learner only
+        found = evaluate(None if alone else self._engine, loader, measure, name, self.script.learners if self.script else 1)
         if self._engine is not None and self.first and isinstance(found, dict) and "loss" in found:
             self._engine.participant.report_loss(found["loss"], time.monotonic() - began_s)
         return found

@@ -50,7 +50,7 @@ class Engine:
     def __init__(self, dealer: Dealer, base: int) -> None:
         self.dealer, self.tokens = dealer, 0
         self.data_part, self.check_batch = (0, 1), lambda batch: None
-        self.meter = SimpleNamespace(phase="", backwards=0)
+        self.meter = SimpleNamespace(phase="", backwards=0, steps=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
         self.participant.edits, self.ignore_step = SimpleNamespace(held=None, resume=lambda: None), lambda: None
         self.participant.units.seed = 5

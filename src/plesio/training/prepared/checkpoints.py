@@ -1,7 +1,8 @@
-"""The script's own checkpoints: all learners may save the same file, and a late learner must not load an old one."""
+"""The script's own checkpoints: all learners may save the same file, and a loaded one must not undo the run's training."""
 
 from __future__ import annotations
 
+import atexit
 import functools
 import os
 import sys
@@ -12,6 +13,9 @@ from typing import Any
 import torch
 from torch import nn
 from torch.optim import Optimizer
+
+from plesio.training.learner.loop import LearnerEngine
+from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
 
@@ -51,6 +55,11 @@ def is_of_this_run(steps: int, steps_of_run: int) -> bool:
     return WARM_UP < steps <= 2 * steps_of_run
 
 
+def _call_before_loads(model: nn.Module, hook: Callable[..., Any]) -> None:
+    # A scripted model hides this method, and torch's public method would call the hidden one.
+    nn.Module._register_load_state_dict_pre_hook(model, hook, with_module=True)  # type: ignore[no-untyped-call]
+
+
 class KeepState:
     """A hook for `load_state_dict`. A learner that joins late keeps the run's state, and ignores the checkpoint.
 
@@ -80,6 +89,46 @@ class KeepState:
 
     def watch(self, models: list[nn.Module], optimizers: list[Optimizer]) -> None:
         for model in models:
-            model.register_load_state_dict_pre_hook(self)  # type: ignore[no-untyped-call]
+            _call_before_loads(model, self)
         for optimizer in optimizers:
             optimizer.register_load_state_dict_pre_hook(self)
+
+
+class LoadedWeights:
+    """A hook for `load_state_dict`. It keeps weights that the script loads after its last step out of the run's model.
+
+    Many scripts load their best checkpoint at the end. A leaving learner would push or upload these weights.
+    """
+
+    def __init__(self, engine: LearnerEngine, models: list[nn.Module], optimizers: list[Optimizer]) -> None:
+        self._engine = engine
+        self._steps = -1  # how many steps the learner had taken at the newest load
+        self._version = engine.push_log.base  # the learner's base at that time
+        self._kept: tuple[list[torch.Tensor], dict[str, torch.Tensor]] | None = None  # parameters and buffers before it
+        trained = {id(p) for x in optimizers for group in x.param_groups for p in group["params"] if p.requires_grad}
+        for model in () if engine.replica.layout.places else models:
+            if any(id(p) in trained for p in model.parameters()):  # a target network's loads belong to the training
+                _call_before_loads(getattr(model, "_orig_mod", model), self)
+        atexit.register(self._put_back)  # runs before `engine.leave`, which was registered earlier
+
+    @property
+    def in_model(self) -> bool:
+        """Whether the script has loaded weights, and has not trained since."""
+        return self._kept is not None and self._steps == self._engine.meter.steps
+
+    def __call__(self, *_: Any) -> None:
+        replica, steps = self._engine.replica, self._engine.meter.steps
+        if steps in (0, self._steps):
+            return
+        in_each_step = steps == self._steps + 1  # such loads belong to the training, too
+        self._steps, self._version, self._kept = steps, self._engine.push_log.base, None
+        if not in_each_step:
+            self._kept = [p.detach().to("cpu", copy=True) for p in replica.parameters], buffers.copy(replica.buffers)
+
+    def _put_back(self) -> None:
+        if self._kept is not None and self.in_model and self._version == self._engine.push_log.base:
+            for parameter, values in zip(self._engine.replica.parameters, self._kept[0], strict=True):
+                parameter.data.copy_(values)
+            buffers.write(self._kept[1], self._engine.replica.buffers)
+
+    __reduce__ = KeepState.__reduce__  # type: ignore[assignment]

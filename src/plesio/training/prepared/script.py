@@ -21,7 +21,7 @@ from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.batches import refuse_undivided, size_of, tokens_in
 from plesio.training.prepared.changes import ModelChanges
-from plesio.training.prepared.checkpoints import KeepState, is_of_this_run
+from plesio.training.prepared.checkpoints import KeepState, LoadedWeights, is_of_this_run
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss
 from plesio.training.prepared.plateaus import Plateaus
@@ -127,6 +127,7 @@ class PreparedScript:
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes = ModelChanges(models)
         self.checkpoints = KeepState(lambda: self.late)
+        self.loaded_weights = LoadedWeights(engine, models, optimizers)
         self._copies = StaleCopies(models if self.late else [])
         if self.late:
             self.checkpoints.watch(models, optimizers)
