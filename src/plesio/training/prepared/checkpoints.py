@@ -131,4 +131,4 @@ class LoadedWeights:
                 parameter.data.copy_(values)
             buffers.write(self._kept[1], self._engine.replica.buffers)
 
-    __reduce__ = KeepState.__reduce__  # type: ignore[assignment]
+    __reduce__ = KeepState.__reduce__
