@@ -273,7 +273,8 @@ class FailoverSupervisor(Supervisor):
         self._kill_servers()
         if self.finished.is_set():
             await self.wait_for_scripts()
-            self.say("the run is finished; its leader writes the model and the report to the run's folder")
+            advice = "if that machine fails first, `plesio report` writes the report"
+            self.say(f"the run is finished; its leader writes the model and the report to the run's folder; {advice}")
         await self.leave(GRACE_S)
 
     async def _hand_over(self) -> None:
