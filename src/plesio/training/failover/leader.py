@@ -117,7 +117,8 @@ class RunLeader:
         if skips and (snapshot := await restores.lacking(self.journal.store, self.run_dir, print)):
             raise JournalRewound(
                 f"the run's folder lacks {snapshot}, which the database names; the database has probably lost "
-                "acknowledged writes in a promotion. Give it a synchronous standby, and resume with --rewind"
+                "acknowledged writes in a promotion, unless the folder was restored from a backup. Resume with --rewind, "
+                "and give the database a synchronous standby if it has none"
             )
 
     async def note_jump(self, by_s: float) -> None:
