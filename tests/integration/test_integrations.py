@@ -150,7 +150,8 @@ def test_all_learners_load_the_same_checkpoints_of_lightning_after_a_kill_and_af
     assert set(tmp_path.glob("logs/**/*.ckpt")) == {tmp_path / first["best"], tmp_path / first["last"]}
     assert "saves them on another machine" in ran.stdout + ran.stderr
     of_run = load_file(tmp_path / "runs/run/model.safetensors")["layer.bias"].item()
-    assert of_run == first["last bias"] == elsewhere["best bias"] != first["best bias"]
+    last = pytest.approx(first["last bias"], abs=1e-3)  # a leaving learner still pushes what its codec had rounded off
+    assert of_run == last and elsewhere["best bias"] == last and first["best bias"] != last
 
 
 @pytest.mark.slow

@@ -28,6 +28,8 @@ class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         self.layer = torch.nn.Linear(1, 1)
+        for parameter in self.parameters():
+            torch.nn.init.ones_(parameter)
 
     def on_train_start(self):
         Path(f"{stage}-joined-{run.index}").touch()
