@@ -103,8 +103,7 @@ class Supervisor(ProcessGroup):
             for listener in self.sockets.values():
                 listener.close()
         if self.error is not None and self.error is self._of_script and self.status is not None and self.status.tokens:
-            advice = f"the run has kept its training; to get its model, correct the script and {self.how_to_continue()}"
-            raise UserError(f"{self.error}; {advice}")
+            self.say(f"the run has kept its training; to get its model, correct the script and {self.how_to_continue()}")
         if self.error is not None:
             raise self.error
 
