@@ -463,3 +463,14 @@ def test_messages_are_put_and_taken_and_the_log_shows_tasks_and_times(
         assert future.name in log("--at", told[:16]), "the minute of its first line"
         log("--at", "teatime", code=2)
         log("--task", "9-9", code=2)
+
+
+def test_ctrl_c_ends_a_pool_that_is_just_forking_its_coordinator(tmp_path: Path) -> None:
+    """Python drops a KeyboardInterrupt that a hook of `os.fork` raises."""
+    program = (
+        "import os, signal; from plesio.cli.main import main; once = [signal.SIGINT]\n"
+        "os.register_at_fork(after_in_parent=lambda: once and signal.raise_signal(once.pop())); main()"
+    )
+    words = [sys.executable, "-c", program, "up", "--workers", "1", "--listen", "127.0.0.1:0"]
+    ended = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
+    assert ended.returncode == 0 and "the pool has ended" in ended.stderr, ended.stderr

@@ -142,6 +142,7 @@ class PoolHost:
     def run(self) -> None:
         """Run until the pool ends, or until SIGINT or SIGTERM. Raises UserError if the coordinator cannot run."""
         self._require_journal()
+        self.node.handle_signals()  # Python would drop a KeyboardInterrupt that is raised during a fork
         self.coordinator.start()
         if self.web is not None:
             self.web.start()

@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from plesio.errors import PlesioError
@@ -38,9 +38,13 @@ class ForkedProcess:
     def start(self) -> None:
         """Fork a child. After a failure, the new child waits before it runs `main`, so the parent need not wait."""
         parent, self._started_s = os.getpid(), time.monotonic() + self._pause_s
-        self.pid = os.fork()
-        if self.pid == 0:
-            self._run(parent)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # the parent's handler must not run in the child
+        try:
+            self.pid = os.fork()
+            if self.pid == 0:
+                self._run(parent, mask)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def ended(self) -> None:
         """Record that the child was reaped. This counts as a failure, so the next child may have to wait."""
@@ -61,14 +65,15 @@ class ForkedProcess:
             os.kill(self.pid, signal.SIGKILL)
             os.waitpid(self.pid, 0)
 
-    def _run(self, parent: int) -> None:
-        """Run `main` in the child, and end the child with an exit code. `parent`: the pid of the parent."""
+    def _run(self, parent: int, mask: Iterable[int]) -> None:
+        """Run `main` in the child, and end the child with an exit code. `parent`: a pid; `mask`: its blocked signals."""
         code = 1
         try:
             signal.set_wakeup_fd(-1)
             for number in (signal.SIGCHLD, signal.SIGTERM):
                 signal.signal(number, signal.SIG_DFL)
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C, and then stops this process
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             die_with_parent(parent)
             logs.redirect_output(self.log)
             time.sleep(self._pause_s)

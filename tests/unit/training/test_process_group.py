@@ -195,3 +195,24 @@ def test_a_stopped_synchronizer_is_named_and_killed(tmp_path: Path, monkeypatch:
 
     asyncio.run(scenario())
     assert said[-1].startswith("the synchronizer is stopped")
+
+
+def test_a_stop_commits_the_work_of_a_learner_that_has_joined_after_the_last_status(tmp_path: Path) -> None:
+    said: list[str] = []
+    plan = Plan(spec=RunSpec(run="r", learners=1, schedule=Schedule.of(Sync())), run_dir=tmp_path, token="t")
+    learner = mock.Mock(state="gone")
+
+    async def scenario() -> None:
+        group = Supervisor(plan, lambda status: None, said.append)
+        group.status, group.launcher = STATUS, mock.AsyncMock()
+        for child in group.children.values():
+            child.id, child.started_s = child.name, 1.0
+
+        def answer() -> None:
+            group.status = msgspec.structs.replace(STATUS, learners=(learner,), stopping=True)
+
+        with mock.patch.object(group, "send", lambda _: asyncio.get_running_loop().call_soon(answer)):
+            await asyncio.wait_for(group.shut_down(), 60)
+
+    asyncio.run(scenario())
+    assert len(said) == 1 and said[0].startswith("committing finished work")

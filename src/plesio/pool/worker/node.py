@@ -113,8 +113,7 @@ class WorkerNode:
         wake, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(waker, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.signal(signal.SIGTERM, self._on_term)
-        signal.signal(signal.SIGINT, self._on_term)
+        self.handle_signals()
         heartbeat_s = check_s = retry_s = 0.0
         try:
             while not self.leaving:
@@ -143,6 +142,11 @@ class WorkerNode:
             self._end()
         if self._refused is not None:
             raise self._refused
+
+    def handle_signals(self) -> None:
+        """From now on, SIGINT and SIGTERM make the node leave."""
+        signal.signal(signal.SIGTERM, self._on_term)
+        signal.signal(signal.SIGINT, self._on_term)
 
     def _on_term(self, *_: Any) -> None:
         if not self.leaving:

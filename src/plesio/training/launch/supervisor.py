@@ -221,7 +221,7 @@ class Supervisor(ProcessGroup):
     async def shut_down(self) -> None:
         """Stop the learners first and the coordinator last."""
         if not self.finished.is_set() and self.plan.local:  # a pool stops its learners itself
-            self.send(m.Stopping(failed=self.error is not None))
+            await self._announce_stop()
         if not self.finished.is_set() and self.error is None:
             if self.status is not None and self.status.learners:
                 await self._drain()
@@ -236,6 +236,16 @@ class Supervisor(ProcessGroup):
             await self._commit_all(time.monotonic() + DRAIN_S + min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S))
         for name in ("synchronizer", "coordinator"):
             await self.stop([self.children[name]], grace_s / 2)
+
+    async def _announce_stop(self) -> None:
+        """Tell the coordinator that the run stops. If the last status shows no learner, wait for a new one."""
+        until_s = time.monotonic() + DRAIN_S
+        self.send(stopping := m.Stopping(failed=self.error is not None))
+        while self.children["coordinator"].id and any(c.started_s for c in self.learners) and time.monotonic() < until_s:
+            if self.status is not None and (self.status.learners or self.status.stopping):
+                return
+            await asyncio.sleep(0.05)
+            self.send(stopping)
 
     async def _drain(self) -> None:
         """Stop the learners, which first send their finished work. Then wait until all versions are committed.
