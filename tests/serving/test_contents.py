@@ -48,3 +48,23 @@ def test_the_weights_of_a_module_inside_of_an_attribute_count() -> None:
         return loading.weights_checksum(loading.load(ReplicaSettings(model=f"{__name__}:Nested")))
 
     assert checksum(0) == checksum(0) != checksum(1)
+
+
+RUNS_CODE = """
+import importlib.util, json, runpy
+from plesio.serving import contents
+with contents.recorded(files=True) as found:
+    import helper
+    runpy.run_path("settings.py")
+    spec = importlib.util.spec_from_file_location("config", "config.py")
+    spec.loader.exec_module(importlib.util.module_from_spec(spec))
+print(json.dumps(sorted(found)))
+"""
+
+
+def test_python_files_that_a_model_runs_without_an_import_count_with_and_without_their_bytecode(tmp_path: Path) -> None:
+    for name in ("helper.py", "settings.py", "config.py"):
+        (tmp_path / name).write_text("threshold = 0.5")
+    for _ in range(2):
+        found = subprocess.check_output([sys.executable, "-c", RUNS_CODE], cwd=tmp_path, timeout=WAIT_S)
+        assert json.loads(found) == ["config.py", "helper", "settings.py"]

@@ -87,12 +87,12 @@ def retry(
     client: Client,
     names: Annotated[Optional[list[str]], typer.Argument(help="Names of tasks, e.g. 3-17.")] = None,
     every: Annotated[bool, typer.Option("--all", help="Retry all dead letters, except those of maps and runs.")] = False,
-    matching: Annotated[str, typer.Option(help="Retry all dead letters whose function or error contains this text.")] = "",
+    matching: Annotated[str, typer.Option(help="Like --all, but only if the function or error contains this text.")] = "",
     as_json: AsJson = False,
 ) -> None:
     """Retry dead letters: tasks that failed and have no retries left. They run the workers' present code."""
     if bool(names) == (every or bool(matching)):
-        raise UserError("give either the names of tasks or --all; list the dead letters with `plesio tasks dead`")
+        raise UserError("give either the names of tasks or --all, or --matching; `plesio tasks dead` lists the tasks")
     if not names:
         _retry_all(client, matching, as_json)
         return

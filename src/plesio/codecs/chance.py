@@ -141,8 +141,8 @@ def row_tops(rows: Tensor) -> Tensor:
 def covering_scales(top: Tensor, reach: float, dropped: int) -> Tensor:
     """Return each block's scale: (n,). It is the smallest number for which scale * reach is at least `top`.
 
+    Scales are at least SMALLEST_SCALE, and so small that scale * reach is finite.
     top: (n,), the largest magnitude of each block. For a magnitude of 0, NaN or Inf, the scale is this magnitude.
-    All other scales are finite. So near the largest float32 number, scale * reach may be less than `top`.
     reach: see Levels.reach. dropped: how many of a scale's lowest bits must be 0, because they are not sent.
     """
     unit = 1 << dropped

@@ -28,7 +28,7 @@ class Head:
         return replace(self, epoch=self.epoch + 1, holder=holder, expires_s=now_s + ttl_s)
 
     def renewed(self, epoch: int, ttl_s: float, now_s: float) -> Head:
-        """Return the head after `Store.renew`. Raises Fenced unless `epoch` is the leader's."""
+        """Return the head with a lease of at least `ttl_s`; 0 ends the lease. Raises Fenced unless `epoch` leads."""
         self.check_leads(epoch)
         return replace(self, expires_s=max(self.expires_s, now_s + ttl_s) if ttl_s > 0 else 0.0)
 

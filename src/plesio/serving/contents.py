@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import importlib.util
 import os
 import sys
 import tempfile
@@ -26,16 +27,20 @@ def recorded(files: bool) -> Iterator[Contents]:
     """Yield a dict that gets the user's modules. `files`: also the files that Python reads inside of the block."""
     contents: Contents = {}
     seen: set[str] = set()
+    names: dict[str, str] = {}  # the path of a file -> its name in `contents`
     skipped, active = (*SYSTEM, tempfile.gettempdir()), True
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         if not active or event != "open" or isinstance(args[0], int):
             return
         with contextlib.suppress(OSError, ValueError):  # the program's own call reports the error
-            if (path := os.path.abspath(os.fsdecode(args[0]))) not in seen and os.path.isfile(path):
+            path = os.path.abspath(os.fsdecode(args[0]))
+            if path.endswith(".pyc"):  # Python opens a source file only if it has no current bytecode
+                path = importlib.util.source_from_cache(path)
+            if path not in seen and os.path.isfile(path):
                 seen.add(path)  # `_checksum` opens the file, too
                 if not args[2] & (os.O_WRONLY | os.O_RDWR) and (name := _name_of(Path(path), skipped)):
-                    contents[name] = _checksum(path)
+                    contents[name], names[path] = _checksum(path), name
             elif args[2] & os.O_CREAT:
                 seen.add(path)  # the model writes this file itself
 
@@ -46,14 +51,17 @@ def recorded(files: bool) -> Iterator[Contents]:
         yield contents
     finally:
         active = False
+    for module in list(sys.modules.values()):  # imported files count as modules, or not at all
+        if isinstance(file := getattr(module, "__dict__", {}).get("__file__"), str):
+            contents.pop(names.get(os.path.abspath(file), ""), None)
     contents.update(modules.versions(modules.loaded_names()))
 
 
 def _name_of(path: Path, skipped: tuple[str, ...]) -> str:
-    """Return the name of a data file of the model; '' for code, and for hidden, temporary and installed files."""
+    """Return the name of a file of the model; '' for hidden, temporary and installed files."""
     own = Path.cwd().name and path.is_relative_to(Path.cwd())
     name = path.relative_to(Path.cwd()) if own else path
-    other = path.suffix in (".py", ".pyc") or modules.is_installed(str(path)) or any(map(name.is_relative_to, skipped))
+    other = modules.is_installed(str(path)) or any(map(name.is_relative_to, skipped))
     return "" if other or any(part.startswith(".") for part in name.parts) else str(name)
 
 

@@ -218,6 +218,8 @@ def _test_handshake(server: ssl.SSLContext, client: ssl.SSLContext, cert: Path, 
         if error.verify_code in (EXPIRED, NOT_YET):
             which = f"{cert}, or that of its CA," if ca is not None else cert
             raise UserError(f"the certificate {which} is invalid: {error.verify_message}; {NEW_SET}") from error
+        if error.verify_code == WRONG_PURPOSE and ca is None:
+            raise UserError(f"the certificate {cert} is for clients only, and needs its CA; give CERT,KEY,CA") from error
         if error.verify_code == WRONG_PURPOSE:
             raise UserError(
                 f"the certificate {cert} is for clients only, and this process is a server; {NEW_SET}; use one of --host"

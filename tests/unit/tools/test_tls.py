@@ -89,6 +89,8 @@ def test_a_server_needs_a_certificate_for_servers_and_a_client_does_not(made: Pa
     tls.load(files(made, "gpu1"))
     with pytest.raises(UserError, match="for clients only"):
         tls.load(files(made, "gpu1"), serves=True)
+    with pytest.raises(UserError, match="needs its CA"):
+        tls.load(files(made, "gpu1").rpartition(",")[0])
 
 
 def test_a_child_process_gets_absolute_paths_and_no_key(

@@ -157,7 +157,7 @@ class ExpireLeases(Effect, frozen=True):
 
 
 class Revoke(Effect, frozen=True):
-    """Ask a slot to return these tasks. It cancels running coroutines, but lets running plain functions go on."""
+    """Ask a slot to return these tasks. The slot cancels running coroutines, but it cannot stop plain functions."""
 
     slot: str
     ids: tuple[int, ...]

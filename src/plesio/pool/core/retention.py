@@ -108,7 +108,7 @@ def forget_old(tx: PoolTransaction) -> None:
 
 
 def _forget(tx: PoolTransaction, ids: list[int]) -> None:
-    """Forget these tasks, but keep each task whose result an unfinished task needs. `forget_old` forgets it later."""
+    """Forget these tasks, except those whose results an unfinished task needs. `forget_old` forgets those later."""
     records, pins = tx.tasks.records, tx.tasks.pins
     gone = tuple([id for id in dict.fromkeys(ids) if id in records and records[id].ended and id not in pins])
     if gone:

@@ -196,7 +196,7 @@ def _find_problem(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit)
 
 
 def _find_key_problem(tx: PoolTransaction, stimulus: s.Submit) -> str:
-    """Refuse a key that a task of another function has, because the new task would get that function's result."""
+    """Return an error text if the key is already used for another function, whose result the new task would get."""
     original = tx.tasks.keys.get((stimulus.recipe.queue, stimulus.key)) if stimulus.key else None
     if original is None or _short_name(fn := tx.tasks.records[original].recipe.fn) == _short_name(stimulus.recipe.fn):
         return ""

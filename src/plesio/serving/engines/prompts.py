@@ -69,7 +69,7 @@ class Vocabulary:
     ends: frozenset[int]
 
     def begin(self, request: ServeRequest) -> Generation:
-        """Tokenize a request, and decode what an earlier replica has generated for it. Raises InvalidRequest."""
+        """Tokenize a request. If another replica has begun the answer, continue after its tokens. Raises InvalidRequest."""
         if request.kind not in ("complete", "chat"):
             raise InvalidRequest("this model generates text; use /v1/completions or /v1/chat/completions")
         if len(request.body) > CHARACTERS * self.context:

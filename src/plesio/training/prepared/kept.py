@@ -49,7 +49,7 @@ class KeptObject:
     path: Path
     saved_s: float = 0.0  # when the last save ended
     took_s: float = 0.0
-    warned: bool = False
+    warned: frozenset[str] = frozenset()  # the problems that the user knows of
     digests: Any = None  # `_digests` of the state when this learner last loaded it, registered it or stopped being first
 
 
@@ -168,7 +168,7 @@ class KeptState:
                 os.fsync(file.fileno())
             part.replace(kept.path)
         except OSError as error:
-            _warn_once(kept, f"could not be saved, so a restart would get an older state: {error}")
+            _warn_once(kept, "could not be saved, so a restart would get an older state", error)
         kept.saved_s = time.monotonic()
         kept.took_s = kept.saved_s - began_s
 
@@ -185,7 +185,7 @@ class KeptState:
         try:
             steps, kind, state = values.decode(bytearray(kept.path.read_bytes()))
         except (OSError, PlesioError) as error:
-            _warn_once(kept, f"{otherwise}, because this machine has no saved state of it ({error})")
+            _warn_once(kept, f"{otherwise}, because this machine has no saved state of it", error)
             return None
         if kind != type(kept.value).__name__:
             raise UserError(
@@ -221,10 +221,10 @@ def _merged(own: Any, saved: Any, digests: Any) -> Any:
     return merged
 
 
-def _warn_once(kept: KeptObject, problem: str) -> None:
-    if not kept.warned:
-        kept.warned = True
-        logs.warn(f"the {type(kept.value).__name__} that the script has registered for checkpointing {problem}")
+def _warn_once(kept: KeptObject, problem: str, error: Exception) -> None:
+    if problem not in kept.warned:
+        kept.warned |= {problem}
+        logs.warn(f"the script's registered {type(kept.value).__name__} {problem} ({error})")
 
 
 def _state_of(found: Any) -> Any:

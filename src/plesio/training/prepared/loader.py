@@ -194,11 +194,11 @@ class SplitLoader(PreparedLoader):
                 if in_order
                 else "a DataLoader draws its samples without end"
                 if is_endless(self._loader)
-                else "this script trains with a second DataLoader"
+                else "plesio tracks only one DataLoader, and this script trains with another one"
             )
             print(
                 f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, no other "
-                "learner trains on its part in this epoch",
+                "learner trains on its part in this epoch; see docs/guides/port-a-script.md",
                 file=sys.stderr,
             )
 

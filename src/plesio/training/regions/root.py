@@ -47,7 +47,7 @@ class KnownSite:
 
 
 class Regions:
-    """Owned by the synchronizer's event loop. `on_change`: called when a regional synchronizer comes or goes."""
+    """The connected regional synchronizers. Owned by the event loop. `on_change`: called when one comes or goes."""
 
     def __init__(
         self, versions: Versions, layout: Callable[[], Layout | None], tell: Callable[[s.Stimulus], None],

@@ -80,7 +80,7 @@ class WorkingCopy:
         self._start(lambda: self._beat(owner))
 
     def download(self, wanted: re.Pattern[str] = COPIED) -> None:
-        """Copy the specification, events, metrics, reports and logs from the URL."""
+        """Copy the files whose names match `wanted` from the URL. Keep each local log that is at least as long."""
         logs = {f"logs/{name}": size_bytes for name, size_bytes in self.files.sizes("logs").items()}
         for name, size_bytes in (self.files.sizes() | logs).items():
             path = self.run_dir / name
