@@ -193,11 +193,14 @@ def structure(field: Any, offset: int) -> list[Any]:
     [
         structure("<i8", 2**31 - 4), structure(["|u1", [2**31 - 1]], 1), structure("|S999999999", 2**31 - 1),
         structure(structure("<i8", 2**31 - 4), 0), [structure("<i8", 2**31 - 4), [1]], "<M8[0s]", "<m8[00D]",
+        ["|V8", ["S0", {"names": ["a"], "formats": ["O"]}]],
+        ["|V8", ["S0", {"names": ["a"], "formats": ["<i8"], "offsets": [2**31 - 4], "itemsize": 8}]],
     ],
     ids=str,
 )  # fmt: skip
 def test_a_dtype_that_would_crash_numpy_is_refused(dtype: Any) -> None:
-    """numpy's own check of a field's end overflows, and numpy divides by the length of a time unit."""
+    """numpy's own check of a field's end overflows, it divides by the length of a time unit, and it reads a
+    subarray's shape as a second dtype if it can."""
 
     def sent(spec: Any) -> bytes:
         array = msgspec.msgpack.encode(layout.EncodedArray(0, spec, (1,), bytes(8)))
@@ -206,3 +209,10 @@ def test_a_dtype_that_would_crash_numpy_is_refused(dtype: Any) -> None:
     assert decode(sent(structure("<i4", 4)))["a"] == 0 and decode(sent("<M8[10s]")).dtype == "M8[10s]"
     with pytest.raises(ValueRefused):
         decode(sent(dtype))
+
+
+@pytest.mark.usefixtures("traced")
+def test_buffers_that_overlap_are_refused() -> None:
+    head = msgspec.msgpack.encode(layout.EncodedHead(layout.VERSION, (), "", ((False, 0, 1 << 16),) * 1000))
+    data = layout.PREFIX.pack(layout.ESCAPE, len(head), 1) + head + b"\0"
+    assert not bounded(data + bytes(-len(data) % layout.ALIGNMENT + (1 << 16)))

@@ -119,6 +119,8 @@ def _dtype(np: Any, spec: DtypeSpec) -> Any:
         return np.dtype(spec)
     if len(spec) == 2:
         base, shape = spec
+        if not all(type(size) is int and size >= 0 for size in shape):  # numpy reads other shapes as a second dtype
+            raise ValueError("the shape of a subarray is not a list of sizes")
         return np.dtype((_dtype(np, base), tuple(shape)))
     names, specs, offsets, size_bytes, titles = spec
     if not {str, type(None)}.issuperset(map(type, titles)):

@@ -108,6 +108,11 @@ def _read_datetime(text: str) -> datetime:
 
 def _buffers(head: layout.EncodedHead, tail: memoryview, shares: SegmentStore | None) -> list[bytes | memoryview]:
     """Return the buffers of a value, from its segment or from the bytes behind its body."""
+    ends, as_bytes = [0, 0], set(head.as_bytes)  # ends: of the last buffer behind the body, and in the segment
+    for shared, offset, length in head.buffers:
+        if offset < ends[shared]:
+            raise ValueRefused("the buffers of the value overlap")
+        ends[shared] = offset + length
     stored: list[bytes | memoryview] = []
     if head.segment:
         if shares is None:
@@ -119,7 +124,7 @@ def _buffers(head: layout.EncodedHead, tail: memoryview, shares: SegmentStore | 
             part = stored.pop()
         else:
             view = tail[offset : offset + length]
-            part = bytes(view) if number in head.as_bytes else memoryview(bytearray(view)) if view.readonly else view
+            part = bytes(view) if number in as_bytes else memoryview(bytearray(view)) if view.readonly else view
         if len(part) != length:
             raise ValueRefused(f"the value has a buffer of {length} bytes, but only {len(part)} of them arrived")
         buffers.append(part)
