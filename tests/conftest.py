@@ -67,6 +67,13 @@ def typed_in(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str])
     return run_command
 
 
+@pytest.fixture(autouse=True)
+def end_watching_certificates() -> None:
+    """End the threads that commands of earlier tests have started for --tls, so that they print nothing in this test."""
+    if tls := sys.modules.get("plesio.wire.tls"):
+        tls.WATCHED.clear()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Sort the tests by their time limit, longest first, so that no long test starts last."""
     items.sort(key=_limit_s, reverse=True)

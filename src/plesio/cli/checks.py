@@ -12,6 +12,7 @@ from plesio.cli.options import is_loopback
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused
 from plesio.training.core.link_settings import START_ROUNDS, choose
 from plesio.training.probe import LargeProbeLost, LinkMeasurement
+from plesio.wire.expiry import RENEW, Expiry
 
 OLDEST_PYTHON = (3, 11)
 OLDEST_TORCH = (2, 4)
@@ -93,6 +94,13 @@ def clock(unix_s: float) -> Check:
     if unix_s < A_PAST_UNIX_S:
         return Check("clock", "failed", "it shows a year before 2025", "set the clock, best with NTP")
     return Check("clock", "ok", "it shows a plausible time")
+
+
+def certificate(expiry: Expiry, now_s: float) -> Check:
+    """Check how long the certificates of --tls stay valid."""
+    if not expiry.is_near(now_s):
+        return Check("certificate", "ok", expiry.describe(now_s))
+    return Check("certificate", "warning" if now_s < expiry.ends_s else "failed", expiry.describe(now_s), RENEW)
 
 
 def _graded(name: str, found: str, amount: float, needed: float, enough: float, mend: str) -> Check:

@@ -52,15 +52,29 @@ def examine(
             print(as_text(check), flush=True)
 
     check_machine(runs, report)
+    files = _check_certificates(tls, report) if tls else None
+    if tls and files is None:
+        addresses = []  # no connection can succeed
     if len(addresses) > 1:  # a standby refuses connections, so it is no failure if one of the addresses accepts them
         addresses = [one for one in addresses if _accepts(*one)] or addresses
     for host, port in addresses:
-        asyncio.run(check_connection(host, port, token_file, report, links.append, load(tls) if tls else None))
+        asyncio.run(check_connection(host, port, token_file, report, links.append, files))
     good = all(check.state != "failed" for check in checks)
     if as_json:
         measured = msgspec.structs.asdict(links[0]) if links else None
         print_json({"ok": good, "checks": [msgspec.structs.asdict(x) for x in checks], "measured": measured})
     return good
+
+
+def _check_certificates(tls: str, report: Report) -> Tls | None:
+    try:
+        files = load(tls)
+    except UserError as error:
+        found, _, mend = str(error).partition("; ")
+        report(c.Check("certificate", "failed", found, mend))
+        return None
+    report(c.certificate(files.expiry, time.time()))
+    return files
 
 
 def _accepts(host: str, port: int) -> bool:

@@ -22,6 +22,7 @@ from plesio.cli.options import (
     OwnRanks,
     StoreUrl,
     SynchronizerToken,
+    Tls,
     check_local,
     check_region,
     is_loopback,
@@ -120,7 +121,7 @@ def run(
     standby: Annotated[bool, typer.Option("--standby", help=STANDBY_HELP)] = False,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
-    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    tls: Tls = None,
     region: Annotated[str, typer.Option(help=REGION_HELP)] = "",
     parent: Annotated[Optional[str], typer.Option(help=PARENT_HELP)] = None,
     topology: Annotated[Literal["auto", "star", "tree", "ring"], typer.Option(help=TOPOLOGY_HELP)] = "auto",
@@ -212,7 +213,7 @@ def join(
     script: Script,
     token_file: Annotated[Path, typer.Option(help="A copy of the run's token file.")],
     module: Module = False,
-    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    tls: Tls = None,
     learners: Annotated[int, typer.Option(help="How many processes train on this machine.", min=1)] = 1,
     name: Annotated[Optional[str], typer.Option(help="Name of these learners. Default: the host's name.")] = None,
     runs: Annotated[Path, typer.Option(help="Folder for the logs.")] = Path("runs"),
@@ -257,7 +258,7 @@ def resume(
     store: StoreUrl = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
     token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
-    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    tls: Tls = None,
     tensorboard: Annotated[bool, typer.Option("--tensorboard", help=TENSORBOARD_HELP)] = False,
     web: page.Web = False,
     web_listen: page.WebListen = None,
@@ -316,15 +317,22 @@ def cert(
     host: Annotated[Optional[list[str]], typer.Option(help=HOST_HELP)] = None,
     node: Annotated[Optional[list[str]], typer.Option(help=NODE_HELP)] = None,
     days: Annotated[int, typer.Option(help="Days until the certificates expire.", min=1, max=3650)] = 90,
+    renew: Annotated[bool, typer.Option("--renew", help="Extend all certificates in FOLDER. Their keys stay.")] = False,
 ) -> None:
-    """Make a temporary CA and certificates for --tls, and print where to copy them.
+    """Make certificates for --tls, and print where to copy them.
 
+    The CA in FOLDER signs them. If FOLDER has no CA, the command creates one.
     Example: plesio cert certs --host trainer --node gpu1 --node gpu2
     """
     extras.require("plesio cert", "cert", "cryptography")
-    from plesio.cli.cert import make
+    from plesio.cli.cert import make, renew_all
 
-    make(folder, host or [], node or [], days)
+    if not renew:
+        make(folder, host or [], node or [], days)
+    elif host or node:
+        raise UserError("--renew extends all certificates in the folder; omit --host and --node")
+    else:
+        renew_all(folder, days)
 
 
 OTHERS = (plan.plan, simulate.simulate, follow.follow, serve.serve, pool.up, pool.worker, pool.submit, map.map_, tasks.locks)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional
 
 import typer
 
+from plesio import permissions
 from plesio.errors import UserError, WireError
 from plesio.pool.core.options import MAX_PRIORITY
 from plesio.wire.addresses import split
@@ -26,10 +27,20 @@ if TYPE_CHECKING:
 POOL = Path("runs/pool")
 TLS_HELP = "CERT,KEY,CA: encrypt and authenticate every connection. `plesio cert` makes the files."
 
+
+def watch_tls(text: str | None) -> str | None:
+    """The callback of --tls: warn, as long as the command runs, if the certificates expire soon."""
+    if text:
+        from plesio.wire.tls import watch
+
+        watch(text)
+    return text
+
+
 TO_HELP = "HOST:PORT of a pool on another machine; with a standby, HOST:PORT,HOST:PORT. Needs --token-file."
 To = Annotated[Optional[str], typer.Option("--to", help=TO_HELP)]
 TokenFile = Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --to.")]
-Tls = Annotated[Optional[str], typer.Option(help=TLS_HELP)]
+Tls = Annotated[Optional[str], typer.Option(help=TLS_HELP, callback=watch_tls)]
 Folder = Annotated[Path, typer.Option("--dir", help="Folder of a pool on this machine.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object on stdout.")]
 TAG_HELP = "What this machine has for all its tasks together, e.g. gpu=1. Repeat for more."
@@ -132,8 +143,9 @@ def check_folder(folder: Path, kind: str, *files: str) -> None:
 
 @contextlib.contextmanager
 def writing_to(folder: Path, advice: str) -> Iterator[None]:
-    """Turn an OSError in the `with` block into a UserError that names the folder and ends with `advice`."""
+    """Refuse a URL or a planted path. Turn an OSError in the `with` block into a UserError that ends with `advice`."""
     check_local(folder)
+    permissions.check(folder)
     try:
         yield
     except TimeoutError:  # a subclass of OSError, but it comes from the network, not from the folder

@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Annotated, BinaryIO, Literal, Optional
 import typer
 
 from plesio import extras, permissions
-from plesio.cli.options import AsJson, Requires, client_maker, is_loopback, read_address, read_amounts, writing_to
+from plesio.cli.options import (
+    AsJson,
+    Requires,
+    client_maker,
+    is_loopback,
+    read_address,
+    read_amounts,
+    watch_tls,
+    writing_to,
+)
 from plesio.cli.output import print_json, say
 from plesio.errors import UserError
 from plesio.serving.sources import check_exists, is_code, is_run
@@ -59,7 +68,7 @@ def serve(
     to: Annotated[Optional[str], typer.Option("--on", help=ON_HELP)] = None,
     token_file: Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
     require: Requires = None,
-    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP, callback=watch_tls)] = None,
     folder: Annotated[Path, typer.Option("--dir", help="Folder for the logs and the file api-key.")] = Path(
         "runs/serve"
     ),

@@ -19,6 +19,7 @@ from plesio.web.guard import Guard
 from plesio.web.head_limits import LimitedProtocol
 from plesio.web.idle_connections import IDLE_S
 from plesio.web.listener import HttpListener
+from plesio.wire.tls import load
 
 SHUTDOWN_S = 2  # how long running requests may take to end when the process stops
 MAX_CONNECTIONS = 1024
@@ -39,6 +40,9 @@ def configure(app: Guard, listener: HttpListener, tls: str, **options: Any) -> u
     config.load()
     if config.ssl is not None:
         config.ssl.minimum_version = ssl.TLSVersion.TLSv1_3
+        files = load(f"{cert},{key}", serves=True)  # without the CA, because HTTP clients have no certificates
+        # OpenSSL calls this in each handshake, so a new connection gets the renewed certificate.
+        config.ssl.sni_callback = lambda connection, *_: setattr(connection, "context", files.current().server)
     return config
 
 

@@ -254,6 +254,7 @@ def _wrapped(sock: socket.socket, tls: Tls, where: str) -> socket.socket:
     from plesio.wire.tls import explain
 
     try:
+        tls = tls.current()
         wrapped = tls.client.wrap_socket(sock)
         tls.verify(wrapped)
     except ssl.SSLError as error:

@@ -371,6 +371,7 @@ async def _open(host: str, port: int, make: Callable[[], Channel], tls: Tls | No
         if tls is None:
             _, channel = await loop.create_connection(make, host, port)
             return channel
+        tls = tls.current()
         try:
             transport, channel = await loop.create_connection(
                 make, host, port, ssl=tls.client, ssl_handshake_timeout=CONNECT_S, ssl_shutdown_timeout=CLOSE_S

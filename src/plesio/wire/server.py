@@ -246,6 +246,6 @@ def _tls_listener(listener: socket.socket, server: Server, tls: Tls | None) -> T
     if tls is None:
         return None
     assert tls.server is not None, "`tls.load` needs serves=True for a server"
-    tls_listener = TlsListener(listener, tls.server, server, server.auth_deadline_s, CLOSE_S)
+    tls_listener = TlsListener(listener, tls, server, server.auth_deadline_s, CLOSE_S)
     tls_listener.open()
     return tls_listener

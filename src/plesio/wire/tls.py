@@ -8,6 +8,7 @@ purpose is "client" cannot be used to pose as a server.
 Without a CA, the client accepts exactly the given certificate, and the server authenticates clients by their token.
 
 Only this module reads keys. A process passes only the files' paths to its child processes.
+A new connection uses the files as they are now, so renewed certificates need no restart.
 """
 
 from __future__ import annotations
@@ -16,18 +17,24 @@ import contextlib
 import os
 import ssl
 import stat
+import sys
+import threading
+import time
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 from plesio import permissions
 from plesio.errors import PlesioError, TlsRefused, UserError, WireError
+from plesio.wire.expiry import RENEW, Expiry, first_expiry
 
 VARIABLE = "PLESIO_TLS"  # environment variable for child processes: the absolute paths 'cert,key,ca'
 MAX_CAS = 4  # the most CAs in a file: enough for an old and a new one; bundles of public CAs contain about a hundred
 EXPIRED, NOT_YET, WRONG_PURPOSE = 10, 9, 26  # OpenSSL's error codes X509_V_ERR_*
 FAILED: ContextVar[list[ssl.SSLError]] = ContextVar("FAILED")  # errors of the handshake in the current asyncio task
 NEW_SET = "`plesio cert DIR` creates new certificates"
+WATCH_S = 60.0  # seconds between two checks of the expiry
+WATCHED: set[str] = set()  # `Tls.text` of the files that this process watches
 
 
 class Tls:
@@ -35,13 +42,34 @@ class Tls:
 
     `text`: the argument for `load` in a child process. `client`: the TLS settings for connecting to a server. `server`:
     those for accepting clients; None without a key. `pinned`: the only certificate a client accepts; b'' with a CA.
+    `expiry`: the certificate that expires first. `serves`: see `load`. `content`: the certificates' files as they were read.
     """
 
-    def __init__(self, text: str, client: ssl.SSLContext, server: ssl.SSLContext | None, pinned: bytes) -> None:
+    def __init__(
+        self, text: str, client: ssl.SSLContext, server: ssl.SSLContext | None, pinned: bytes, expiry: Expiry,
+        serves: bool, content: bytes,
+    ) -> None:  # fmt: skip
         self.text = text
         self.client = client
         self.server = server
         self.pinned = pinned
+        self.expiry = expiry
+        self.serves = serves
+        self.content = content
+        self._newest = self
+        self._problem = ""
+
+    def current(self) -> Tls:
+        """Return the certificates for a new connection. Load changed files; if they are unusable, warn and keep the old."""
+        try:
+            if _content(self.text) != self._newest.content:
+                self._newest = load(self.text, serves=self.serves)
+            self._problem = ""
+        except (UserError, OSError, ValueError) as error:  # ValueError: a file was cut short while it was read
+            if self._problem != str(error):
+                self._problem = str(error)
+                _warn(f"this process keeps its old certificates, because it cannot load the files of --tls again: {error}")
+        return self._newest
 
     def verify(self, connection: Any) -> None:
         """Check the server's certificate after the handshake. `connection`: an SSLObject or SSLSocket. Raises TlsRefused."""
@@ -69,6 +97,10 @@ def load(text: str, *, serves: bool = False) -> Tls:
         _must_be_readable(path)
     if key is not None:
         _must_be_private(key)
+    text = ",".join("" if path is None else str(path) for path in (cert, key, ca))
+    if text.count(",") != 2:
+        raise UserError(f"the paths in --tls must not contain commas; move the files out of {Path.cwd()}")
+    content = _content(text)  # before OpenSSL reads the files, so that `current` notices a change in between
     client = _context(ssl.PROTOCOL_TLS_CLIENT, cert, key)
     _trust(client, ca or cert)
     server = None
@@ -78,10 +110,46 @@ def load(text: str, *, serves: bool = False) -> Tls:
             server.verify_mode = ssl.CERT_REQUIRED
             _trust(server, ca)
         _test_handshake(server, client if serves or ca is None else _trusting(cert, key), cert, ca)
-    return Tls(
-        ",".join("" if path is None else str(path) for path in (cert, key, ca)),
-        client, server, b"" if ca is not None else _first_certificate(cert),
-    )  # fmt: skip
+    pinned = b"" if ca is not None else _first_certificate(cert)
+    return Tls(text, client, server, pinned, first_expiry(cert, ca), serves, content)
+
+
+def watch(text: str) -> None:
+    """Warn on stderr if these certificates expire soon: now, and from a thread while the process runs.
+
+    Does nothing if the files are watched already, or are unusable: the caller's own `load` reports that.
+    """
+    with contextlib.suppress(UserError):
+        if (tls := load(text)).text not in WATCHED:
+            WATCHED.add(tls.text)
+            threading.Thread(target=_keep_warning, args=(tls, _warn_of_expiry(tls, "")), daemon=True).start()
+
+
+def _keep_warning(tls: Tls, last: str) -> None:
+    time.sleep(WATCH_S)
+    while tls.text in WATCHED:
+        last = _warn_of_expiry(tls, last)
+        time.sleep(WATCH_S)
+
+
+def _warn_of_expiry(tls: Tls, last: str) -> str:
+    """Return the warning that is due now, or ''. Print it unless it equals `last`."""
+    expiry, now_s = tls.current().expiry, time.time()
+    warning = expiry.describe(now_s) if expiry.is_near(now_s) else ""
+    if warning and warning != last:
+        _warn(f"{warning}; with an expired certificate, every new connection fails; {RENEW}")
+    return warning
+
+
+def _warn(words: str) -> None:
+    with contextlib.suppress(OSError, ValueError):  # stderr may be closed
+        sys.stderr.write(f"plesio: warning: {words}\n")
+        sys.stderr.flush()
+
+
+def _content(text: str) -> bytes:
+    """Return the content of the files CERT and CA. A new key always comes with a new certificate."""
+    return b"".join(Path(name).read_bytes() for name in text.split(",")[::2] if name)
 
 
 def from_environment(*, serves: bool = False) -> Tls | None:
@@ -93,6 +161,8 @@ def from_environment(*, serves: bool = False) -> Tls | None:
 def explain(where: str, error: ssl.SSLError) -> PlesioError:
     """Return the exception for a failed connection to `where`: TlsRefused if no retry can help, otherwise WireError."""
     reason = str(error.reason or "")
+    if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == EXPIRED:
+        return TlsRefused(f"the certificate of {where}, or that of the CA on this machine, has expired; {RENEW}")
     if isinstance(error, ssl.SSLCertVerificationError):
         why = f"uses a certificate that this side does not trust ({error.verify_message})"
         return TlsRefused(f"{where} {why}; both sides need --tls with certificates of one CA, or the same certificate")
@@ -100,7 +170,8 @@ def explain(where: str, error: ssl.SSLError) -> PlesioError:
         return TlsRefused(f"{where} does not use TLS; start the server with --tls too, or this command without")
     if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
         what = reason.partition("ALERT_")[2].replace("_", " ").lower()
-        return TlsRefused(f"{where} does not accept this certificate ({what}); use one signed by the server's CA")
+        advice = RENEW if "EXPIRED" in reason else "use one signed by the server's CA"
+        return TlsRefused(f"{where} does not accept this certificate ({what}); {advice}")
     return WireError(f"the TLS connection to {where} failed: {error}")
 
 
@@ -217,7 +288,8 @@ def _test_handshake(server: ssl.SSLContext, client: ssl.SSLContext, cert: Path, 
     except ssl.SSLCertVerificationError as error:
         if error.verify_code in (EXPIRED, NOT_YET):
             which = f"{cert}, or that of its CA," if ca is not None else cert
-            raise UserError(f"the certificate {which} is invalid: {error.verify_message}; {NEW_SET}") from error
+            advice = RENEW if error.verify_code == EXPIRED else "check this machine's clock"
+            raise UserError(f"the certificate {which} is invalid: {error.verify_message}; {advice}") from error
         if error.verify_code == WRONG_PURPOSE and ca is None:
             raise UserError(f"the certificate {cert} is for clients only, and needs its CA; give CERT,KEY,CA") from error
         if error.verify_code == WRONG_PURPOSE:

@@ -42,10 +42,10 @@ class TlsListener:
     """Owns a listening socket, the task that accepts connections, and their handshakes."""
 
     def __init__(
-        self, listener: socket.socket, context: ssl.SSLContext, owner: ListenerOwner, deadline_s: float, close_s: float
+        self, listener: socket.socket, certificates: tls.Tls, owner: ListenerOwner, deadline_s: float, close_s: float
     ) -> None:
         self.sockets = (listener,)
-        self.context = context
+        self.certificates = certificates
         self.owner = owner
         self.deadline_s = deadline_s
         self.close_s = close_s
@@ -76,6 +76,7 @@ class TlsListener:
                 await asyncio.sleep(RESOURCES_PAUSE_S if error.errno in OUT_OF_RESOURCES else 0.0)
                 continue
             self._spawn(asyncio.create_task(self._open(sock, str(address[0]))))
+            await asyncio.sleep(0)  # `sock_accept` does not yield while connections wait, and the owner must close old ones
 
     async def _open(self, sock: socket.socket, peer: str) -> None:
         connection = self.owner.accept()
@@ -87,7 +88,7 @@ class TlsListener:
             first = await _first_bytes(sock)
             if tls.is_client_hello(first):
                 await connect(
-                    lambda: connection, sock, ssl=self.context,
+                    lambda: connection, sock, ssl=self.certificates.current().server,
                     ssl_handshake_timeout=self.deadline_s, ssl_shutdown_timeout=self.close_s,
                 )  # fmt: skip
             elif first:

@@ -53,8 +53,8 @@ def test_a_new_set_has_private_keys_and_is_never_overwritten(
     assert {"ca.pem", "trainer.pem", "10.0.0.5.pem", "gpu1.pem"} <= set(names) and len(names) == 8
     assert all(mode & 0o077 == 0 for name, mode in names.items() if name.endswith("-key.pem"))
     before = (made / "ca.pem").read_bytes()
-    with pytest.raises(UserError, match="never overwrites a file"):
-        cert.make(made, ["other"], [], 30)
+    with pytest.raises(UserError, match="gpu1.pem already exists.*--renew"):
+        cert.make(made, ["other"], ["gpu1"], 30)
     assert (made / "ca.pem").read_bytes() == before and not (made / "other.pem").exists()
 
 

@@ -10,13 +10,15 @@ from typing import Annotated, Optional
 
 import typer
 
-from plesio.cli.options import TLS_HELP, AsJson, check_folder, check_local
+from plesio import permissions
+from plesio.cli.options import AsJson, Tls, check_folder, check_local, watch_tls
 from plesio.cli.output import print_json, say
 from plesio.cli.watching import page
 from plesio.errors import PlesioError, UserError
 from plesio.web.page import access
 
 AT_HELP = "For a pool: only events of this minute, second or hour, e.g. 14:03, 14:03:20 or '2026-11-21 14'."
+HTTPS_HELP = "CERT,KEY: serve HTTPS. `plesio cert` makes the files."
 RUN_TOKEN_HELP = "A copy of the run's token file. Needed with HOST:PORT."
 LINK_HELP = "Start nothing; print a new link for the page that runs for FOLDER."
 READ_ONLY_HELP = "The link permits only watching, and not retrying or cancelling tasks."
@@ -53,6 +55,7 @@ def report(folder: Annotated[str, typer.Argument(help="Folder or URL of the run.
     from plesio.training.reports.report import write_results
 
     run_dir = fetch_history(folder, say) if "://" in folder else Path(folder)
+    permissions.check(run_dir)
     check_folder(run_dir, "a run's folder", "journal.db", "events.jsonl")
     _, trouble = write_results(run_dir)
     if trouble:
@@ -65,7 +68,7 @@ def top(
         Optional[str], typer.Argument(help="HOST:PORT or folder of a run. Default: the newest run.")
     ] = None,
     token_file: Annotated[Optional[Path], typer.Option(help=RUN_TOKEN_HELP)] = None,
-    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    tls: Tls = None,
     runs: Annotated[Path, typer.Option(help="Folder that holds all runs.")] = Path("runs"),
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per update.")] = False,
     once: Annotated[bool, typer.Option("--once", help="Print one update and exit.")] = False,
@@ -83,7 +86,7 @@ def top(
 def web(
     folder: Annotated[Path, typer.Argument(help="A folder of runs, or the folder of one run or pool.")] = Path("runs"),
     listen: Annotated[Optional[str], typer.Option(help=page.LISTEN_HELP)] = None,
-    tls: Annotated[Optional[str], typer.Option(help="CERT,KEY: serve HTTPS. `plesio cert` makes the files.")] = None,
+    tls: Annotated[Optional[str], typer.Option(help=HTTPS_HELP, callback=watch_tls)] = None,
     link: Annotated[bool, typer.Option("--link", help=LINK_HELP)] = False,
     read_only: Annotated[bool, typer.Option("--read-only", help=READ_ONLY_HELP)] = False,
     as_json: AsJson = False,

@@ -39,7 +39,7 @@ from plesio.pool.worker.functions import refuse_during_import
 from plesio.processes import logs
 from plesio.values import Shares
 from plesio.wire.addresses import is_list
-from plesio.wire.tls import load
+from plesio.wire.tls import load, watch
 from plesio.wire.token_file import read, read_or_create
 
 FOLDER = "runs/pool"
@@ -70,8 +70,12 @@ def connect(
     Raises UserError for a wrong argument, AccessRefused if the pool refuses the client, WireError if no pool answers.
     """
     refuse_during_import()
+    if url and not isinstance(url, str):
+        raise UserError(f"{url!r} is not the address of a pool; write 'HOST:PORT', or use a keyword: workers= or folder=")
     if not url and context.in_slot() and folder == FOLDER:
         return connect_task()
+    if url and tls:
+        watch(tls)
     if not url and (pool := context.pool()) is not None:
         url, token_file, tls = pool.url, pool.token_file, pool.tls
     if url:

@@ -18,7 +18,7 @@ from plesio.training.reports.files import replace
 from plesio.training.viewer import Target
 from plesio.wire import token_file as tokens
 from plesio.wire.addresses import split
-from plesio.wire.tls import from_environment, load
+from plesio.wire.tls import from_environment, load, watch
 
 TOKEN_FILE, ADDRESS_FILE = "follow-token", "follow.json"
 TOKEN_VARIABLE = "PLESIO_FOLLOW_TOKEN"  # noqa: S105  only the variable's name
@@ -76,6 +76,8 @@ class FollowedRun:
         self.folder = None if remote else Path(name).resolve()
         self._token = token
         self._tls = tls
+        if tls:
+            watch(tls)
         if remote and not token:
             raise UserError(
                 f"the run at {name} requires a token; copy the file {TOKEN_FILE} from the run's folder, and name it "

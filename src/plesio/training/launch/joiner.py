@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from plesio import permissions
-from plesio.errors import PlesioError, UserError
+from plesio.errors import AccessRefused, PlesioError, UserError
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
 from plesio.training.core.names import TICKET_VARIABLE, owner_of
@@ -61,6 +61,7 @@ class Joiner(ProcessGroup):
         self._silent_s = 0.0  # how long the run has not answered, without times when this process was stopped
         self._owners: dict[str, str] = {}  # see Status.owners
         self._told = False  # whether the user knows that the run does not answer
+        self._refusal = ""  # the last refusal that the user was told
 
     async def run(self) -> None:
         """Start the learners and wait for their end. Raises UserError if the run cannot be reached or refuses them."""
@@ -68,7 +69,7 @@ class Joiner(ProcessGroup):
             asyncio.get_running_loop().add_signal_handler(signum, self.stop_requested.set)
         permissions.check(self.run_dir)  # before the command waits for the run
         try:
-            self.spawn(self.stay_connected(*self.joining.coordinator, self.token))
+            self.spawn(self.stay_connected(*self.joining.coordinator, self.token, self._on_failed))
             await self._reach()
             if not self.stop_requested.is_set() and self.status is not None:
                 self.name_secret = self._read_secret()
@@ -140,7 +141,13 @@ class Joiner(ProcessGroup):
             end = f"the run is finished; its model is on {host}, in the run's folder"
             self.say(end if self.finished.is_set() else "the scripts on this machine have ended; the run goes on")
 
+    def _on_failed(self, error: Exception) -> None:
+        if isinstance(error, AccessRefused) and str(error) != self._refusal:
+            self._refusal = str(error)
+            self.say(f"{error}; trying again")
+
     def _on_status(self, status: m.Status) -> None:
+        self._refusal = ""
         self._silent_s = 0.0
         self._owners |= status.owners
         self._show(status)

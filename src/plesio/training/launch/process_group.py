@@ -351,12 +351,14 @@ class ProcessGroup:
 
     # -- the coordinator
 
-    async def stay_connected(self, host: str, port: int, token: str) -> None:
+    async def stay_connected(
+        self, host: str, port: int, token: str, on_failed: Callable[[Exception], None] = lambda error: None
+    ) -> None:
         """Until cancelled, tell the coordinator which processes ended, and receive the status of the run."""
         known = self.coordinators = CoordinatorList((host, port), token, self.tls)
         await keep_connected(
             host, port, token, self.role, self._on_connected, self._on_message, tls=self.tls, address=known.address,
-            ticket=known.ticket,
+            ticket=known.ticket, on_failed=on_failed,
         )  # fmt: skip
 
     def on_standbys(self, channel: wire.Channel, message: m.Standbys) -> None:
