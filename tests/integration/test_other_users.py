@@ -11,7 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy
 import pytest
+from safetensors.numpy import save_file
 
 import plesio
 from chaos.waiting import wait_printed
@@ -62,6 +64,11 @@ def public(tmp_path: Path) -> Path:
         "follow 127.0.0.1:1 --token-file token --out public/planted",
         "map json:dumps records.jsonl --out public/planted",
         "cert public/planted --host localhost",
+        "cert public/planted/deeper --host localhost",
+        "simulate cluster.toml --trace public/planted/trace.json",
+        "report public/planted",
+        "codecs pack weights --out public/planted/packed",
+        "bench training --mbps 0 --limit-s 1 --out public/planted",
     ],
 )
 def test_no_command_uses_a_folder_that_a_stranger_has_planted(
@@ -69,10 +76,22 @@ def test_no_command_uses_a_folder_that_a_stranger_has_planted(
 ) -> None:
     (public.parent / "script.py").write_text("import plesio\nclass Model: ...\nplesio.join()\n")
     (public.parent / "records.jsonl").write_text("1\n")
+    (public.parent / "cluster.toml").write_text("parameters = 100\nduration_s = 5\n[[learners]]\nstep_s = 1\n")
+    save_file({"weight": numpy.ones(4, "float32")}, public.parent / "weights")
     token_file.read_or_create(public.parent / "token")
     refusal = typed_in(public.parent, *command.format(public.parent).split(), code=2)
     assert f"{public}/planted belongs to the user {STRANGER}" in refusal and f"PLESIO_TRUSTED_USERS={STRANGER}" in refusal
     assert not list((public / "planted").iterdir())
+
+
+@as_root
+def test_a_map_moves_no_files_through_a_planted_link(public: Path, typed_in: Callable[..., Any]) -> None:
+    private = made(public.parent / "private", 0o700)
+    (private / "records.jsonl").write_text("1\n")
+    (public / "planted/.retried").symlink_to(private)
+    refusal = typed_in(public.parent, "map", "json:dumps", "private/records.jsonl", "--out", "public/planted", code=2)
+    assert "planted belongs to the user" in refusal
+    assert os.listdir(private) == ["records.jsonl"] and os.listdir(public / "planted") == [".retried"]
 
 
 @as_root

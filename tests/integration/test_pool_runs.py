@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+import os
 import shutil
 import socket
 import sys
@@ -166,6 +167,28 @@ def test_unknown_runs_and_files_are_refused(pool: PoolCommand, typed_in: Callabl
         for run in ("../..", ".", "a/../..", ""):
             error = client.submit("plesio.runs.storage:files", run, requires=own).exception(60)
             assert error is not None and "is not a valid name" in str(error)
+
+
+def test_a_member_reaches_no_folder_that_the_pool_has_not_created(pool: PoolCommand) -> None:
+    own = pool.folder / "runs/mine"  # as with `plesio up --dir .`
+    own.mkdir(parents=True)
+    (own / "run.json").write_text("my script")
+    with attach(pool.folder) as client:
+        with pytest.raises(UserError, match="this pool has no run 'mine'"):
+            requests.ask(client, "read_chunk", "mine", "run.json", 0)
+        with pytest.raises(UserError, match="choose another --name"):
+            requests.ask(client, "add", {"run": "mine", "learners": 1}, b"another script")
+    assert {path.name: path.read_text() for path in own.iterdir()} == {"run.json": "my script"}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+def test_fetch_refuses_a_planted_folder(pool: PoolCommand, tmp_path: Path, typed_in: Callable[..., str]) -> None:
+    planted = tmp_path / "public/planted"
+    planted.mkdir(parents=True)
+    planted.parent.chmod(0o1777)
+    os.chown(planted, 60001, 60001)
+    stderr = typed_in(pool.code, "runs", "fetch", "first", "--dir", str(pool.folder), "--out", str(planted), code=2)
+    assert "planted belongs to the user 60001" in stderr and not os.listdir(planted)
 
 
 @pytest.mark.parametrize(

@@ -298,6 +298,35 @@ def test_the_oldest_of_too_many_silent_handshakes_is_closed(folder: Path) -> Non
     run(main())
 
 
+def test_waiting_connections_are_not_accepted_faster_than_the_oldest_are_closed(folder: Path) -> None:
+    accepted: list[socket.socket] = []
+    open_counts: list[int] = []
+
+    class Listener(socket.socket):
+        def accept(self) -> tuple[socket.socket, Any]:
+            connection, address = super().accept()
+            accepted.append(connection)
+            open_counts.append(sum(x.fileno() >= 0 for x in accepted))
+            return connection, address
+
+    async def main() -> None:
+        it, listener = ServerAndClients(), Listener()
+        listener.bind(("127.0.0.1", 0))
+        server = await serve(
+            listener, token=TOKEN, on_channel=it.on_channel, on_message=it.on_message, on_close=it.on_close,
+            on_refused=it.on_refused, tls=side(folder, "ours", "run", serves=True), auth_deadline_s=WAIT_S,
+            max_connections=2,
+        )  # fmt: skip
+        with contextlib.ExitStack() as stack:
+            for _ in range(40):  # the event loop does not run here, so all connections wait together
+                stack.enter_context(socket.create_connection(server.address, WAIT_S))
+            await it.until(lambda: len(it.refused) == 38)
+            await server.close()
+
+    run(main())
+    assert len(accepted) == 40 and max(open_counts) <= 2 + 3  # it takes some turns of the loop to close a connection
+
+
 @pytest.mark.parametrize("first", [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x00\x05hello", b"\xff" * 4096, b"\x16"])
 def test_invalid_first_bytes_are_refused(folder: Path, first: bytes) -> None:
     async def main() -> None:

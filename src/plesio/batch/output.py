@@ -129,6 +129,7 @@ class Output:
         `restart`: ignore the earlier run. Raises UserError if the folder holds other files, or the output of another
         function or input.
         """
+        permissions.check(self.folder)
         with _explained(self.folder):
             if (self.folder / RETRIED).exists():
                 with _locked_manifest(self.folder):
@@ -188,7 +189,6 @@ class Output:
     def begin(self) -> None:
         """Lock the folder, and delete unfinished parts. Raises UserError if it is locked, OutputFailed if a write fails."""
         with _explained(self.folder):
-            permissions.make_folder(self.folder)
             self._manifest = _locked_manifest(self.folder)
             self._manifest.truncate(self.completed.size_bytes)
             for path in self.folder.iterdir():
@@ -296,6 +296,7 @@ def install_retried(folder: Path) -> None:
 
 
 def _locked_manifest(folder: Path) -> BinaryIO:
+    permissions.make_folder(folder)  # every change of the folder begins here; another user may have just created it
     file = (folder / MANIFEST).open("ab")
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -19,6 +19,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
+from plesio import permissions
 from plesio.cli.codec_bench import significant
 from plesio.cli.output import print_json, show_rows
 from plesio.codecs import Packet, decode, for_parameter, parse
@@ -167,6 +168,7 @@ def write(out: Path, tensors: dict[str, Tensor], metadata: dict[str, str]) -> No
     if out.exists():
         raise UserError(f"{out} exists; choose another name with --out, or remove it")
     partial = out.with_name(f".{out.name}.{os.getpid()}")
+    permissions.check_way(partial)
     try:
         save_file(tensors, partial, metadata=metadata)
         partial.rename(out)

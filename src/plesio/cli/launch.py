@@ -272,8 +272,8 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
 
 async def _supervise(supervisor: Supervisor, copy: WorkingCopy | None) -> None:
     if copy is not None:
-        copy.say, copy.secrets = supervisor.say, [supervisor.token, supervisor.secret, supervisor.follow_token]
-        copy.secrets.append(supervisor.plan.ranks.token)
+        copy.say, copy.secrets = supervisor.say, supervisor.launcher.secrets  # the launcher adds to this set
+        copy.secrets.update((supervisor.token, supervisor.secret, supervisor.follow_token, supervisor.plan.ranks.token))
         copy.leads = supervisor.may_upload
         supervisor.spawn(copy.keep_current())
     await supervisor.run()

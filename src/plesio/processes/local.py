@@ -54,6 +54,7 @@ class LocalLauncher:
     """
 
     def __init__(self, log_dir: Path, modules: Sequence[str] = ()) -> None:
+        self.secrets: set[str] = set()  # the values of `spec.secrets` of all processes so far, and their words
         self._log_dir = log_dir
         self._modules = modules
         self._zygote: ZygoteLink | None = None
@@ -67,6 +68,7 @@ class LocalLauncher:
     async def start(self, spec: ProcessSpec) -> str:
         """See `Launcher`. The first fork takes about 2 s, because the zygote has to load torch; later forks take 0.03 s."""
         id = f"{spec.name}#{next(self._numbers)}"
+        self.secrets.update(x for value in spec.secrets.values() for x in (value, *value.split()))
         self._log_dir.mkdir(parents=True, exist_ok=True)
         log = self._log_dir.resolve() / (spec.log_name or f"{spec.name}.log")
         job = ProcessJob(spec, os.getcwd(), str(log))

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import TaskFailed, UserError, WireError
 from plesio.pool.client import Client, Future
 from plesio.pool.core.failures import RAISED
@@ -131,8 +132,9 @@ def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], No
     `on_file`: called with the name and the size of each file before it is copied.
     """
     check_host(client)
-    total = 0
-    for name, size in ask(client, "files", run):
+    total, files = 0, ask(client, "files", run)
+    permissions.make_folder(into)
+    for name, size in files:
         on_file(name, size)
         path = (into / name).resolve()
         if not path.is_relative_to(into.resolve()):

@@ -95,7 +95,10 @@ async def add(record: dict[str, Any], spec: bytes) -> None:
     folder = folder_of(new.run)
     if (folder / RECORD).exists():
         raise UserError(f"this pool already has a run {new.run!r}; choose another --name")
-    folder.mkdir(parents=True, exist_ok=True)
+    try:
+        folder.mkdir(parents=True)
+    except FileExistsError:  # with `plesio up --dir .`, the owner's own runs are in the same folder
+        raise UserError(f"the pool's folder already has runs/{new.run}; choose another --name") from None
     (folder / "run.json").write_bytes(spec)
     write(new)
 
@@ -150,6 +153,7 @@ async def files(run: str) -> list[tuple[str, int]]:
 
 async def read_chunk(run: str, name: str, offset: int) -> bytes:
     """Return up to CHUNK_BYTES of a file from `offset` on. Raises UserError if the run has no such file."""
+    read(run)
     folder = folder_of(run).resolve()
     path = (folder / name).resolve()
     if not path.is_relative_to(folder) or not path.is_file():

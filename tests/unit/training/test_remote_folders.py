@@ -9,18 +9,25 @@ from pathlib import Path
 
 import pytest
 
+from plesio.cli import launch
 from plesio.cli.main import main
 from plesio.errors import Fenced, StoreError, UserError
 from plesio.journal.driver import run_inline
 from plesio.journal.sqlite import SqliteStore
+from plesio.processes.launcher import ProcessSpec
 from plesio.records import Version
+from plesio.training.core import names
 from plesio.training.core import stimuli as s
+from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import DurableRun
+from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.remote import commands, files, journal_copies, owners
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.uploads import RemoteSnapshots
 from plesio.training.remote.working_copy import Origin, WorkingCopy
+from plesio.training.strategies.text import parse
 from plesio.training.synchronizer import snapshots
+from plesio.wire.handshake import Ticket
 
 
 def shared(root: Path) -> RemoteFiles:
@@ -170,19 +177,53 @@ def test_a_run_cannot_change_the_place_of_its_journal(tmp_path: Path, in_store: 
 def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "key-of-the-cloud")
     others = {"DB_PASSWORD": "hunter2", "pin_secret": "hunt", "DATABASE": "postgresql://me:p%40ss@host/db", "USE_TOKEN": "1"}
+    others["OPTIONS"] = "postgresql://host/db?user=me&password=a%20query&api_key=2222&sslmode=require"
     for name, value in others.items():
         monkeypatch.setenv(name, value)
     (tmp_path / "a/logs").mkdir(parents=True)
     for name in ("token", "follow-token", "follow.json", "store", "node-key.pem", "logs/learner-0.log"):
-        (tmp_path / "a" / name).write_text("key-of-the-cloud and token-of-the-run, 1 hunter2 hunt p%40ss p@ss")
+        (tmp_path / "a" / name).write_text("key-of-the-cloud and token-of-the-run, 1 hunter2 hunt p%40ss p@ss a query 2222")
     copy = WorkingCopy(shared(tmp_path), tmp_path / "a", print)
-    copy.secrets = ["token-of-the-run"]
+    copy.secrets = {"token-of-the-run"}
     (tmp_path / "shared" / owners.FOLDER).mkdir(parents=True)
     with pytest.raises(TimeoutError):
         asyncio.run(asyncio.wait_for(copy.keep_current(), 0.01))
     copy.close()
     found = {path.name: path.read_text() for path in (tmp_path / "shared").rglob("*") if path.is_file()}
-    assert found == {"learner-0.log": "[secret] and [secret], 1" + " [secret]" * 4}
+    assert found == {"learner-0.log": "[secret] and [secret], 1" + " [secret]" * 6}
+
+
+def test_no_secret_that_this_or_an_earlier_command_has_given_to_a_script_is_uploaded(tmp_path: Path) -> None:
+    class Printing(Supervisor):
+        """Starts one script, which prints its secrets."""
+
+        async def run(self) -> None:
+            secrets = {names.TICKET_VARIABLE: " ".join(ticket), "NEW_KIND": "of the future"}
+            await self.launcher.start(ProcessSpec(name="learner-0", script=str(script), secrets=secrets, fresh=True))
+            await asyncio.wait_for(self.launcher.wait_exit(), 120)
+            await self.launcher.close()
+
+    ticket, script, folder = Ticket.issue("secret", "token"), tmp_path / "prints.py", tmp_path / "a"
+    script.write_text("import os\nprint(os.environ['NEW_KIND'], os.environ['PLESIO_TICKET'].split()[1])")
+    earlier = {"PLESIO_TICKET": " ".join(Ticket.issue("old", "token")), "PLESIO_NAME_PROOF": names.proof("a", "b", "c")}
+    (folder / "logs").mkdir(parents=True)
+    (folder / "logs/learner-0.log").write_text(f"{earlier} commit {'f' * 40}\n")
+    (tmp_path / "shared" / owners.FOLDER).mkdir(parents=True)
+    copy = WorkingCopy(shared(tmp_path), folder, print)
+    plan = Plan(spec=RunSpec(run="r", learners=1, schedule=parse("sync")), run_dir=folder, token="the-token")
+    asyncio.run(launch._supervise(Printing(plan, print, print), copy))
+    copy.close()
+    cleaned = f"{dict.fromkeys(earlier, '[secret]')} commit {'f' * 40}\n[secret] [secret]\n"
+    assert (tmp_path / "shared/logs/learner-0.log").read_text() == cleaned
+
+
+def test_only_the_owner_can_read_a_restored_journal(tmp_path: Path) -> None:
+    commit(machine(tmp_path, "a"), 0, b"first")
+    (tmp_path / "b").mkdir()
+    (tmp_path / "b/journal.db.tmp").touch()  # a killed command has left it
+    (tmp_path / "b/journal.db.tmp").chmod(0o644)
+    journal_copies.restore(shared(tmp_path), tmp_path / "b")
+    assert (tmp_path / "b/journal.db").stat().st_mode & 0o777 == 0o600
 
 
 def test_a_call_that_hangs_says_so_and_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

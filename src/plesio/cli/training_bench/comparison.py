@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import torch
 
+from plesio import permissions
 from plesio.cli.options import writing_to
 from plesio.cli.output import print_json, say
 from plesio.cli.result_files import provenance, write_results
@@ -63,6 +64,9 @@ def compare(
         raise UserError(
             "--kill-s and --round-trip-ms need simulated machines, which only links with a limit have; set --mbps above 0"
         )
+    if out is not None:
+        with writing_to(out, "choose another folder with --out"):
+            permissions.make_folder(out)
     torch.set_num_threads(1)  # measuring the checkpoints must leave cores for the learners
     size = sum(parameter.numel() for parameter in WORKLOADS[conditions.task].model().parameters())
     conditions = msgspec.structs.replace(conditions, slower=(model_size or size) / size)

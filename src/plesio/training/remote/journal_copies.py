@@ -59,6 +59,9 @@ def restore(files: RemoteFiles, run_dir: Path) -> None:
         raise StoreError(f"{files.url}/{FOLDER} is empty, so the run's progress is unknown; {snapshots.RESTORE}")
     for part in (f"{JOURNAL}-wal", f"{JOURNAL}-shm", JOURNAL, EVENTS, PENDING):
         (run_dir / part).unlink(missing_ok=True)
+    if contents:  # `write` keeps the permissions of this file, so other users can never open the journal
+        snapshots.staged(run_dir, JOURNAL).unlink(missing_ok=True)
+        snapshots.staged(run_dir, JOURNAL).touch(0o600)
     for part, data in contents.items():
         snapshots.write(run_dir, part, data)
 

@@ -30,6 +30,9 @@ COPIED = re.compile(
 )
 SECRET_NAME = re.compile(r"(SECRET|TOKEN|PASSWORD|KEY)$", re.I)  # of environment variables that are removed from logs
 URL_PASSWORD = re.compile(r"://[^/:@\s]*:(\S+)@")  # in the value of any environment variable
+URL_OPTION = re.compile(r"(?:SECRET|TOKEN|PASSWORD|KEY)=([^&\s]+)", re.I)  # the same, as in `?password=...`
+# A log can have lines from an earlier command. This command does not know those secrets, but can find them by their names.
+PRINTED_SECRET = re.compile(rb"(PLESIO_\w{1,40}\W{1,80})[0-9a-f]{32,}( [0-9a-f]{32,})*")
 MIN_SECRET_CHARACTERS = 4  # a shorter value, such as the 1 of a switch, occurs everywhere in a log
 
 
@@ -61,7 +64,7 @@ class WorkingCopy:
         self.run_dir = run_dir
         self.say = say
         self.leads: Callable[[], bool] = lambda: True
-        self.secrets: list[str] = []
+        self.secrets: set[str] = set()
         self.owner: owners.FolderOwner | None = None
         self._quiet = RemoteFiles(files.url, lambda words: None, marker=owners.FOLDER)  # for the background threads
         self._uploaded: dict[str, tuple[int, int]] = {}  # file -> its time of change and its size
@@ -169,8 +172,8 @@ class WorkingCopy:
 
     def _without_secrets(self, log: bytes) -> bytes:
         found = [value.strip() for name, value in os.environ.items() if SECRET_NAME.search(name)]
-        in_urls = [password for value in os.environ.values() for password in URL_PASSWORD.findall(value)]
+        in_urls = [x for value in os.environ.values() for x in (*URL_PASSWORD.findall(value), *URL_OPTION.findall(value))]
         secrets = {x for x in (*self.secrets, *found, *in_urls, *map(unquote, in_urls)) if len(x) >= MIN_SECRET_CHARACTERS}
         for secret in sorted(secrets, key=len, reverse=True):  # one secret can contain another
             log = log.replace(os.fsencode(secret), b"[secret]")
-        return log
+        return PRINTED_SECRET.sub(rb"\1[secret]", log)
