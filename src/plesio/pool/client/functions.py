@@ -47,14 +47,25 @@ def task(
 
     `run`: with 'process', a worker process runs one call at a time. With 'thread', it runs many calls at a time, which
     suits functions that mostly wait. For `async` functions, `run` has no effect: a worker always runs many calls at a time.
+    Python cannot stop a thread: after `timeout_s` or `cancel`, the function runs on, and a retry can overlap it.
     For the other options see Client.submit. `@plesio.task` without parentheses means `@plesio.task()`.
+    Use it once, with `@`, where the function is defined. Pass other options for the same function to `submit`.
     """
     if function is not None and not callable(function):
         raise UserError(f"plesio.task takes its options by name, but got {function!r}; write @plesio.task(queue=...)")
+    if run not in ("process", "thread"):
+        raise UserError(f"run is {run!r}; it must be 'process' or 'thread'")
     options = Recipe("", queue, priority, timeout_s, retries, _amounts(requires or {}), yields_s)
     options = _checked(replace(options, retry_for=_class_names(retry_for), backoff_s=backoff_s))  # a slot may send them
 
     def mark(function: F) -> F:
+        name = getattr(function, "__qualname__", type(function).__name__)
+        is_defined = _find(getattr(function, "__module__", ""), name) == function  # not yet, if @ is used
+        if is_defined or "__plesio_options__" in getattr(function, "__dict__", {}):
+            raise UserError(
+                f"plesio.task would change the options of all tasks of {name}; write @plesio.task(...) once, above the "
+                f"function's definition, and pass other options to submit, as in client.submit({name}, queue='urgent')"
+            )
         function.__plesio_options__ = options  # type: ignore[attr-defined]
         function.__plesio_run__ = run  # type: ignore[attr-defined]
         return function
@@ -114,6 +125,14 @@ def from_anywhere(name: str) -> str:
     return name
 
 
+def _find(module: str, path: str) -> Any:
+    """Return the attribute of an imported module with a name such as 'Class.method', or None."""
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, part, None)
+    return found
+
+
 @functools.lru_cache(maxsize=1024)
 def _identify(function: Callable[..., Any]) -> tuple[str, str]:
     """Return the name of a function, and the digest of its file. An installed function has the digest ''."""
@@ -131,10 +150,7 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str]:
     name = modules.import_name(module)
     if not name:
         raise UserError(f"workers cannot import {path} from an interactive session; define it in a file")
-    found: Any = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, part, None)
-    if found != function:
+    if _find(module, path) != function:
         raise UserError(
             f"workers would import another function under the name {path}, which was wrapped or replaced; "
             "apply decorators with @ where the function is defined, or submit a function of your own that calls it"

@@ -4,17 +4,18 @@ While such tasks run, the event loop also reads the slot's connection. If a task
 it runs on the event loop's thread, and all coroutines pause until it ends.
 
 asyncio cannot cancel a coroutine that blocks the event loop. After its timeout, a signal interrupts such a coroutine.
+Nothing stops a thread but the end of its process. So a slot with too many abandoned threads ends, and its node restarts it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
+import os
 import signal
+import sys
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from plesio.errors import CannotSend, TransferFailed, WireError
@@ -24,21 +25,26 @@ from plesio.pool.worker import context, leftovers, submitted
 from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import OutOfTime, WorkerSlot
+from plesio.pool.worker.threads import TaskThreads
 from plesio.values import decode_call, encode
 from plesio.wire.reconnect import ReconnectPauses
 
 # The largest number of threads for tasks. It equals WINDOW in core/schedule.py, so that no task waits for the thread of its
 # own parent.
 THREADS = 128
+ASYNCIO_THREADS = min(32, (os.cpu_count() or 1) + 4)  # for `asyncio.to_thread`; as many as asyncio itself would use
+MAX_ABANDONED = 256  # a slot's process is replaced when it has more abandoned threads than this; see threads.py
+FINISH_S = 30.0  # before that, its running tasks get this many seconds to finish
 CHECK_S = 0.25  # seconds until the event loop checks again whether the connection is closed or the slot must end
 BLOCKED_S = 2 * CHECK_S  # the event loop counts as blocked if it has not done this check for so long
-
-
-class ContextThreads(ThreadPoolExecutor):
-    """Runs each function with its caller's context variables, so that plesio knows to which task the function belongs."""
-
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        return super().submit(contextvars.copy_context().run, fn, *args, **kwargs)
+RUNS_ON = (
+    "; its thread runs on, because Python cannot stop a thread, so a retry can overlap it; give the blocking call its own "
+    "timeout, or make the task a plain function with run='process', which the timeout stops"
+)
+REPLACED = (
+    f"more than {MAX_ABANDONED} threads of timed-out or cancelled tasks still ran, and only the end of their process stops "
+    "them; give the blocking calls in thread tasks and in asyncio.to_thread their own timeouts"
+)
 
 
 class ConcurrentTasks:
@@ -48,8 +54,10 @@ class ConcurrentTasks:
         self.slot = slot
         self.active: dict[int, asyncio.Task[None]] = {}
         self.loop = context.slot_loop = asyncio.new_event_loop()
-        self.loop.set_default_executor(ContextThreads(thread_name_prefix="asyncio"))
-        self.threads = ContextThreads(THREADS, thread_name_prefix="task")
+        self.threads, self._asyncio_threads = TaskThreads(THREADS, "task"), TaskThreads(ASYNCIO_THREADS, "asyncio")
+        self.loop.set_default_executor(self._asyncio_threads)
+        self._items: dict[int, QueuedTask] = {}  # the running tasks, by id
+        self._replace_s: float | None = None  # if the process must be replaced: when it stops waiting for its tasks
         self._yielding: set[int] = set()  # ids of the running tasks to cancel when the slot must end
         self._deadlines_s: dict[int, float] = {}  # by id of a running task with a timeout: when the timeout ends
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
@@ -111,11 +119,34 @@ class ConcurrentTasks:
                 self._set_alarm()
                 await self._wait()
                 self._flush()
+                if self._must_end_now():
+                    break
         finally:
             self._clear_alarm()
             self._unwatch()
         if self._disconnected:
             raise WireError("the connection to the pool broke")
+
+    def _abandoned(self) -> list[int]:
+        return self.threads.abandoned() + self._asyncio_threads.abandoned()
+
+    def _must_end_now(self) -> bool:
+        """Leave the pool if too many threads are abandoned. After FINISH_S, give up the running tasks and return True."""
+        if self._replace_s is None:
+            if len(self._abandoned()) <= MAX_ABANDONED:
+                return False
+            print(f"{self.slot.settings.slot} replaces its process: {REPLACED}", file=sys.stderr, flush=True)
+            self.slot.status.set_replaced(True)
+            self.slot.leaving, self._replace_s = True, time.monotonic() + FINISH_S
+        try:
+            self.slot.decline_tasks()  # each time, because the pool forgets it when the slot reconnects
+        except WireError:
+            self._disconnect()
+        if time.monotonic() < self._replace_s:
+            return False
+        for item in self._items.values():  # the pool requeues a lost task without using up one of its retries
+            self._fail(item, failures.LOST, f"the task's process was replaced: {REPLACED}")
+        return True
 
     async def _wait(self) -> None:
         """Wait until a task ends or a message arrives, but no longer than CHECK_S."""
@@ -137,6 +168,7 @@ class ConcurrentTasks:
 
     def _start(self, item: QueuedTask) -> None:
         self.active[item.id] = self.loop.create_task(self._call(item, self.slot.functions.get(item.fn)))
+        self._items[item.id] = item
         if item.yields:
             self._yielding.add(item.id)
 
@@ -153,6 +185,7 @@ class ConcurrentTasks:
             async with limit:
                 value = await self._result(item, function, args, kwargs)
                 if submissions.problem or submissions.refused or any(submissions.unstored.values()):
+                    submissions.returned = True
                     await self.loop.run_in_executor(self.threads, submissions.wait)
             slot.add_result(item.id, encode(value, slot.shares, "result"))
         except asyncio.CancelledError:
@@ -166,6 +199,8 @@ class ConcurrentTasks:
                 reason = f"the task ran for longer than its timeout of {item.timeout_s:g} s"
                 if item.id in self._interrupted:
                     reason += "; it blocked the other coroutines of its slot; run blocking calls with asyncio.to_thread"
+                elif not submissions.returned and item.id in self._abandoned():
+                    reason += RUNS_ON
                 self._fail(item, failures.TIMED_OUT, reason)
             else:
                 self._fail(item, failures.RAISED, describe_error(error), error)
@@ -173,6 +208,7 @@ class ConcurrentTasks:
             submissions.returned = submissions.abandoned = True
             submitted.of_running_tasks.discard(submissions)
             self.active.pop(item.id, None)
+            self._items.pop(item.id, None)
             self._yielding.discard(item.id)
             self._interrupted.discard(item.id)
             self._wake.set()

@@ -26,7 +26,7 @@ from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import SPARE, name_of
 from plesio.pool.worker import context
-from plesio.pool.worker.concurrent import ConcurrentTasks
+from plesio.pool.worker.concurrent import REPLACED, ConcurrentTasks
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
 from plesio.pool.worker.slot_process import SlotProcess
@@ -291,6 +291,8 @@ class WorkerNode:
         kind, reason = slot.ended(code)
         if running:
             self.say(f"{slot.name} failed while it ran task {name_of(running)}: {reason}")
+        elif slot.status.is_replaced():
+            self.say(f"the process of {slot.name} was replaced: {REPLACED}")
         message = s.SlotExited(slot.name, slot.incarnation, running, kind, reason)
         if self.channel is None:
             self.unsent.append(message)

@@ -99,7 +99,7 @@ class WorkerSlot:
         self._last_attempts = 0
 
     def serve(self) -> None:
-        """Run tasks until SIGTERM arrives. Raises AccessRefused if the pool refuses the slot."""
+        """Run tasks until the process must end, as after SIGTERM. Raises AccessRefused if the pool refuses the slot."""
         modules.record_imports()
         context.on_progress = self._add_progress
         leftovers.watch_folder(lambda: self.current != 0)
@@ -339,12 +339,17 @@ class WorkerSlot:
                 except Exception:  # the main thread notices the closed channel, reconnects, and sends everything again
                     self.channel.close()
 
-    def _leave(self) -> None:
+    def decline_tasks(self) -> None:
+        """Tell the pool to send no more tasks, and return the queued ones. Raises WireError if the connection is lost."""
         with self.sending:
             # SlotLeaves comes first: otherwise the pool would lease new tasks to this slot in answer to the results
             self._send(s.SlotLeaves(self.settings.slot, self.settings.incarnation))
             self.flush()
             self._return_tasks(tuple(item.id for item in self.queue))
+
+    def _leave(self) -> None:
+        with self.sending:
+            self.decline_tasks()
             assert self.channel is not None
             self.channel.close()
 

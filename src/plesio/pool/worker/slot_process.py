@@ -55,6 +55,7 @@ class SlotProcess:
         self._killed, self._stopping = ("", ""), (0, 0.0)
         self.status.begin(0)
         self.status.set_concurrent(False)
+        self.status.set_replaced(False)
         self.process.start()
 
     def ended(self, code: int) -> tuple[str, str]:

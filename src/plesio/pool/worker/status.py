@@ -10,7 +10,7 @@ _RUNNING = struct.Struct("<Qd")  # id of the running task (0: none), its deadlin
 _STOP = struct.Struct("<Q")  # id of the task that must stop
 _STOP_OFFSET = 32
 _WAITING = struct.Struct("<Qd")  # id of the task that last waited for the pool (0: a concurrent one), and when
-_WAITING_OFFSET, _CONCURRENT_OFFSET = 40, 56
+_WAITING_OFFSET, _CONCURRENT_OFFSET, _REPLACED_OFFSET = 40, 56, 57
 WAITING_S = 0.6  # a task counts as waiting for this long after its last `note_waiting`
 
 
@@ -35,6 +35,14 @@ class SlotStatus:
     def set_concurrent(self, active: bool) -> None:
         """Record whether the slot runs concurrent tasks. `running` does not show these."""
         self._memory[_CONCURRENT_OFFSET] = active
+
+    def set_replaced(self, replaced: bool) -> None:
+        """Record whether the slot's process ends because it has too many abandoned threads."""
+        self._memory[_REPLACED_OFFSET] = replaced
+
+    def is_replaced(self) -> bool:
+        """Does the slot's process end because it has too many abandoned threads?"""
+        return bool(self._memory[_REPLACED_OFFSET])
 
     def is_busy(self) -> bool:
         """Does the slot run any task?"""

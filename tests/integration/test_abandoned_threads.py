@@ -1,0 +1,104 @@
+"""Threads that run on after their task's timeout or cancellation, with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import plesio
+from chaos.waiting import wait_for
+from plesio.pool.client import Client
+from plesio.pool.worker import concurrent
+from plesio.pool.worker.concurrent import ASYNCIO_THREADS, MAX_ABANDONED, THREADS
+
+WAIT_S = 150.0
+
+
+@plesio.task(run="thread")
+def hang(started: str = "") -> None:
+    if started:
+        Path(started).touch()
+    threading.Event().wait()
+
+
+async def hang_in_to_thread() -> None:
+    await asyncio.to_thread(hang)
+
+
+async def hang_without_a_thread() -> None:
+    await asyncio.Event().wait()
+
+
+@plesio.task(run="thread")
+def pid() -> int:
+    return os.getpid()
+
+
+async def pid_in_to_thread() -> int:
+    return await asyncio.to_thread(os.getpid)
+
+
+@plesio.task(run="thread")
+def pid_when_told(folder: str) -> int:
+    Path(folder, "started").touch()
+    while not Path(folder, "go").exists():
+        time.sleep(0.05)
+    return os.getpid()
+
+
+def set_finish_s(seconds: float) -> None:
+    concurrent.FINISH_S = seconds
+
+
+@pytest.fixture
+def client(tmp_path: Path) -> Iterator[Client]:
+    client = plesio.connect(folder=tmp_path / "pool", workers=1)
+    yield client
+    client.close()
+
+
+def time_out(client: Client, function: object, count: int) -> list[str]:
+    futures = [client.submit(function, timeout_s=0.05) for _ in range(count)]
+    return [str(future.exception(WAIT_S)) for future in futures]
+
+
+def test_abandoned_threads_do_not_keep_other_tasks_from_starting(client: Client, tmp_path: Path) -> None:
+    first = client.submit(pid).result(WAIT_S)
+    cancelled = [client.submit(hang, str(tmp_path / f"started{i}")) for i in range(THREADS)]
+    wait_for(lambda: len(list(tmp_path.glob("started*"))) == THREADS, "all threads run", WAIT_S)
+    for future in cancelled:
+        future.cancel()
+    (error,) = time_out(client, hang, 1)
+    of_coroutines = time_out(client, hang_in_to_thread, ASYNCIO_THREADS)
+    assert client.gather([client.submit(pid), client.submit(pid_in_to_thread)], WAIT_S) == [first, first]
+    assert "thread runs on" in error and "a retry can overlap it" in error and "run='process'" in error
+    assert error.partition("timeout of")[2] in [x.partition("timeout of")[2] for x in of_coroutines]
+    (error,) = time_out(client, hang_without_a_thread, 1)
+    assert "longer than its timeout" in error and "runs on" not in error
+
+
+@pytest.mark.parametrize("finishes_in_time", [True, False])
+def test_too_many_abandoned_threads_replace_the_process_and_fail_no_other_task(
+    client: Client, tmp_path: Path, finishes_in_time: bool
+) -> None:
+    client.submit(set_finish_s, 10 * WAIT_S if finishes_in_time else 0.0).result(WAIT_S)
+    first = client.submit(pid).result(WAIT_S)
+    time_out(client, hang, 1)  # from now on, the pool knows that this function can run beside others
+    healthy = client.submit(pid_when_told, str(tmp_path), retries=0)
+    wait_for((tmp_path / "started").exists, "the healthy task runs", WAIT_S)
+    time_out(client, hang, MAX_ABANDONED)
+    logs = tmp_path / "pool" / "logs"
+    said = f"replaces its process: more than {MAX_ABANDONED} threads"
+    wait_for(lambda: any(said in log.read_text() for log in logs.glob("*.log")), "the slot says why", WAIT_S)
+    later = client.submit(pid)
+    if not finishes_in_time:
+        later.result(WAIT_S)
+    (tmp_path / "go").touch()
+    assert later.result(WAIT_S) != first
+    assert healthy.result(WAIT_S) == (first if finishes_in_time else later.result())
