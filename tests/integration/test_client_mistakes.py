@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -328,6 +329,9 @@ def test_wrong_uses_of_a_client_name_their_mend(client: Client) -> None:
         r"\.write\(\)": lambda: contextlib.ExitStack().enter_context(client.rwlock("x")),
         r"message\.value": lambda: client.queue("dicts").get(WAIT_S)["id"],
         "folder=": lambda: plesio.connect("runs/pool"),
+        "workers=": lambda: plesio.connect(4),
+        r"every_s is .*total_seconds": lambda: client.schedule("math:gcd", every_s=timedelta(seconds=1)),
+        "cron, which is a text": lambda: client.schedule("math:gcd", cron=5),
         r"key=str\(": lambda: client.submit("math:gcd", key=17),
         "also a parameter of nsmallest": lambda: client.submit("heapq:nsmallest", 1, [1], key="k"),
         "send one value with put": lambda: client.queue("letters").put_many("hello"),
@@ -337,6 +341,20 @@ def test_wrong_uses_of_a_client_name_their_mend(client: Client) -> None:
     for mend, mistake in mistakes.items():
         with pytest.raises(UserError, match=mend):
             mistake()
+
+
+def test_an_empty_queue_is_true(client: Client) -> None:
+    assert client.queue("empty") and len(client.queue("empty")) == 0
+
+
+def test_a_key_from_an_earlier_pool_gives_no_task_of_a_new_pool(tmp_path: Path) -> None:
+    names = []
+    for user, other in (("alice", "bob"), ("bob", "alice")):
+        with plesio.connect(folder=tmp_path / user, workers=1) as client:
+            names.append(client.submit("builtins:str", user, key=user, queue="jobs").name)
+            assert client.follow_key(user, "jobs").result(WAIT_S) == user
+            assert client.follow_key(other, "jobs") is None
+    assert names[0] == names[1], "the docs say that a new pool uses the same names"
 
 
 @pytest.mark.parametrize("command", ["pause", "resume"])
@@ -364,6 +382,8 @@ def test_flush_raises_if_a_pool_without_its_journal_has_dropped_a_task(tmp_path:
         group = [host, *descendants(host)]
         send(group, signal.SIGSTOP)
         client.queue("orders").put(1)
+        with pytest.raises(TimeoutError, match="check that the pool runs at"):
+            client.flush(0.01)
         for file in tmp_path.glob("journal*"):
             file.unlink()
         send(group[::-1], signal.SIGKILL)

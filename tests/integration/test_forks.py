@@ -21,7 +21,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield folder
 
 
-@pytest.mark.parametrize("case", ["own_results", "all_messages", "work_of_the_parent", "with_joblib", "in_a_task"])
+@pytest.mark.parametrize(
+    "case", ["own_results", "all_messages", "work_of_the_parent", "with_joblib", "with_greenlets", "in_a_task"]
+)
 def test_a_client_works_on_both_sides_of_a_fork(folder: Path, case: str) -> None:
     done = subprocess.run([sys.executable, SCRIPT, folder, case], capture_output=True, text=True, timeout=250)
     assert done.returncode == 0 and not done.stderr, done.stderr

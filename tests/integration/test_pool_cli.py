@@ -283,10 +283,9 @@ def test_all_dead_letters_are_retried_even_if_the_list_omits_them(typed_in: Type
         Path(path).write_text("four")
         client.set_queue("default", paused=True)
         assert "either the names of tasks or --all" in typed("tasks", "retry", code=2)
-        assert typed("tasks", "retry", "--all", "--json") == {"retried": 205, "left": 1}
+        assert typed("tasks", "retry", "--all", "--json") == {"retried": 206, "left": 0}
         client.set_queue("default", paused=False)
         assert client.gather(client.follow([future.name for future in failed]), WAIT_S) == [4] * 205
-        assert typed("tasks", "retry", "--all", "--json") == {"retried": 1, "left": 0}
         assert client.follow([dependent.name])[0].result(WAIT_S) == 2
 
 

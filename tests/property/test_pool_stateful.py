@@ -73,7 +73,7 @@ stimuli = st.one_of(
     st.builds(s.AwaitTasks, sessions, some_ids),
     st.builds(s.AckResults, sessions, some_ids),
     st.builds(s.Cancel, some_ids),
-    st.builds(s.Revive, ids),
+    st.builds(s.Revive, some_ids),
     st.builds(s.SetQueue, queues, limits),
     st.builds(s.RemoveQueue, queues),
     st.builds(s.NodeUp, nodes, st.lists(lives, max_size=3).map(tuple), some_ids),
@@ -208,7 +208,7 @@ class AnyOrder(RuleBasedStateMachine):
                 "await": s.AwaitTasks(session, (id,)),
                 "acknowledge": s.AckResults(session, (id,)),
             }
-            self.handle(requests.get(what, s.Revive(id)))
+            self.handle(requests.get(what, s.Revive((id, *dead[: pick % 4]))))
 
     @rule(slot=slots, node=nodes, incarnation=incarnations, pick=st.lists(st.integers(0, 9), max_size=2))
     def connect_slot(self, slot: str, node: str, incarnation: str, pick: list[int]) -> None:
@@ -293,8 +293,9 @@ class AnyOrder(RuleBasedStateMachine):
             with_key = [task for task in tasks if task.key and task.state not in FAILED]
             assert table.keys == {(task.recipe.queue, task.key): task.id for task in with_key}
             assert len(table.keys) == len(with_key), "only one task has a key"
+            assert all(table.records[id].key == key for (_, key), id in table.failed_keys.items())
             for task in tasks:
-                unmet = sum(table.records[need].state is not TaskState.DONE for need in task.needs if not task.ended)
+                unmet = sum(table.records[need].state is not TaskState.DONE for need in set(task.needs) if not task.ended)
                 if task.state is TaskState.WAITING:
                     assert task.unmet == unmet > 0
                     assert all(task.id in table.dependents.get(x, ()) for x in task.needs if not table.records[x].ended)

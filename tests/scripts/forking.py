@@ -1,9 +1,11 @@
 """Uses one client in a process and in its forks. Arguments: the pool's folder, and the name of a function below."""
 
+import _thread
 import concurrent.futures
 import multiprocessing
 import os
 import sys
+import threading
 from collections.abc import Callable
 
 import pytest
@@ -96,6 +98,18 @@ def with_joblib() -> None:
         if (pid := os.fork()) == 0:
             sys.exit(negated(2) != [-2])
         assert negated(3) == [-3] and os.waitpid(pid, 0)[1] == 0 and negated(4) == [-4]
+
+
+def with_greenlets() -> None:
+    def child() -> None:
+        threading.get_ident = lambda: _thread.get_ident()  # gevent's patch also puts its own function here
+        for use in (lambda: client.submit(abs, -1), client.counter("greenlets").add, lambda: client.queue("q").get(0)):
+            with pytest.raises(UserError, match="without --preload"):
+                use()
+        with plesio.connect(folder=sys.argv[1]) as own:
+            assert own.submit(abs, -1).result(WAIT_S) == 1
+
+    in_process(child)
 
 
 def fork_in_task() -> int:

@@ -114,8 +114,8 @@ def _retry_all(client: Client, matching: str, as_json: bool) -> None:
     say(f"dead letters retried: {len(found['names']):,}")
     if found["others"]:
         say(
-            f"dead letters left: {found['others']:,}; another task has their key, or they need tasks that are not done; "
-            "repeat this command when those tasks are done"
+            f"dead letters left: {found['others']:,}; another task has their key, or they need failed tasks that were "
+            "not retried; `plesio tasks show NAME` lists the tasks that a task needs"
         )
 
 

@@ -32,7 +32,7 @@ TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     TaskState.MERGED: frozenset({TaskState.DONE, TaskState.READY, TaskState.LEASED, TaskState.PARTIAL}),
     TaskState.DONE: frozenset(),
     TaskState.PARTIAL: frozenset(),
-    TaskState.DEAD: frozenset({TaskState.READY}),
+    TaskState.DEAD: frozenset({TaskState.READY, TaskState.WAITING}),
     TaskState.CANCELLED: frozenset(),
 }
 

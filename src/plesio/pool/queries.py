@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from plesio.core.task_states import TaskState
 from plesio.errors import UserError
 from plesio.pool.core import failures
-from plesio.pool.core.clients import can_revive
+from plesio.pool.core.clients import revivable
 from plesio.pool.core.hangs import explain_hung_tasks
 from plesio.pool.core.lock_table import BARRIER
 from plesio.pool.core.options import DEFAULT_QUEUE, RESERVED, SPARE, QueueSettings, id_of, name_of
@@ -82,8 +82,8 @@ def _dead(state: PoolState, text: str) -> dict[str, Any]:
     dead = [task for task in tasks.records.values() if task.state is TaskState.DEAD]
     dead = [task for task in dead if task.recipe.fn and not task.recipe.fn.startswith("plesio.")]
     dead = [task for task in dead if text.lower() in f"{task.recipe.fn}\n{task.message[-2000:]}".lower()]
-    one_per_key = {(task.recipe.queue, task.key or task.id): task.id for task in dead if can_revive(tasks, task)}
-    return {"names": list(map(name_of, one_per_key.values())), "others": len(dead) - len(one_per_key)}
+    ids = revivable(tasks, dead)
+    return {"names": list(map(name_of, ids)), "others": len(dead) - len(ids)}
 
 
 def _find(state: PoolState, argument: str) -> dict[str, Any]:
@@ -120,6 +120,13 @@ def _task(state: PoolState, name: str) -> dict[str, Any]:
         "result_bytes": len(task.result),
         "args_bytes": len(task.args),
     }
+
+
+def _key(state: PoolState, argument: str) -> str | None:
+    """Return the name of the task that has a key, or else of a failed task that had it. `argument`: [queue, key] as JSON."""
+    key, tasks = json.decode(argument, type=tuple[str, str]), state.durable.tasks
+    id = tasks.keys.get(key) or tasks.failed_keys.get(key)
+    return name_of(id) if id else None
 
 
 def _progress(state: PoolState, name: str) -> tuple[bool, str]:
@@ -256,5 +263,5 @@ def _holders(state: PoolState, argument: str) -> str:
 _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
     "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress, "holders": _holders, "load": _load,
-    "find": _find, "dead": _dead, "deadlock": _deadlock,
+    "find": _find, "dead": _dead, "deadlock": _deadlock, "key": _key,
 }  # fmt: skip

@@ -211,6 +211,8 @@ def _refusal(value: Any) -> str:
             return f"a {name} would arrive as a plain {plain.__name__}; send {plain.__name__}(value)"
     if isinstance(value, (bytearray, memoryview)):
         return f"a {name} cannot be sent; send bytes(value)"
+    if hasattr(value, "__fspath__"):
+        return f"a {name} cannot be sent; send str(value)"
     if isinstance(value, Coroutine):
         return f"a {name} cannot be sent; await it in an async function, and send its result"
     if isinstance(value, Iterator):

@@ -137,7 +137,7 @@ def test_a_dead_task_of_a_removed_queue_can_be_revived() -> None:
     pool.submit(1, queue="q")
     pool.fail("x", 1)
     pool.handle(s.RemoveQueue("q"))
-    assert runs(pool.handle(s.Revive(task_id(1, 1)))) == {"x": [1]}
+    assert runs(pool.handle(s.Revive((task_id(1, 1),)))) == {"x": [1]}
 
 
 def test_a_task_that_needs_an_idle_slot_is_not_starved_by_short_tasks() -> None:
@@ -186,7 +186,7 @@ def test_the_results_that_a_revived_task_needs_are_kept() -> None:
     pool.finish("x", 1)
     pool.submit(2, needs=(task_id(1, 1),))
     pool.fail("x", 2)
-    pool.handle(s.Revive(task_id(1, 2)))
+    pool.handle(s.Revive((task_id(1, 2),)))
     assert task_id(1, 1) in pool.state.durable.tasks.pins
     pool.finish("x", 2)
     assert pool.task(2).state is TaskState.DONE and not pool.state.durable.tasks.pins
@@ -197,11 +197,11 @@ def test_a_task_is_not_revived_before_the_dead_task_that_it_needs() -> None:
     pool.submit(1)
     pool.submit(2, needs=(task_id(1, 1),))
     pool.fail("x", 1)
-    pool.handle(s.Revive(task_id(1, 2)))
+    pool.handle(s.Revive((task_id(1, 2),)))
     assert pool.task(2).state is TaskState.DEAD
-    pool.handle(s.Revive(task_id(1, 1)))
+    pool.handle(s.Revive((task_id(1, 1),)))
     pool.finish("x", 1)
-    assert runs(pool.handle(s.Revive(task_id(1, 2)))) == {"x": [2]}
+    assert runs(pool.handle(s.Revive((task_id(1, 2),)))) == {"x": [2]}
 
 
 def test_a_dead_task_is_not_revived_if_another_task_has_taken_its_key() -> None:
@@ -209,7 +209,7 @@ def test_a_dead_task_is_not_revived_if_another_task_has_taken_its_key() -> None:
     pool.submit(1, key="k")
     pool.fail("x", 1)
     pool.submit(2, key="k")
-    pool.handle(s.Revive(task_id(1, 1)))
+    pool.handle(s.Revive((task_id(1, 1),)))
     assert pool.task(1).state is TaskState.DEAD
 
 
@@ -219,7 +219,7 @@ def test_a_snapshot_keeps_which_task_has_a_key() -> None:
     pool.fail("x", 1)
     pool.submit(2, key="k")
     pool.fail("x", 2)
-    pool.handle(s.Revive(task_id(1, 1)))
+    pool.handle(s.Revive((task_id(1, 1),)))
     assert pool.thawed().tasks.keys == pool.state.durable.tasks.keys == {("default", "k"): task_id(1, 1)}
 
 

@@ -14,6 +14,7 @@ import weakref
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
+from pathlib import PurePosixPath
 from typing import Any
 from uuid import UUID
 
@@ -82,6 +83,7 @@ def test_a_value_without_refs_and_large_buffers_is_plain_msgpack() -> None:
         ([Pair(1, 2)], "result[0]: a Pair would arrive as a plain tuple; send tuple(value)"),
         (collections.Counter("a"), "result: a Counter would arrive as a plain dict; send dict(value)"),
         (bytearray(b"a"), "result: a bytearray cannot be sent; send bytes(value)"),
+        (PurePosixPath("a"), "result: a PurePosixPath cannot be sent; send str(value)"),
         ([len], "result[0]: a builtin_function_or_method cannot be sent; "),
         ([np.array([None])], "result[0]: an array of Python objects cannot be sent; "),
         ([np.ma.zeros(3)], "result[0]: a MaskedArray would arrive as a plain array; send numpy.asarray(value)"),

@@ -35,12 +35,12 @@ def futures_in(futures: Iterable[Future]) -> list[Future]:
     return found
 
 
-def seconds_of(delay_s: Any) -> float:
-    """Return the option `delay_s` as a float. Raises UserError if it is not a number."""
+def seconds_of(value: Any, option: str = "delay_s") -> float:
+    """Return the value of an option as a float. Raises UserError if it is not a number."""
     try:
-        return float(delay_s)
+        return float(value)
     except (TypeError, ValueError):
-        raise UserError(f"delay_s is {delay_s!r}; give a number of seconds, such as a timedelta's total_seconds()") from None
+        raise UserError(f"{option} is {value!r}; give a number of seconds, such as a timedelta's total_seconds()") from None
 
 
 def refuse_key(method: str, options: Mapping[str, Any]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import sys
 import threading
 import time
@@ -24,12 +25,12 @@ from plesio.pool.client.error_texts import CLOSED, NOT_A_KEY
 from plesio.pool.client.functions import ExceptionClasses, imported, recipe_of
 from plesio.pool.client.future import Future
 from plesio.pool.client.locks import Lock, ReadWriteLock
-from plesio.pool.client.map_results import MappedTasks
+from plesio.pool.client.map_results import MappedTasks, combine_all
 from plesio.pool.client.periodic import PeriodicTask, check_call, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import LOCK, SEMAPHORE
-from plesio.pool.core.options import RECIPE_OPTIONS, Recipe
+from plesio.pool.core.options import DEFAULT_QUEUE, RECIPE_OPTIONS, Recipe
 from plesio.pool.worker import context
 from plesio.values import Ref, Shares, encode_call
 
@@ -135,8 +136,10 @@ class Client(AsyncExecutor):
         gets the older task's result, or fails if that task calls another function. The pool keeps the key and the result,
         however large, for a day; or until the Future is dropped and 10,000 newer tasks or messages have ended.
         If the two calls have other arguments, the client warns. It cannot compare arguments with futures or large values.
+        Cancelling the older task cancels both. Cancelling the newer Future leaves the older task running.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
+        The attempt then fails. But a function with `run="thread"` runs on, and a retry can overlap it.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
         `retry_for`: retry only after exceptions of these classes. TimeoutError also stands for `timeout_s`.
         `backoff_s`: the mean pause before the first retry. It doubles each time, up to 60 s or 32 times its first value.
@@ -282,15 +285,8 @@ class Client(AsyncExecutor):
         in parallel. With tree=False, combine one result after the other. Raises UserError if there are no items.
         """
         refuse_key("reduce", options)
-        level = [self.submit(fn, item, **options) for item in items]
-        if not level:
-            raise UserError("reduce needs at least one item")
-        if not tree:
-            return functools.reduce(lambda a, b: self.submit(combine, a, b, **options), level).result()
-        while len(level) > 1:
-            pairs = [level[i : i + 2] for i in range(0, len(level), 2)]
-            level = [self.submit(combine, *pair, **options) if len(pair) == 2 else pair[0] for pair in pairs]
-        return level[0].result()
+        futures = (self.submit(fn, item, **options) for item in items)
+        return combine_all(futures, lambda a, b: self.submit(combine, a, b, **options), tree).result()
 
     def average(
         self, name: str, value: Any, *, rank: int, parties: int, step: int = 0, weight: float = 1.0,
@@ -307,20 +303,28 @@ class Client(AsyncExecutor):
         """Return the futures of the tasks with these names ('3-17'). The pool must have stored the tasks; see `flush`.
 
         Waits up to 10 s for the pool. The Future of an ended task is then done, unless it must download a large result.
+        A pool with a new folder or database uses the same names for other tasks. So store a key, and call `follow_key`.
         """
         futures = self._submitter.follow(ids_of(names))
         with contextlib.suppress(TimeoutError):
             self.ask("waiting")  # the pool sends the outcomes that it knows before this answer
         return futures
 
+    def follow_key(self, key: str, queue: str = DEFAULT_QUEUE) -> Future | None:
+        """Return the Future of the task with this `key` in this queue, or None if the pool has none. See `follow`."""
+        name = self.ask("key", json.dumps([queue, str(key)]))
+        return self.follow([name])[0] if name else None
+
     def cancel(self, names: Sequence[str]) -> None:
         """Cancel the tasks with these names. Any client may have submitted them. Tasks that have ended stay as they are."""
         self._submitter.cancel(ids_of(names))
 
     def retry(self, names: Sequence[str]) -> None:
-        """Run the tasks with these names again if they failed and have no attempt left. Other tasks stay as they are."""
-        for id in ids_of(names):
-            self._connection.send(s.Revive(id))
+        """Run the tasks with these names again if they failed and have no attempt left. Other tasks stay as they are.
+
+        A task stays dead if another task has taken its key, or if it needs a failed task that is not in `names`.
+        """
+        self._connection.send(s.Revive(tuple(ids_of(names))))
 
     def ask(self, what: str, argument: str = "", timeout: float = 10.0) -> Any:
         """Return the pool's answer to a query: 'counts', 'tasks', 'task', 'queues', 'workers' or 'locks'.

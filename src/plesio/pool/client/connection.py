@@ -101,6 +101,7 @@ class PoolConnection:
     def ensure_open(self) -> None:
         """Connect if this is the first use in a forked process. Errors: see `open`; the next use then tries again."""
         if self._must_open:
+            forks.refuse_greenlets()
             with self._opening:
                 if self._must_open and not self._closed:
                     self._error = None
@@ -261,7 +262,7 @@ class PoolConnection:
         try:
             messages = [m.decode("from", body) for body in channel.wait(timeout_s)]
         except WireError:
-            if not self._closed:
+            if not self._closed and channel is self._channel:  # a greenlet may go on with this read after a fork
                 self._connect(channel)
             return
         for message in messages:

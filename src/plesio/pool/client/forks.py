@@ -7,6 +7,7 @@ held locks and received messages stay with the parent.
 from __future__ import annotations
 
 import atexit
+import inspect
 import os
 import sys
 import threading
@@ -35,6 +36,19 @@ os.register_at_fork(after_in_child=_reset_all)
 def inherited(what: str, mend: str) -> UserError:
     """Return the error for something that only the parent process can use."""
     return UserError(f"{what} belongs to the parent process, from which this process was forked; {mend}")
+
+
+def refuse_greenlets() -> None:
+    """Raise UserError if gevent has replaced threads with greenlets, so that no inherited client can work.
+
+    After a patch in the child, the client's older locks block all greenlets. After a patch in the parent, the parent's
+    background thread is a greenlet, which goes on in the child.
+    """
+    if not inspect.isbuiltin(threading.get_ident):
+        raise UserError(
+            "with gevent, a forked process cannot use its parent's client; call plesio.connect() after the fork, for "
+            "example by starting gunicorn without --preload"
+        )
 
 
 def call_at_exit(close: Callable[[], None]) -> None:

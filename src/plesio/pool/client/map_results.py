@@ -1,13 +1,15 @@
-"""The tasks of one call of `Client.map`."""
+"""The tasks of one call of `Client.map` or `Client.reduce`."""
 
 from __future__ import annotations
 
+import functools
 import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from plesio.errors import UserError
 from plesio.pool.client.future import Future
 from plesio.pool.client.submitter import TaskSubmitter
 
@@ -51,3 +53,16 @@ class MappedTasks:
             self._submitter.wait_any(self._pending, timeout)
         self._pending.remove(future)
         return future
+
+
+def combine_all(futures: Iterator[Future], combine: Callable[[Future, Future], Future], tree: bool) -> Future:
+    """Return the Future of all results combined. `combine` submits a task for two results. See Client.reduce."""
+    level = list(futures)
+    if not level:
+        raise UserError("reduce needs at least one item")
+    if not tree:
+        return functools.reduce(combine, level)
+    while len(level) > 1:
+        pairs = [level[i : i + 2] for i in range(0, len(level), 2)]
+        level = [combine(*pair) if len(pair) == 2 else pair[0] for pair in pairs]
+    return level[0]

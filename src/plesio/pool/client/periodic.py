@@ -28,11 +28,11 @@ OPTIONS = (*RECIPE_OPTIONS, "key", "delay_s", "block", "on_durable", "kwargs")  
 
 def timetable(every_s: float | None, cron: str | None) -> tuple[Callable[[], float], Callable[[float], float]]:
     """Return a clock, and a function that maps a time on this clock to the next start time. Raises UserError."""
-    if cron is None and every_s is not None and 0 < every_s < math.inf:
+    if cron is None and every_s is not None and 0 < (period_s := seconds_of(every_s, "every_s")) < math.inf:
         first_s = time.monotonic()
-        return time.monotonic, lambda now_s: now_s + every_s - (now_s - first_s) % every_s
-    if cron is None or every_s is not None:
-        raise UserError("a schedule needs either every_s, which is a positive number of seconds, or cron")
+        return time.monotonic, lambda now_s: now_s + period_s - (now_s - first_s) % period_s
+    if not isinstance(cron, str) or every_s is not None:
+        raise UserError("a schedule needs either every_s, which is a positive number of seconds, or cron, which is a text")
     from cronsim import CronSim, CronSimError
 
     def next_s(now_s: float) -> float:

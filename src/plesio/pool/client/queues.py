@@ -214,6 +214,9 @@ class MessageQueue:
                 values.append(decode(bytes.fromhex(row), self._connection.large.shares))
         return values
 
+    def __bool__(self) -> bool:
+        return True  # as for `queue.Queue`; otherwise `given or default` would replace an empty queue
+
     def __len__(self) -> int:
         """Return how many messages wait in the queue."""
         return int(self._connection.ask("waiting", self.name))

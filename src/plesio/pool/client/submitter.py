@@ -27,6 +27,8 @@ MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's ans
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
 RELEASED_TOGETHER = 500  # when the client no longer needs this many results, it tells the pool so in one message
 NONE = b"\xc0"  # None in encoded form; it is the result of a message's Future
+FULL = "a queue is full; `plesio queue ls` shows which one"
+SILENT = "check that the pool runs at {}, and see its output; the client sends them when the pool answers"
 TOO_MANY = (
     "a queue is full, and {count} tasks or messages of this client already wait for room; in a coroutine, await each "
     "Future before you submit many more, or submit them in a thread with asyncio.to_thread"
@@ -156,7 +158,8 @@ class TaskSubmitter:
         self._link.flush()
         if not self._link.wait_until(lambda: not self.submissions.unconfirmed, timeout):
             waiting = f"{self.submissions.unconfirmed} tasks or messages"
-            raise TimeoutError(f"the pool did not accept {waiting} within {timeout:g} s; `plesio queue ls` shows why")
+            why = FULL if self.submissions.has_postponed else SILENT.format(self._link.address)
+            raise TimeoutError(f"the pool did not accept {waiting} within {timeout:g} s; {why}")
         with self._lock:  # another thread may still be recording the last refusal
             self.refusals.raise_first()
 

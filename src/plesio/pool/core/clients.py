@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from operator import attrgetter
 
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
@@ -13,13 +14,14 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, client_of, name_of
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.state import DurablePool
-from plesio.pool.core.tasks import TaskRecord, TaskTable
+from plesio.pool.core.tasks import FAILED, TaskRecord, TaskTable
 from plesio.pool.core.transaction import PoolTransaction
 
 CLIENTS_KEPT = 1024  # how many clients the pool remembers; a forgotten client gets a new number when it reconnects
 TOKENS_PER_S = 1_000_000  # more than a pool can grant; tokens stay below 2**53, which JavaScript needs, until the year 2255
 TOKEN_GAP = 10_000_000  # how many tokens a leader skips if its clock is behind the newest token
 BLOCK, BLOCKS = 1_000_000, 999_999  # the size and count of the blocks of task numbers; a client may pass its block's end
+_ORDER = attrgetter("order")
 
 
 def start_numbers(tx: PoolTransaction, stimulus: s.StartNumbers) -> None:
@@ -165,15 +167,23 @@ def end_alias(tx: PoolTransaction, alias: TaskRecord) -> None:
 
 
 def revive(tx: PoolTransaction, stimulus: s.Revive) -> None:
-    """Requeue a task that failed for good, if that is possible."""
-    task = tx.tasks.records.get(stimulus.id)
-    if task is not None and can_revive(tx.tasks, task):
-        tx.emit(f.TaskRevived(task.id, tx.now_s))
+    """Requeue tasks that failed for good, as far as that is possible."""
+    records = tx.tasks.records
+    for id in revivable(tx.tasks, [records[id] for id in stimulus.ids if id in records]):
+        tx.emit(f.TaskRevived(id, tx.now_s))
 
 
-def can_revive(tasks: TaskTable, task: TaskRecord) -> bool:
-    """Is this a dead letter whose needed tasks are done, and whose key no other task has taken?"""
-    if task.state is not TaskState.DEAD or not task.recipe.fn:
-        return False
-    complete = all(need in tasks.records and tasks.records[need].state is TaskState.DONE for need in task.needs)
-    return complete and (task.recipe.queue, task.key) not in tasks.keys
+def revivable(tasks: TaskTable, candidates: Sequence[TaskRecord]) -> list[int]:
+    """Return the ids of the dead letters that can be revived together, the oldest first.
+
+    No other task may have taken a dead letter's key. Of several dead letters with one key, only the newest is revived.
+    Each task that a dead letter needs must not have failed, or must be revived, too.
+    """
+    dead = sorted((task for task in candidates if task.state is TaskState.DEAD and task.recipe.fn), key=_ORDER)
+    one_per_key = {(task.recipe.queue, task.key or task.id): task for task in dead}
+    revived: dict[int, None] = {}
+    for task in sorted(one_per_key.values(), key=_ORDER):  # a task needs only older tasks
+        needs = [tasks.records.get(need) for need in task.needs if need not in revived]
+        if all(need and need.state not in FAILED for need in needs) and (task.recipe.queue, task.key) not in tasks.keys:
+            revived[task.id] = None
+    return list(revived)

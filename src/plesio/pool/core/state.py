@@ -177,7 +177,7 @@ def _tasks_submitted(state: DurablePool, fact: f.TasksSubmitted) -> None:
     _note_numbers(state, fact)
     table = state.tasks
     recipe = table.intern(fact.recipe)
-    unmet = sum(need in table.records and table.records[need].state is not TaskState.DONE for need in fact.needs)
+    unmet = len(table.unmet_of(fact.needs))
     at = TaskState.WAITING if unmet else TaskState.READY
     order, id = table.order, task_id(fact.client, fact.first)
     for data in fact.args:

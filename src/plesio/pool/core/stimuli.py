@@ -83,9 +83,9 @@ class Cancel(Stimulus, frozen=True):
 
 
 class Revive(Stimulus, frozen=True):
-    """A client asks the pool to run again a task that failed for good."""
+    """A client asks the pool to run again tasks that failed for good."""
 
-    id: int
+    ids: tuple[int, ...]
 
 
 class SetQueue(Stimulus, frozen=True):

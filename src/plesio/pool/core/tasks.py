@@ -123,9 +123,10 @@ class TaskTable:
         # slot or client -> its leased tasks by id, oldest first
         self.leases: defaultdict[str, dict[int, TaskRecord]] = defaultdict(dict)
         self.delayed: list[tuple[float, int]] = []  # a heap of (due_s, id) of the tasks that must not start yet
-        self.dependents: dict[int, list[int]] = {}  # by task: ids of the tasks that wait for its result
+        self.dependents: dict[int, dict[int, None]] = {}  # by task: ids of the tasks that wait for its result, in order
         self.pins: dict[int, int] = {}  # by task: how many unfinished tasks need its result
         self.keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of the task that has this key
+        self.failed_keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of a failed task that had this key
         self.order = 0  # the newest task's `order`
         self.counts = dict.fromkeys(TaskState, 0)  # by final state: how many tasks have ever reached it
         self.recipes: dict[Recipe, Recipe] = {}  # maps each recipe to itself, to store equal recipes only once
@@ -133,13 +134,13 @@ class TaskTable:
     def add(self, task: TaskRecord) -> None:
         """Add a new task, or one from a snapshot."""
         self.records[task.id] = task
-        if task.key and task.state not in FAILED:
-            self.keys[task.recipe.queue, task.key] = task.id
+        if task.key:
+            (self.failed_keys if task.state in FAILED else self.keys)[task.recipe.queue, task.key] = task.id
         if task.needs and not task.ended:
             for need in task.needs:
                 self.pins[need] = self.pins.get(need, 0) + 1
                 if task.state is TaskState.WAITING:
-                    self.dependents.setdefault(need, []).append(task.id)
+                    self.dependents.setdefault(need, {})[task.id] = None
         if task.state in PENDING:
             self.queue(task.recipe.queue).waiting += 1
             if task.state is TaskState.READY:
@@ -202,14 +203,25 @@ class TaskTable:
         """Requeue a task that failed for good, as if it were new. It runs the newest code, which may fix the failure."""
         origin = CodeOrigin(task.recipe.origin.folders, given=task.recipe.origin.given)
         task.recipe = self.intern(msgspec.structs.replace(task.recipe, origin=origin))
-        task.failures = task.crashes = task.losses = task.unmet = 0
+        task.failures = task.crashes = task.losses = 0
         task.attempt += 1
         task.kind, task.message, task.exception = "", "", b""
         for need in task.needs:
             self.pins[need] = self.pins.get(need, 0) + 1
         if task.key:
             self.keys[task.recipe.queue, task.key] = task.id
-        self.requeue(task)
+        unmet = self.unmet_of(task.needs)
+        task.unmet, task.due_s = len(unmet), 0.0
+        for need in unmet:
+            self.dependents.setdefault(need, {})[task.id] = None
+        if unmet:
+            self._move(task, TaskState.WAITING)
+        else:
+            self.requeue(task)
+
+    def unmet_of(self, needs: tuple[int, ...]) -> set[int]:
+        """Return the ids of those needed tasks that are not done."""
+        return {need for need in needs if need in self.records and self.records[need].state is not TaskState.DONE}
 
     def rebuild_ready_queues(self) -> None:
         """Rebuild the ready queues, because a replay of the journal adds tasks to them but never removes any."""
@@ -227,8 +239,9 @@ class TaskTable:
             self.pins[need] -= 1
             if not self.pins[need]:
                 del self.pins[need]
-        if to in FAILED:
+        if to in FAILED and task.key:
             self._free_key(task)
+            self.failed_keys[task.recipe.queue, task.key] = task.id
         if to is TaskState.DONE:
             for other in self.dependents.pop(task.id, ()):
                 dependent = self.records.get(other)
@@ -245,8 +258,9 @@ class TaskTable:
 
     def _free_key(self, task: TaskRecord) -> None:
         key = (task.recipe.queue, task.key)
-        if task.key and self.keys.get(key) == task.id:
-            del self.keys[key]
+        for index in (self.keys, self.failed_keys) if task.key else ():
+            if index.get(key) == task.id:
+                del index[key]
 
     def _move(self, task: TaskRecord, to: TaskState) -> None:
         """Change a task's state. No other code may change the state, because the indexes must change with it."""

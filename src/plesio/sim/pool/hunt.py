@@ -210,7 +210,7 @@ class PoolHunt:
     def revive(self) -> bool:
         dead = [task.id for task in self.reference.tasks.values() if task.state == "dead"]
         if dead:
-            self.pool.clients[0].send(s.Revive(self.rng.choice(dead)))
+            self.pool.clients[0].send(s.Revive((self.rng.choice(dead),)))
         return bool(dead)
 
     def calm(self) -> None:

@@ -116,7 +116,8 @@ def read_body(data: bytes, kind: type[Body], model: str) -> Body:
     for key in fields.keys() - set(kind.__struct_fields__):
         counts_tokens = key == "logprobs" and fields[key] is not False  # in Python, 0 equals False
         if key not in IGNORED and (fields[key] != NEUTRAL.get(key) or counts_tokens):
-            raise invalid(f"plesio does not support the parameter {key[:60]!r}; omit it")
+            mend = "write 'max_tokens'" if key == "max_new_tokens" and issubclass(kind, GenerationBody) else "omit it"
+            raise invalid(f"plesio does not support the parameter {key[:60]!r}; {mend}")
         del fields[key]
     body: Body = _convert(fields, kind)
     check_model(body.model or model, model)
