@@ -133,6 +133,7 @@ class Future(concurrent.futures.Future[Any]):
         """Ask the pool to cancel the task, even if it is running. Return False if it has already succeeded or failed.
 
         `result` then raises TaskCancelled, unless the task ends before the pool gets the request.
+        A function with `run="thread"` that has started runs on, because Python cannot stop a thread.
         """
         if self.done():
             return self.cancelled()
