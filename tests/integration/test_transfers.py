@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import shutil
 import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
@@ -70,6 +71,24 @@ def test_bytes_are_sent_without_a_copy_and_received_into_one(tmp_path: Path, wit
             tracemalloc.stop()
 
     served(tmp_path, work, tls if with_tls else None)
+
+
+def test_a_slot_whose_certificate_is_refused_waits_for_a_new_one(tmp_path: Path) -> None:
+    for name in ("pool", "slot"):
+        cert.make(tmp_path / name, ["a"], [], 1)
+    pool, slot = (load(f"{at}/a.pem,{at}/a-key.pem,{at}/ca.pem") for at in (tmp_path / "pool", tmp_path / "slot"))
+
+    def replace_files() -> bool:
+        shutil.copytree(tmp_path / "pool", tmp_path / "slot", dirs_exist_ok=True)
+        return False
+
+    def work(_: RemoteShares, address: Address) -> None:
+        with pytest.raises(TransferFailed, match="certificate"):  # the slot ends, and the pool repeats the task
+            encode(DATA, RemoteShares(address, "slot", slot, lambda: True))
+        with contextlib.closing(RemoteShares(address, "slot", slot, replace_files)) as remote:
+            assert decode(encode(DATA, remote), remote) == DATA
+
+    served(tmp_path, work, pool)
 
 
 def break_after(monkeypatch: pytest.MonkeyPatch, method: str, calls: int) -> None:

@@ -10,13 +10,13 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
-from plesio.errors import CannotSend, PlesioError, SegmentGone, TransferFailed, UserError, WireError
+from plesio.errors import AccessRefused, CannotSend, PlesioError, SegmentGone, TransferFailed, UserError, WireError
 from plesio.pool.transfers import messages as m
 from plesio.values.layout import ALIGNMENT, SegmentPart, offsets
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.receive_buffers import allocate
-from plesio.wire.reconnect import ReconnectPauses
+from plesio.wire.reconnect import ReconnectPauses, is_final
 from plesio.wire.resumable import PART_BYTES
 from plesio.wire.tls import Tls
 
@@ -41,6 +41,7 @@ class RemoteShares:
     """A SegmentStore that uploads and downloads over bulk channels. Threads may share it.
 
     While the pool is down, a transfer waits for it, until `ending()` is true. Then it raises TransferFailed.
+    A slot also waits while the pool refuses it, e.g. because a certificate has expired: that is no fault of the task.
     """
 
     def __init__(self, pool: PoolPort, role: str, tls: Tls | None, ending: Callable[[], bool]) -> None:
@@ -133,8 +134,11 @@ class RemoteShares:
         while True:
             try:
                 return connect(pool.host, pool.port, pool.token, self._role, self._tls, kind="bulk")
-            except (OSError, WireError) as error:
-                problem = f"the pool at {describe(pool.host, pool.port)} does not answer ({error})"
+            except (OSError, WireError, AccessRefused) as error:
+                if is_final(error, accepted=True, is_worker=self._role == "slot"):
+                    raise
+                what = "cannot be used" if isinstance(error, AccessRefused) else "does not answer"
+                problem = f"the pool at {describe(pool.host, pool.port)} {what} ({error})"
                 if self._ending():
                     raise TransferFailed(f"a large value was not transferred: {problem}") from error
             if time.monotonic() > say_s:
