@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import re
 import subprocess
@@ -153,6 +154,21 @@ def test_all_learners_load_the_same_checkpoints_of_lightning_after_a_kill_and_af
     of_run = load_file(tmp_path / "runs/run/model.safetensors")["layer.bias"].item()
     last = pytest.approx(first["last bias"], abs=1e-3)  # a leaving learner still pushes what its codec had rounded off
     assert of_run == last and elsewhere["best bias"] == last and first["best bias"] != last
+
+
+@pytest.mark.slow
+def test_lightning_prepares_its_data_once_and_keeps_its_split_and_its_csv_log_after_a_kill(tmp_path: Path) -> None:
+    (earlier := tmp_path / "lightning_logs/fixed").mkdir(parents=True)
+    (earlier / "metrics.csv").write_text("epoch,step\n77,0\n")  # of another run, so Lightning must still delete it
+    train(tmp_path, "data_module_lightning.py", strategy="localsgd(every=1)")
+    splits = (tmp_path / "splits.txt").read_text().splitlines()
+    downloads = len(list(tmp_path.glob("prepares-*")))
+    assert (len(splits), len(set(splits)), downloads) == (3, 1, 1)
+    assert len(list(tmp_path.glob("board/version_0/events.*"))) == 2, "one file of each first learner"
+    for version in ("version_0", "fixed"):
+        lines = (tmp_path / "lightning_logs" / version / "metrics.csv").read_text().splitlines()
+        rows = [(row["epoch"], bool(row.get("by_0"))) for row in csv.DictReader(lines)]
+        assert rows[:2] == [("0", True), ("1", True)] and rows[2:] in ([("2", False), ("3", False)], [("3", False)])
 
 
 @pytest.mark.slow

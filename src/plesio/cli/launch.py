@@ -41,7 +41,7 @@ from plesio.training.remote.working_copy import WorkingCopy
 from plesio.training.reports import tensorboard
 from plesio.training.reports.events import is_finished
 from plesio.training.reports.files import replace
-from plesio.training.reports.log import plural
+from plesio.training.reports.log import data_warnings, plural
 from plesio.training.reports.summary import prediction_text
 from plesio.training.strategies.codec_advice import codec_fields
 from plesio.training.strategies.text import Every, unused_every
@@ -379,7 +379,8 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, url: str = "") -> lis
         lines.append(f"{plural(summary['faults'], 'fault')} survived{slowest}")
     if odd := ", ".join(f"{summary['units'][key]} {what}" for key, what in UNUSUAL.items() if summary["units"][key]):
         lines.append(f"{summary['units']['applied']} units of data were merged; {odd}")
-    lines += [f"warning: {text}" for text in summary["incidents"][-1:]]
+    of_data = data_warnings(summary["identical_learners"], summary["learners_with_other_samples"])
+    lines += [f"warning: {text}" for text in (*of_data, *summary["incidents"][-1:])]
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
     lines += [f"model:    {url or run_dir}/{name}" for name in (MODEL, INDEX) if (run_dir / name).exists()]

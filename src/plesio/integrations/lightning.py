@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import fcntl
 import importlib
 import math
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from operator import length_hint
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
-from plesio.integrations.lightning_callbacks import SharedCallbacks
+from plesio.integrations.lightning_callbacks import SharedCallbacks, keep_csv_rows
+from plesio.training.followers.shared import try_lock
+from plesio.training.prepared import seeds
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.schedules import set_scale
 from plesio.training.run import Run, join
@@ -49,19 +54,22 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.run = run if run is not None else join()
         self.run._refuse_group("Lightning")
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
-        self._set_rank()
         self._loaders: list[EpochLoader] = []
         self._missed_steps = 0  # how many steps each learner had taken when this one joined
         self._added = 0  # see `_add_batch`
         self._ignoring = ExitStack()
+        self._preparing = ExitStack()  # open during `prepare_data`
         self._callbacks: SharedCallbacks | None = None  # only while this learner trains
         self._loaded = False  # whether the model has a checkpoint's weights, and no longer the run's
+        self._set_rank()
+        if not self.run.alone:
+            keep_csv_rows(importlib.import_module(f"{_package()}.loggers.csv_logs").ExperimentWriter)
 
     def _set_rank(self) -> None:
         """Tell Lightning which process this is. Its process 0 saves and logs; see Run.first."""
         from lightning_utilities.core.rank_zero import rank_zero_only
 
-        self.global_rank = 0 if self.run.first else max(self.run.index, 1)
+        self.global_rank = 0 if self.is_global_zero else max(self.run.index, 1)
         setattr(rank_zero_only, "rank", self.global_rank)  # noqa: B010  mypy takes it for a plain function
 
     @property
@@ -71,6 +79,30 @@ class PlesioStrategy(SingleDeviceStrategy):
     @property
     def is_global_zero(self) -> bool:
         return self.run.first and (self._callbacks is None or self._callbacks.saves)
+
+    def setup_environment(self) -> None:
+        """Let one learner after the other call `prepare_data`, which Lightning calls next.
+
+        Usually only one of them has work there. All must still have the same random numbers when `setup` splits the data.
+        """
+        super().setup_environment()
+        if self.run.alone:
+            return
+        path = Path(os.environ["PLESIO_RUN_DIR"], "prepare-data.lock")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if (lock := try_lock(path)) is None:
+            print("plesio: waiting until another learner has finished `prepare_data`", file=sys.stderr, flush=True)
+            lock = try_lock(path, fcntl.LOCK_EX)
+        assert lock is not None
+        self._preparing.enter_context(lock)
+        self._preparing.enter_context(seeds.restored())
+
+    def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
+        if name == "pre_setup":
+            self._preparing.close()
+
+    def on_exception(self, exception: BaseException) -> None:
+        self._preparing.close()
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
@@ -150,8 +182,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         script = self.run.script
         if script is None or self._callbacks is None:
             return
-        self._set_rank()
         self._callbacks.begin_batch(first_of_epoch=not batch_idx)
+        self._set_rank()
         trainer = self.lightning_module.trainer
         self._ignoring.close()
         if not batch_idx:
@@ -180,12 +212,15 @@ class PlesioStrategy(SingleDeviceStrategy):
 
     def on_validation_start(self) -> None:
         self._complete_epoch()
+        self._follow_role()
+
+    def _follow_role(self) -> None:
         if self._callbacks is not None:
             self._callbacks.follow()
+            self._set_rank()
 
     def on_validation_end(self) -> None:
-        if self._callbacks is not None:
-            self._callbacks.follow()
+        self._follow_role()
         loss = self.lightning_module.trainer.callback_metrics.get("val_loss")
         if loss is not None and self.run.script is not None and self.run.first and not self._loaded:
             self.run.script.engine.participant.report_loss(float(loss), 0.0)
@@ -198,6 +233,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         if self._callbacks is not None:
             self._callbacks.end()
             self._callbacks = None
+            self._set_rank()
 
     def _complete_epoch(self) -> None:
         for loader in self._loaders:

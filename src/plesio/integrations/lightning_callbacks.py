@@ -1,4 +1,4 @@
-"""Gives all learners of a run the same checkpoints of Lightning's ModelCheckpoint.
+"""Gives all learners of a run the same checkpoints of Lightning's ModelCheckpoint, and the same folders of its loggers.
 
 The names of checkpoints differ between learners, because each one has its own step count and its own logger's version.
 So the first learner records the state of its callbacks in the run's folder, and the other learners read that record.
@@ -7,6 +7,7 @@ So the first learner records the state of its callbacks in the run's folder, and
 from __future__ import annotations
 
 import copy
+import csv
 import os
 import sys
 import time
@@ -22,6 +23,7 @@ CHECKPOINT_FIELDS = (
     "dirpath", "best_model_path", "best_model_score", "best_k_models", "kth_best_model_path", "kth_value", "current_score",
     "last_model_path", "_last_checkpoint_saved",
 )  # fmt: skip
+FOLDER_LOGGERS = ("CSVLogger", "TensorBoardLogger")  # their version names their folder
 STOPPING_FIELDS = ("wait_count", "best_score")
 # How long a learner waits for the first learner's last checkpoint. The short wait is for a learner that has stopped within
 # an epoch: the first learner may train on, and then needs the batches that this learner holds.
@@ -36,6 +38,20 @@ OWN_CHECKPOINT = (
 )
 
 
+def keep_csv_rows(writer_class: Any) -> None:
+    """Make CSVLogger's writers append to metrics.csv once this run has begun to log. A new writer would delete that file."""
+    delete = writer_class._check_log_dir_exists
+
+    def continue_file(writer: Any) -> None:
+        if not any(Path(os.environ["PLESIO_RUN_DIR"], "script-state").glob("*-lightning")):  # see `SharedCallbacks.write`
+            delete(writer)
+        elif writer._fs.isfile(writer.metrics_file_path):
+            with writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
+                writer.metrics_keys = next(csv.reader(file), [])
+
+    writer_class._check_log_dir_exists = continue_file
+
+
 class SharedCallbacks:
     """The ModelCheckpoint and EarlyStopping callbacks of one learner during `trainer.fit`. Owned by the main thread.
 
@@ -48,6 +64,7 @@ class SharedCallbacks:
         started = round(run.script.engine.arrivals.spec.started_unix_s * 1000)  # a folder can serve several runs
         self._path = Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{started}-lightning")
         self._checkpoints = [x for x in trainer.checkpoint_callbacks if hasattr(x, "best_k_models")]
+        self._loggers = [x for x in trainer.loggers if any(kind.__name__ in FOLDER_LOGGERS for kind in type(x).__mro__)]
         self._initial = _states(self._checkpoints, CHECKPOINT_FIELDS)
         self._replays = run.replaying
         self._epoch = 0  # the epoch of this learner's newest batch
@@ -81,6 +98,7 @@ class SharedCallbacks:
         record = {
             "checkpoints": _states(self._checkpoints, CHECKPOINT_FIELDS),
             "stopping": _states(self._trainer.early_stopping_callbacks, STOPPING_FIELDS),
+            "log_versions": [logger.version for logger in self._loggers],
             "epoch": self._epoch, "ended": ended, "stopped": ended and bool(self._trainer.should_stop),
         }  # fmt: skip
         self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -130,7 +148,10 @@ class SharedCallbacks:
         return record
 
     def _take_over(self) -> None:
-        if not self._adopt(self._read()):
+        record = self._read()
+        for logger, version in zip(self._loggers, record.get("log_versions", ()), strict=False):
+            logger._version, logger._experiment = version, None  # the next writer reads the file's current columns
+        if not self._adopt(record):
             _restore(self._checkpoints, self._initial)  # this learner has not written the files that its callbacks name
             if self._epoch and self._checkpoints:
                 logs.warn(BEGINS_ANEW)

@@ -128,11 +128,9 @@ class Run(StateKeeper):
         Lower must be better: a run with local steps saves the version with the lowest loss.
         Raises UserError if an object does not fit, or if the run trains another model.
         """
-        from torch.utils.data import DataLoader
-
         from plesio.training.prepared.accelerated import number_process
         from plesio.training.prepared.checkpoints import save_whole_files, steps_taken
-        from plesio.training.prepared.objects import prepare_loaders, sort
+        from plesio.training.prepared.objects import is_loader, prepare_loaders, sort
         from plesio.training.prepared.script import PreparedScript
         from plesio.training.prepared.seeds import separate
 
@@ -158,7 +156,7 @@ class Run(StateKeeper):
         if script is not None:
             script.loads = script.loads or bool(loaders)
             prepared = iter(prepare_loaders(loaders, script))
-            objects = tuple(next(prepared) if isinstance(o, DataLoader) else o for o in objects)
+            objects = tuple(next(prepared) if is_loader(o) else o for o in objects)
         return objects[0] if len(objects) == 1 else objects
 
     @property

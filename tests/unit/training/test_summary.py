@@ -33,8 +33,15 @@ def test_a_run_whose_script_took_no_step_does_not_look_like_a_success(tmp_path: 
         "finished": "all scripts ended", "rounds": 8, "tokens": 0, "learners": [{"steps": 0}, {"steps": 0}], "faults": 0,
         "units": {"applied": 4, "reissued": 0, "partial": 0, "lost": 0, "duplicated": 0},
         "effective_participants": {"mean": 2.0}, "recovery_s": [], "wall_s": 6.0, "best_version": None, "incidents": [],
+        "identical_learners": [], "learners_with_other_samples": [],
     }  # fmt: skip
     assert any("has not called `optimizer.step()`" in line for line in _closing_lines(summary, tmp_path))
+
+
+def test_the_last_lines_name_a_learner_with_other_samples_and_the_mend(tmp_path: Path) -> None:
+    summary = summarise(fold([joined(1, "x"), {"type": "OtherSamples", "unix_s": 2.0, "learners": ["a"]}]), [])
+    (line,) = (line for line in _closing_lines(summary, tmp_path) if line.startswith("warning: a and the first learner"))
+    assert "Held-out" in line and "fixed seed" in line
 
 
 @pytest.mark.parametrize(("reason", "faults"), [("left", 0), (None, 2)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from typing import Any
 
@@ -51,6 +51,7 @@ class PreparedLoader:
         self._missed = script.steps // script.learners if script.late else 0  # how many batches a late learner skips
         self.trains = False  # whether the script is known to train with this loader
         self.explains_replay = True  # whether this loader prints a message when a replay begins
+        self.move: Callable[[Any], Any] | None = None  # moves a batch to the device, for a loader of Lightning's Fabric
 
     def __getattr__(self, name: str) -> Any:
         if name == "_loader":  # not set yet, e.g. in copy.copy; the last line would recurse forever
@@ -88,11 +89,17 @@ class PreparedLoader:
         return got if got and after_pass else -(-whole // self._script.learners)
 
     def __iter__(self) -> Generator[Any, None, str | None]:
+        batches = self._any_pass() if self.move is None else self._moved_pass(self.move)
         if (ignite := engine_in(sys._getframe(1))) is None:
-            return (yield from self._any_pass())
+            return (yield from batches)
         sized = hasattr(self._loader.dataset, "__len__") and not is_endless(self._loader)
-        yield from as_epoch(ignite, self._any_pass(), self._share if sized else 0, self._script)
+        yield from as_epoch(ignite, batches, self._share if sized else 0, self._script)
         return None
+
+    def _moved_pass(self, move: Callable[[Any], Any]) -> Generator[Any, None, str | None]:
+        with closing(self._any_pass()) as batches:
+            yield from map(move, batches)
+        return ENDED
 
     def _any_pass(self) -> Generator[Any, None, str | None]:
         if not torch.is_grad_enabled():

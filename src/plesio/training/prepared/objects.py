@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -27,11 +29,20 @@ class Sorted(NamedTuple):
     loaders: list[DataLoader[Any]]
 
 
+def is_loader(found: Any) -> bool:
+    return isinstance(_without_fabric(found), DataLoader)
+
+
+def _without_fabric(found: Any) -> Any:
+    """Return the DataLoader inside a result of Lightning's `fabric.setup_dataloaders`. Return any other object unchanged."""
+    return found._dataloader if type(found).__name__ == "_FabricDataLoader" else found
+
+
 def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
     """Sort the arguments of `run.prepare`. Raises UserError if they do not fit. `first`: whether it is the first call."""
     objects = [unwrap(found) for found in objects]
     for found in objects:
-        if not isinstance(found, (torch.nn.Module, Optimizer, DataLoader, LRScheduler)):
+        if not is_loader(found) and not isinstance(found, (torch.nn.Module, Optimizer, LRScheduler)):
             raise UserError(
                 f"run.prepare(...) cannot use a {type(found).__name__}; give it models, optimizers, DataLoaders and "
                 "learning-rate schedulers, each one as an argument of its own"
@@ -46,23 +57,26 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
             "run.prepare(...) got models or optimizers in a second call, but a run is one training; give all of them to the "
             "first call. For folds or a search of settings, start one run for each training"
         )
-    return Sorted(models, optimizers, [found for found in objects if isinstance(found, DataLoader)])
+    return Sorted(models, optimizers, list(filter(is_loader, objects)))
 
 
-def prepare_loaders(loaders: Sequence[DataLoader[Any]], script: PreparedScript) -> list[Any]:
+def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
     """Return loaders that yield this learner's part of the batches.
 
     One loader becomes a DealtLoader: the first that shuffles, or else the first. The others become SplitLoaders.
     """
     made: list[Any] = []
+    loaders = [_without_fabric(loader) for loader in given]
     dealt = None if script.dealt is not None else next(iter(sorted(filter(_can_be_dealt, loaders), key=_in_order)), None)
-    for loader in loaders:
+    for outer, loader in zip(given, loaders, strict=True):
         script.loaders += 1
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
         part = DealtLoader(own, script) if loader is dealt else SplitLoader(own, script, script.loaders)
         if loader is dealt:
             script.dealt = part
+        if outer is not loader and outer.device is not None:
+            part.move = partial(sys.modules[type(outer).__module__].move_data_to_device, device=outer.device)
         made.append(part if own is loader else AcceleratedLoader(loader, part, script))
     return made
 

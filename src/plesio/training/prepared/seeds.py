@@ -67,10 +67,17 @@ def reseed(owners: Iterable[Any], seed: int) -> None:
 @contextmanager
 def shared(seed: int) -> Iterator[None]:
     """Within the block, random numbers depend only on `seed`. Afterwards, torch, numpy and Python continue as before."""
+    with restored():
+        torch.default_generator.manual_seed(seed)
+        np.random.seed(seed)
+        random.seed(seed)
+        yield
+
+
+@contextmanager
+def restored() -> Iterator[None]:
+    """After the block, torch, numpy and Python continue as if the block had drawn no random numbers."""
     before = torch.get_rng_state(), np.random.get_state(), random.getstate()
-    torch.default_generator.manual_seed(seed)
-    np.random.seed(seed)
-    random.seed(seed)
     try:
         yield
     finally:

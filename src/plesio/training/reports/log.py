@@ -46,7 +46,8 @@ def other_samples(learners: Sequence[str]) -> str:
     """Return the warning about learners whose data set differs from that of the first learner."""
     return (
         f"{', '.join(learners)} and the first learner have different samples under the same numbers, so some data may be "
-        "trained twice, and some not at all; split and shuffle the data with a fixed seed, before `run.prepare`"
+        "trained twice, and some not at all. Held-out data may be trained, too. Split and shuffle the data with a "
+        "fixed seed, for example `random_split(data, sizes, torch.Generator().manual_seed(0))`"
     )
 
 
