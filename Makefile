@@ -142,6 +142,7 @@ bench: setup
 	$(BIN)/python benchmarks/bench_aggregate.py
 	$(BIN)/python benchmarks/bench_codec_feedback.py
 	$(BIN)/python benchmarks/bench_stability.py
+	$(BIN)/python benchmarks/bench_adversarial.py
 	rm -f $(RESULTS)/equal_tokens.json && $(BIN)/python benchmarks/bench_equal_tokens.py
 	$(BIN)/python benchmarks/bench_unequal.py
 	$(BIN)/python benchmarks/bench_unequal.py overlap

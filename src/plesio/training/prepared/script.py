@@ -19,6 +19,7 @@ from plesio.training.core.same_data import COMPARED_STEPS
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.meter import COPY_S
+from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import refuse_undivided, size_of, tokens_in
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import KeepState, LoadedWeights, is_of_this_run
@@ -125,7 +126,7 @@ class PreparedScript:
         self.late = self.replaying = base is not None and base.number > 0
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
-        self._changes = ModelChanges(models)
+        self._changes, self._adversaries = ModelChanges(models), Adversaries()
         self.checkpoints = KeepState(lambda: self.late)
         self.loaded_weights = LoadedWeights(engine, models, optimizers)
         self._copies = StaleCopies(models if self.late else [])
@@ -329,6 +330,7 @@ class PreparedScript:
             self._batches_end_iterations = False
         if not (self.passes and self._batches_end_iterations) and any(optimizer is o for o in self._stepped):
             self._end_iteration()
+        self._adversaries.on_step(optimizer, self._stepped if self.passes else [], self.activity, self.engine.arrivals.spec)
         self._stepped.append(optimizer)
         if closure_loss is not None:
             self._loss = closure_loss
