@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from chaos.processes import descendants, send_signal
 from chaos.waiting import free_port, wait_for
 from plesio.training.reports.events import read_events
 
@@ -75,7 +76,8 @@ def test_a_learner_can_join_and_loses_nothing_when_it_is_preempted(run: Run) -> 
     wait_for(lambda: len(run.events("RoundClosed")) > 3, "the run starts")
     stays, goes = run.join("stays"), run.join("goes", "--learners", "2")
     wait_for(lambda: all(run.pushes_of(n) for n in ("stays", "goes-0", "goes-1")), "all of them push")
-    goes.send_signal(signal.SIGTERM)
+    for pid in (goes.pid, *descendants(goes.pid)):  # as systemd and Slurm do
+        send_signal(pid, signal.SIGTERM)
     _, said = goes.communicate(timeout=60)
     assert goes.returncode == 0, said
     ended = {event["name"]: event["reason"] for event in run.events("MemberEnded")}
@@ -166,3 +168,13 @@ def test_a_joined_learner_trains_on_after_the_runs_folder_is_restored_from_a_bac
     assert joined.returncode == 0, said
     units = run.end()["units"]
     assert units["applied"] == UNITS and units["lost"] == units["duplicated"] == 0
+
+
+@pytest.mark.parametrize("run", ["decoupled"], indirect=True)
+def test_a_run_commits_its_work_if_all_of_its_processes_get_sigterm(run: Run) -> None:
+    wait_for(lambda: len(run.events("RoundClosed")) > 3, "the run starts")
+    for pid in (run.process.pid, *descendants(run.process.pid)):
+        send_signal(pid, signal.SIGTERM)
+    summary = run.end()
+    assert [event["reason"] for event in run.events("MemberEnded")] == ["left"]
+    assert 0 < summary["tokens"] == sum(push["tokens"] for push in run.pushes_of("learner-0")) < UNITS * 8

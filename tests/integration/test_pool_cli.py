@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import plesio
-from chaos.processes import in_session, log_file
+from chaos.processes import in_session, log_file, send_signal
 from chaos.waiting import kept_port, wait_for
 from plesio.cli.cert import make as make_certificates
 from plesio.errors import WireError
@@ -473,3 +473,24 @@ def test_ctrl_c_ends_a_pool_that_is_just_forking_its_coordinator(tmp_path: Path)
     words = [sys.executable, "-c", program, "up", "--workers", "1", "--listen", "127.0.0.1:0"]
     ended = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
     assert ended.returncode == 0 and "the pool has ended" in ended.stderr, ended.stderr
+
+
+def test_a_running_task_keeps_its_result_if_all_processes_of_its_pool_get_sigterm(tmp_path: Path) -> None:
+    """systemd and Slurm send the signal to all processes."""
+    (tmp_path / "work.py").write_text(MODULE)
+    gate, up = tmp_path / "gate", Command(tmp_path, "up", "--listen", "127.0.0.1:0", "--workers", "1")
+    try:
+        up.says("joined the pool")
+        with attach(tmp_path / "runs" / "pool") as client:
+            name = client.submit("work:held", str(gate), "x").name
+            begins(gate)
+            client.close(keep_results=True)
+        for pid in (up.process.pid, *set(up.members()) - {up.process.pid}):
+            send_signal(pid, signal.SIGTERM)
+        up.says("running tasks (1)")
+        gate.touch()
+        assert up.process.wait(WAIT_S) == 0
+    finally:
+        up.end(signal.SIGKILL)
+    with plesio.connect(folder=tmp_path / "runs" / "pool", workers=1) as client:
+        assert client.follow([name])[0].result(WAIT_S) == gate.read_text() == "x"

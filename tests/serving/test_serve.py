@@ -22,7 +22,7 @@ import openai
 import pytest
 import transformers
 
-from chaos.processes import is_running
+from chaos.processes import descendants, is_running, send_signal
 from chaos.waiting import free_port, wait_for
 from plesio.serving.messages import STREAM_BYTES
 from tests import background
@@ -103,7 +103,8 @@ def check_the_end(served: Served) -> None:
     """SIGTERM lets a running request finish, and leaves no replica behind."""
     running, replica = served.send("/predict", {"wait_for": "end"}), served.pid("replica-0")
     served.wait_for_requests(1)
-    served.terminal.process.terminate()
+    for pid in (served.terminal.process.pid, *descendants(served.terminal.process.pid)):  # as systemd does
+        send_signal(pid, signal.SIGTERM)
     wait_for(lambda: "waiting up to" in served.terminal.text(), "the command has noticed the signal")
     (served.folder / "end").touch()
     assert running.getresponse().status == 200

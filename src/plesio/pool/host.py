@@ -32,15 +32,17 @@ from plesio.pool.http_process import WebSettings, become_web_server
 from plesio.pool.placers.process import PlacerProcess
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.processes import logs
+from plesio.processes.child import ignore_sigterm
 from plesio.processes.forked import ForkedProcess
 from plesio.processes.frozen import STOPPED, FreezeWatch
+from plesio.processes.launcher import STOP_SIGNAL
 from plesio.processes.restarts import RestartPolicy, describe_exit
 from plesio.processes.terminal import QueuedOutput
 from plesio.wire.polling import polling_event_loop
 from plesio.wire.tls import Tls, load
 
 ELECTION_S = 5.0  # how long a host with a journal in a database may need to find the leader
-STOP_S = 5.0  # how long a child process may take to end after SIGTERM, before it is killed
+STOP_S = 5.0  # how long a child process may take to end after its signal, before it is killed
 FROZEN_S = 10.0  # a child process that cannot run is named after this time; a stopped one is killed after 3 times as long
 
 
@@ -160,7 +162,7 @@ class PoolHost:
                 self.tracker.stop(STOP_S)
             if self.web is not None:
                 self.web.stop(STOP_S)
-            self.coordinator.stop(STOP_S)
+            self.coordinator.stop(STOP_S, signum=STOP_SIGNAL)
         if self.placer is not None and self.placer.refusal:
             raise UserError(self.placer.refusal)
         if self.failed:
@@ -205,6 +207,7 @@ class PoolHost:
         return False
 
     def _run_coordinator(self) -> None:
+        ignore_sigterm()
         with asyncio.Runner(loop_factory=polling_event_loop) as runner:
             runner.run(self._serve(Path(self.settings.folder)))
 
@@ -218,7 +221,7 @@ class PoolHost:
         )
         self._require_journal()
         pool.say = self._say_in_child
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, pool.stopping.set)
+        asyncio.get_running_loop().add_signal_handler(STOP_SIGNAL, pool.stopping.set)
         await pool.run(self.listener, self.local, self.candidate)
 
 

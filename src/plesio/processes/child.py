@@ -49,6 +49,20 @@ def die_with_parent(parent_pid: int) -> None:
         os._exit(1)
 
 
+def ignore_sigterm() -> None:
+    """Ignore SIGTERM in this process, but not in its children; see STOP_SIGNAL."""
+
+    def ignore(*_: object) -> None:
+        pass
+
+    def restore() -> None:
+        if signal.getsignal(signal.SIGTERM) is ignore:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    signal.signal(signal.SIGTERM, ignore)  # other programs would inherit SIG_IGN
+    os.register_at_fork(after_in_child=restore)
+
+
 def enter(job: ProcessJob) -> None:
     """Apply the job's log, environment, working directory and arguments to this process."""
     spec = job.spec
@@ -83,6 +97,7 @@ def run(job: ProcessJob) -> None:
             sys.path.insert(0, os.path.dirname(os.path.abspath(script)))
             runpy.run_path(os.path.abspath(script), run_name="__main__")
         else:
+            ignore_sigterm()
             _call(job.spec.target)
         succeeded.set()
     except SystemExit as end:

@@ -51,12 +51,12 @@ class ForkedProcess:
         self.pid = 0
         self._pause_s = self.restarts.pause_s(time.monotonic() - self._started_s)
 
-    def stop(self, grace_s: float, hurry: Callable[[], bool] = lambda: False) -> None:
-        """Send SIGTERM, and SIGKILL after `grace_s` seconds or when `hurry()` is true. Returns when the child is reaped."""
+    def stop(self, grace_s: float, hurry: Callable[[], bool] = lambda: False, signum: int = signal.SIGTERM) -> None:
+        """Send `signum`, and SIGKILL after `grace_s` seconds or when `hurry()` is true. Returns when the child is reaped."""
         if not self.pid:
             return
         with contextlib.suppress(ProcessLookupError, ChildProcessError):
-            os.kill(self.pid, signal.SIGTERM)
+            os.kill(self.pid, signum)
             until_s = time.monotonic() + grace_s
             while time.monotonic() < until_s and not hurry():
                 if os.waitpid(self.pid, os.WNOHANG)[0]:

@@ -6,6 +6,7 @@ A launcher does not know what its processes do, and never restarts one: its call
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import threading
 from typing import Protocol
@@ -15,6 +16,9 @@ import msgspec
 MODULE = "-m "  # a script with this prefix is a module, as for `python -m`
 SEED_VARIABLE = "PLESIO_SEED"  # environment variable: a number that seeds the random numbers of Python and numpy
 SOCKETS_VARIABLE = "PLESIO_SOCKETS"  # environment variable that lists a process's sockets: "name=fd,name=fd"
+# systemd and Slurm send SIGTERM to all processes of a command. plesio's own processes must outlast the users' code, so they
+# ignore SIGTERM, and their parent stops them with this signal.
+STOP_SIGNAL = signal.SIGUSR2
 succeeded = threading.Event()  # in a started process: set when its program has ended with exit code 0, for atexit functions
 
 
@@ -66,9 +70,9 @@ class Launcher(Protocol):
         """Wait until any process ends, and report its end. If the wait is cancelled, the next call reports the end."""
 
     async def stop(self, id: str, grace_s: float) -> None:
-        """Send the process SIGTERM, and SIGKILL if it still runs after `grace_s` seconds. Returns when it has ended.
+        """Send a script SIGTERM, or a target STOP_SIGNAL. Send SIGKILL if it still runs after `grace_s` seconds.
 
-        Does nothing if the process has already ended. Its end is still reported.
+        Returns when the process has ended. Does nothing if the process has already ended. Its end is still reported.
         """
 
     def signal(self, id: str, signum: int) -> None:

@@ -182,6 +182,7 @@ def _reset_after_fork() -> None:
 def main() -> None:
     child.die_with_parent(int(sys.argv[2]))
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
+    child.ignore_sigterm()
     launcher = socket.socket(fileno=int(sys.argv[1]))
     os.set_inheritable(launcher.fileno(), False)
     gc.disable()  # garbage collection would take a quarter of the import time, and would free little memory

@@ -25,7 +25,7 @@ from plesio.journal.driver import CoreDriver, run_until
 from plesio.journal.journal import Batch, Compaction, Journal
 from plesio.journal.lease import Candidate
 from plesio.journal.urls import store_of
-from plesio.processes.launcher import inherited_socket
+from plesio.processes.launcher import STOP_SIGNAL, inherited_socket
 from plesio.training import protocol as m
 from plesio.training.core import coordinator as core
 from plesio.training.core import effects as e
@@ -388,7 +388,7 @@ def main() -> None:
         token, tls = os.environ.pop("PLESIO_TOKEN"), from_environment(serves=True)
         coordinator = RunCoordinator(run_dir, spec, token, SystemClock(), tls, "PLESIO_GATHER" in os.environ)
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, coordinator.stopping.set)
+        loop.add_signal_handler(STOP_SIGNAL, coordinator.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         name, room_bytes = os.environ.get(NAME_VARIABLE, ""), int(os.environ.get(ROOM_VARIABLE, 0))
         await coordinator.run(listener, os.environ.pop(m.SECRET_VARIABLE), name, room_bytes)

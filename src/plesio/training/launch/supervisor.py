@@ -166,7 +166,7 @@ class Supervisor(ProcessGroup):
         return self.learner_process(child, spec.script, spec.argv, env, self.plan.slowdowns.get(child.member, 1.0))
 
     def on_all_done(self) -> None:
-        if self.finished.is_set() or self.ending:
+        if self.finished.is_set() or self.ending or self.stop_requested.is_set():  # the scripts may have got SIGTERM, too
             return
         if self.ended_in_replay():
             self.spawn(self._stop_unfinished())

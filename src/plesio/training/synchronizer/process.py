@@ -22,7 +22,7 @@ import torch
 
 from plesio.errors import CodecError, PlesioError, WireError
 from plesio.journal.driver import run_until
-from plesio.processes.launcher import inherited_socket
+from plesio.processes.launcher import STOP_SIGNAL, inherited_socket
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
@@ -386,7 +386,7 @@ def main(kind: type[Synchronizer] = Synchronizer) -> None:
         synchronizer.regions.own_proof = os.environ.pop(PROOF_VARIABLE, "")
         synchronizer.writer.folder = folder_at(run_dir, keep)
         synchronizer.epoch = synchronizer.writer.folder.wait_for_lease()  # a standby's synchronizer waits here
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, synchronizer.stopping.set)
+        asyncio.get_running_loop().add_signal_handler(STOP_SIGNAL, synchronizer.stopping.set)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         secret, follow_token = os.environ.pop(m.SECRET_VARIABLE), os.environ.pop(TOKEN_VARIABLE)
         await synchronizer.run(listener, (host, int(port)), secret, follow_token)
