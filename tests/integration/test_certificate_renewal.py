@@ -19,6 +19,7 @@ from cryptography import x509
 from chaos.waiting import free_port, wait_printed
 from plesio.cli import cert, doctor
 from plesio.errors import TlsRefused, UserError
+from plesio.pool.standby import candidate_at
 from plesio.training.launch.joiner import Joiner, Joining
 from plesio.web.main import configure
 from plesio.wire import blocking, tls
@@ -212,3 +213,14 @@ def test_join_says_why_it_cannot_connect_again(tmp_path: Path) -> None:
             await running
 
     asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_a_standby_does_not_ask_for_the_lease_until_its_expired_certificate_is_renewed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    candidate = candidate_at(tmp_path, "a", 1, True, tls.load(files(made(tmp_path, 80), "a"), serves=True))
+    assert not candidate.obstacle()
+    monkeypatch.setattr(tls, "time", SimpleNamespace(time=lambda: time.time() + 20 * DAY_S))
+    assert "a.pem expired" in candidate.obstacle()
+    cert.renew_all(tmp_path, 90)
+    assert not candidate.obstacle()

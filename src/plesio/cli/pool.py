@@ -88,7 +88,7 @@ def up(
 ) -> None:
     """Start a pool that runs tasks, until Ctrl-C.
 
-    On Ctrl-C, running tasks finish.
+    On Ctrl-C or SIGTERM, running tasks get 30 s to finish.
     Waiting tasks are kept until the pool is started again.
     Example: plesio up --listen 0.0.0.0:7710 --workers 4
     """
@@ -114,7 +114,7 @@ def worker(
 ) -> None:
     """Run tasks for a pool on another machine, until Ctrl-C.
 
-    On Ctrl-C or SIGTERM (a preemption notice), running tasks finish first.
+    On Ctrl-C or SIGTERM (a preemption notice), running tasks get 30 s to finish.
     Example: plesio worker --join trainer:7710 --token-file token --slots 4 --tag gpu=1
     """
     from plesio.cli.pool_processes import join

@@ -83,7 +83,7 @@ class PoolHost:
         self.candidate: Candidate | None = None
         self.tracker: ForkedProcess | None = None  # see standby.py
         if url_of(Path(settings.folder)):
-            self.candidate = standby.candidate_at(Path(settings.folder), host, port, settings.standby)
+            self.candidate = standby.candidate_at(Path(settings.folder), host, port, settings.standby, self.tls)
             local = f"{reachable_host(host)}:{port}"
             self.tracker = ForkedProcess(lambda: self._track(local), logs_folder / "leader.log", RestartPolicy())
             name = f"host-{self.candidate.name.partition(' ')[0].replace(':', '-')}"

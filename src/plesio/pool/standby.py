@@ -24,6 +24,7 @@ from plesio.journal.urls import open_store, own_host, remember_store, store_of, 
 from plesio.pool.address import LEADER, disk_problem
 from plesio.wire import token_file
 from plesio.wire.addresses import LeaderFile
+from plesio.wire.tls import Tls, expired
 
 JOURNAL = "pool"  # the name of a pool's journal if its URL names none
 TOKEN_NOTE = "token"
@@ -90,10 +91,10 @@ async def record_token(journal: Journal[Any, Any], token: str) -> None:
         await journal.store.put_note(journal.epoch, TOKEN_NOTE, derived(token, TOKEN_NOTE).encode())
 
 
-def candidate_at(folder: Path, host: str, port: int, standby: bool) -> Candidate:
+def candidate_at(folder: Path, host: str, port: int, standby: bool, tls: Tls | None) -> Candidate:
     """Return the candidate of a host that listens at this address. Its name begins with its address."""
     host = own_host(url_of(folder)) if host in ("0.0.0.0", "::") else host
-    return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby)
+    return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby, obstacle=lambda: expired(tls))
 
 
 async def track_leader(folder: Path, token: str, own: Candidate, local: str, say: Callable[[str], None]) -> None:

@@ -46,7 +46,7 @@ from plesio.version import VERSION
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
 from plesio.wire.frames import Limits
-from plesio.wire.tls import Tls, from_environment
+from plesio.wire.tls import Tls, expired, from_environment
 
 BATCH = 256  # how many stimuli (messages and timer ticks) the core handles in one commit of the journal
 INBOX = 100_000  # how many stimuli can wait for the core
@@ -106,9 +106,9 @@ class RunCoordinator:
 
         `secret`: see protocol.py. `name`: with a shared store, this process first waits for the lease under this name.
         """
-        obstacle = functools.partial(lack_of_room, self.run_dir, room_bytes)
+        candidate = Candidate(name, obstacle=lambda: lack_of_room(self.run_dir, room_bytes) or expired(self.tls))
         try:
-            batches = await self.driver.open(time.time(), Candidate(name, obstacle=obstacle))
+            batches = await self.driver.open(time.time(), candidate)
             await run_until(asyncio.Event(), self.journal.keep_lease(), self._lead(batches, listener, secret, name))
         finally:
             await self.leader.close()

@@ -114,6 +114,13 @@ def load(text: str, *, serves: bool = False) -> Tls:
     return Tls(text, client, server, pinned, first_expiry(cert, ca), serves, content)
 
 
+def expired(tls: Tls | None) -> str:
+    """Return a message if the current certificates have expired, so that no peer could connect; otherwise ''."""
+    if tls is None or time.time() < (expiry := tls.current().expiry).ends_s:
+        return ""
+    return f"{expiry.describe(time.time())}; {RENEW}"
+
+
 def watch(text: str) -> None:
     """Warn on stderr if these certificates expire soon: now, and from a thread while the process runs.
 
