@@ -66,7 +66,7 @@ class StageFormat:
     def write(self, flat: Tensor, payload: Tensor, state: Any) -> Any:
         """Encode `flat` into `payload`, and return the next state. flat: (numel,). payload: (payload_bytes,) uint8.
 
-        `flat` may not be contiguous. Raises CodecError for values that the codec cannot encode.
+        `flat` can be non-contiguous. Raises CodecError for values that the codec cannot encode.
         """
         raise NotImplementedError(f"codec {self!r} must define the method write to turn values into bytes")
 

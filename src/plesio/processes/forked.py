@@ -66,7 +66,7 @@ class ForkedProcess:
             os.waitpid(self.pid, 0)
 
     def _run(self, parent: int, mask: Iterable[int]) -> None:
-        """Run `main` in the child, and end the child with an exit code. `parent`: a pid; `mask`: its blocked signals."""
+        """Run `main` in the child, and end the child. `parent`: the parent's pid. `mask`: the signals that it blocks."""
         code = 1
         try:
             signal.set_wakeup_fd(-1)

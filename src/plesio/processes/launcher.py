@@ -70,7 +70,7 @@ class Launcher(Protocol):
         """Wait until any process ends, and report its end. If the wait is cancelled, the next call reports the end."""
 
     async def stop(self, id: str, grace_s: float) -> None:
-        """Send a script SIGTERM, or a target STOP_SIGNAL. Send SIGKILL if it still runs after `grace_s` seconds.
+        """Send SIGTERM to a script, or STOP_SIGNAL to a target. Send SIGKILL if it still runs after `grace_s` seconds.
 
         Returns when the process has ended. Does nothing if the process has already ended. Its end is still reported.
         """

@@ -149,7 +149,7 @@ class Follower:
     def files(self) -> dict[str, bytes]:
         """Return the current version as model.safetensors, config.json and so on. Only for a follower without models."""
         if self._models:
-            raise UserError("files() works only without a model; give plesio.follow none, or save your model yourself")
+            raise UserError("files() works only without a model; call plesio.follow(run) without one, or save it yourself")
         return {name: b"".join(parts) for name, parts in model_files(self._tensors).items()}
 
     def close(self) -> None:

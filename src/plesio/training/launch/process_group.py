@@ -189,7 +189,7 @@ class ProcessGroup:
         """Return how to start a learner, that is, a process that runs the user's script.
 
         If this machine has several GPUs, the learner sees only one of them. The script finds it as "cuda".
-        All learners start with the same random numbers, so they split their data alike. For torch, the zygote does that.
+        All learners start with the same random numbers, so they split their data alike. torch's come from the zygote.
         `slowdown`: how many times longer each training step takes, for experiments.
         """
         own_gpu = gpus.share_of(self.learners.index(child), gpus.visible_gpus())
