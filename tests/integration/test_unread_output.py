@@ -1,4 +1,4 @@
-"""A command keeps working while nobody reads its output."""
+"""A command keeps working while nobody reads its output, and keeps its work if its terminal closes."""
 
 from __future__ import annotations
 
@@ -53,6 +53,34 @@ def test_a_pool_restarts_its_coordinator_while_its_output_is_full(tmp_path: Path
             process.kill()
             process.wait()
     assert text.index("listens on") < text.index("the coordinator ended") < text.index("the pool has ended")
+
+
+def test_a_running_task_keeps_its_result_if_the_terminal_of_its_pool_closes(tmp_path: Path) -> None:
+    def log_in() -> None:
+        os.login_tty(terminal)
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+    window, terminal = os.openpty()
+    command = [sys.executable, "-m", "plesio", "up", "--dir", "pool", "--workers", "1", "--listen", "127.0.0.1:0"]
+    process = subprocess.Popen(command, cwd=tmp_path, preexec_fn=log_in)  # noqa: PLW1509
+    os.close(terminal)
+    try:
+        wait_for(lambda: running_pool(tmp_path / "pool"), "the pool runs", WAIT_S)
+        with plesio.connect(folder=tmp_path / "pool") as client:
+            script = f"cd {tmp_path}; echo >> calls; until [ -e gate ]; do sleep .01; done"
+            name = client.submit("subprocess:call", ["sh", "-c", script]).name
+            wait_for((tmp_path / "calls").exists, "the task runs", WAIT_S)
+            client.close(keep_results=True)
+        os.close(window)
+        (tmp_path / "gate").touch()
+        assert process.wait(WAIT_S) == 0
+    finally:
+        (tmp_path / "gate").touch()
+        process.kill()
+        process.wait()
+    with plesio.connect(folder=tmp_path / "pool", workers=1) as client:
+        assert client.follow([name])[0].result(WAIT_S) == 0
+    assert (tmp_path / "calls").read_text() == "\n"
 
 
 def test_output_beyond_the_limit_is_dropped_and_counted() -> None:

@@ -35,7 +35,7 @@ from plesio.cli.scripts import ScriptCommand
 from plesio.cli.watching import commands as watching
 from plesio.cli.watching import page
 from plesio.errors import PlesioError, UserError
-from plesio.processes.terminal import queued_stderr
+from plesio.processes.terminal import queued_stderr, stop_on_hangup
 from plesio.version import VERSION
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
@@ -349,6 +349,7 @@ app.add_typer(codecs.app, name="codecs")
 def main() -> None:
     """Run the command that the user typed. Print an error as one line or, with --debug, as a traceback."""
     debug = sys.argv[1:2] == ["--debug"]  # a later --debug can be an argument of the user's script
+    stop_on_hangup()
     try:
         with queued_stderr():  # a command must restart its processes even while nobody reads its output
             app(args=sys.argv[1:], prog_name="plesio", standalone_mode=True)

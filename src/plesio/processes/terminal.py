@@ -1,4 +1,4 @@
-"""Writes to a terminal or a pipe that may stop reading, as after Ctrl-S, without stopping the process that prints."""
+"""Keeps a command working if its terminal stops reading, as after Ctrl-S, and ends it in order if the terminal closes."""
 
 from __future__ import annotations
 
@@ -101,3 +101,16 @@ def queued_stderr() -> Iterator[None]:
             for number in (signal.SIGINT, signal.SIGTERM):  # the command's own handlers would not end this wait
                 signal.signal(number, signal.SIG_DFL)
             output.wait(None)
+
+
+def stop_on_hangup() -> None:
+    """Treat the first SIGHUP as SIGTERM, so that a command whose terminal closes keeps its work. Respects `nohup`."""
+    command = os.getpid()
+
+    def on_hangup(*_: object) -> None:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # both the shell and the kernel send the signal
+        if os.getpid() == command:  # the command itself stops its forked processes
+            os.kill(command, signal.SIGTERM)
+
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, on_hangup)
