@@ -89,6 +89,7 @@ class TensorLearner(SimLearner):
         if self.replica.kind == "local":
             value = self.replica.take_delta(fragment)
         else:
+            assert len(self.replica.optimizers.optimizers) == 1, "a simulated learner pushes one gradient for each unit"
             value, rule = self.replica.take_gradient()
         update, residual = self.encoder.encode(value, None, codec)
         self.replica.add_residuals([] if residual is None else [residual])
