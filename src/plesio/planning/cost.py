@@ -107,8 +107,9 @@ def slowest_pareto_s(least_s: float, shape: float, workers: int) -> float:
 
 @_checked
 def slowest_markov_s(fast_s: float, slow_s: float, to_slow: float, to_fast: float, workers: int) -> float:
-    """Return the expected maximum if each worker switches between fast and slow, with these probabilities in each step.
+    """Return the expected step time of the slowest worker, if each worker switches between fast and slow.
 
+    `to_slow`, `to_fast`: the probabilities of a switch in each step.
     Leaves out that slow steps come in a row. That matters for strategies with local steps.
     """
     all_fast = (to_fast / (to_slow + to_fast) if to_slow else 1.0) ** workers

@@ -144,7 +144,8 @@ class LearnerGenerations:
     def subscribe(self, channel: Channel, name: str, generation: int, incarnation: str) -> None:
         """Assign a connection to a learner. `incarnation`: the id of the learner's process, which proves its identity.
 
-        Raises WireError if this is not the learner's newest process and generation, or if the connection is taken.
+        Raises WireError if this is not the learner's newest process and generation, or if a learner has already
+        subscribed on this connection.
         """
         if channel in self.subscribers:
             raise WireError(f"learner {name!r} has already subscribed on this connection")

@@ -63,7 +63,7 @@ def from_buffer(kind: int, spec: DtypeSpec, shape: tuple[int, ...], buffer: memo
 
     dtype = _dtype(np, spec)
     if dtype.hasobject:
-        raise ValueError(f"an array of {dtype} contains Python objects")
+        raise ValueError(f"cannot decode an array of {dtype}, because this dtype holds Python objects")
     _check_size(shape, dtype.itemsize, buffer)
     if kind == SCALAR and dtype.kind == "S":
         return np.bytes_(bytes(buffer))

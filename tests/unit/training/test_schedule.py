@@ -151,3 +151,8 @@ def test_a_roll_back_restores_the_phases_of_the_older_version() -> None:
 def test_a_phase_that_is_over_before_it_begins_is_skipped() -> None:
     timeline = Timeline(parse("sync until tokens=10; async until tokens=11; localsgd")).after_round(1, tokens=12)
     assert timeline.ends == (1, 1) and timeline.at(2).name == "localsgd"
+
+
+def test_a_registered_name_may_contain_a_hyphen(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(STRATEGIES, "half-step", STRATEGIES["diloco"])
+    assert parse("half-step") == parse("diloco")

@@ -144,7 +144,7 @@ class ClusterScenario(Table, frozen=True):
 
     @property
     def machines(self) -> list[LearnerGroup]:
-        """The group of each learner."""
+        """One entry for each learner: each LearnerGroup is repeated `count` times."""
         return [group for group in self.learners for _ in range(group.count)]
 
     def faults_per_s(self, machine: LearnerGroup) -> float:

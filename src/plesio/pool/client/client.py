@@ -217,7 +217,7 @@ class Client(AsyncExecutor):
     def flush(self, timeout: float = 60.0) -> None:
         """Wait until the pool has stored all submitted tasks and messages. Raises TimeoutError after `timeout` seconds.
 
-        If the pool has refused some, and the program has not read their futures, the call raises the first refusal, once.
+        If the pool has refused any whose futures you have not read, raises the first of these errors; later calls do not.
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
         """
         self._submitter.confirm(timeout)

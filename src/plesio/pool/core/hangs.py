@@ -57,7 +57,7 @@ def explain_hung_tasks(state: PoolState) -> Iterator[tuple[TaskRecord, str]]:
 
 
 def requeue_hung_messages(tx: PoolTransaction) -> None:
-    """Requeue the messages of a client that has stopped using their queue, if another client waits for messages."""
+    """Requeue a client's messages if it has not used that queue for too long, and another client waits on the queue."""
     volatile = tx.volatile
     for session in sorted(volatile.online) if volatile.message_requests else ():
         owner = owner_of(tx.durable.clients[session].number)

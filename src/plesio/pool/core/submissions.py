@@ -103,7 +103,7 @@ def _has_older_postponed(
 
 
 def _accept_known(tx: PoolTransaction, client: ClientRecord, first: int, count: int, soon: bool = False) -> int:
-    """If the pool already has the first tasks of a group, confirm them again. Return the number of confirmed tasks."""
+    """A client may send a group twice. Confirm the tasks at its start that the pool already has; return their number."""
     known = client.count_known(first, first + count) if first >= 1 else 0
     if (postponed := tx.volatile.postponed.get(client.session)) is not None:
         postponed.remove(first)

@@ -121,6 +121,6 @@ class SegmentService:
                 yield part
             return
         if len(view) != request.size_bytes:
-            raise SegmentGone(f"segment {request.name} is shorter than its value; compute the value again")
+            raise SegmentGone(f"segment {request.name} has fewer bytes than requested; compute the value again")
         for offset in range(0, len(view), PART_BYTES):
             yield view[offset : offset + PART_BYTES]

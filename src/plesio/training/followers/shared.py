@@ -72,7 +72,10 @@ def private_root() -> Path:
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     found = root.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
-        raise UserError(f"{root} is not a private folder of yours; delete it, or set {VARIABLE} to another folder")
+        raise UserError(
+            f"{root} is not a private folder: it is a link, belongs to another user, or is open to other users; "
+            f"delete it if it is yours, or set {VARIABLE} to another folder"
+        )
     return root
 
 

@@ -155,7 +155,7 @@ class Replica:
 
     @property
     def has_residual(self) -> bool:
-        """Whether the unsent changes include encoding errors of earlier pushes."""
+        """Whether the unsent changes include what the codec dropped from earlier pushes."""
         return self.residual is not None and bool(self.residual.any())
 
     def return_deltas(self, packets: Iterable[bytes]) -> None:

@@ -63,7 +63,7 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
                 f"k={self.k} is not valid; give the number of learners in a quorum, or 0 for half of the learners"
             )
         if not 0 <= self.gamma < math.inf or self.overlap < 0:
-            raise ValueError(f"gamma={self.gamma} and overlap={self.overlap} of a quorum must be at least 0")
+            raise ValueError(f"gamma={self.gamma} and overlap={self.overlap} of a quorum must be finite, and at least 0")
 
     def judge(self, view: RoundView, now_s: float) -> Verdict:
         if not view.held:

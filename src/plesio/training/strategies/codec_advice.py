@@ -57,7 +57,7 @@ def advise(text: str, schedule: Schedule) -> Advice:
     strategies = [phase.strategy for phase in schedule.phases]
     if lost(text) <= COARSE or all(strategy.kind == "replicated" for strategy in strategies):
         return Advice("", text, "")
-    message = f"pushes use {text!r}, but it is too coarse for model versions, so plesio sends them as {FALLBACK}"
+    message = f"pushes use {text!r}, but it is too coarse for model versions, so plesio sends versions as {FALLBACK}"
     gradients_first = {strategy.kind == "local" for strategy in strategies} == {False, True}
     if gradients_first:
         message += ", and also the gradients of the first rounds"

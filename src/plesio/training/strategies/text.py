@@ -151,7 +151,7 @@ def _from_toml(path: Path) -> str:
     tables = whole.get("phase", [whole])
     valid = isinstance(tables, list) and tables and all(isinstance(table, dict) and table for table in tables)
     if not valid or ("phase" in whole and len(whole) > 1):
-        raise UserError(f"{path} must have the settings of one strategy, or only tables [[phase]]")
+        raise UserError(f"{path} must contain either the settings of one strategy or non-empty [[phase]] tables, not both")
     texts = []
     for table in tables:
         name, outer = table.pop("strategy", "strategy"), table.get("outer")
@@ -173,7 +173,8 @@ def _phase(part: str, every: int | None) -> Phase:
             f"{part!r} is not a valid phase; write NAME, NAME(KEY=VALUE) or NAME until tokens=N, separated by ';'"
         )
     name, arguments, what, until = found.groups()
-    name = re.sub("[-_]", "", name.lower())
+    if name not in STRATEGIES:
+        name = re.sub("[-_]", "", name.lower())
     make = Strategy if name == "strategy" else STRATEGIES.load(ALIASES.get(name, name))
     amount = None if until is None else _whole(until, f"until {what}={until}")
     if amount is not None and amount < 1:
