@@ -21,6 +21,7 @@ from pathlib import Path
 from plesio.errors import AccessRefused, PlesioError, PortInUse, UserError, WireError
 
 PROBE_S = 0.3  # the pause between two attempts to connect to a standby
+ALIAS_PAUSES = 100  # an address at which the present leader answers is tried again after this many pauses
 
 HostPort = tuple[str, int]
 
@@ -114,13 +115,15 @@ class LeaderSearch:
         """Call `leave` from another thread when a successor of this leader answers. Stop when `closed()` is true."""
 
         def ask(address: HostPort) -> None:
-            time.sleep(PROBE_S)
-            while not closed():
+            pauses = 1
+            while _wait_open(closed, pauses):
+                pauses = 1
                 with contextlib.suppress(OSError, ValueError, PlesioError):
-                    if self._probe(address) > epoch and not closed():
+                    if (found := self._probe(address)) > epoch and not closed():
                         leave()
                         return
-                time.sleep(PROBE_S)
+                    if found == epoch:  # the leader under another name; each attempt costs it a handshake
+                        pauses = ALIAS_PAUSES
 
         _in_threads(ask, [address for address in self._addresses if address != leader])
 
@@ -151,7 +154,11 @@ class LeaderFile:
 
     def watch(self, leader: HostPort, epoch: int, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
         """See `LeaderSearch.watch`."""
-        LeaderSearch([(str(self._path), 0)], lambda _: self._read()[0]).watch(leader, epoch, closed, leave)
+
+        def successor(_: HostPort) -> int:
+            return found if (found := self._read()[0]) > epoch else -1
+
+        LeaderSearch([(str(self._path), 0)], successor).watch(leader, epoch, closed, leave)
 
     def _read(self) -> tuple[int, HostPort]:
         try:
@@ -175,6 +182,15 @@ def find_in_thread(find: Callable[[], HostPort]) -> Future[HostPort]:
 
     threading.Thread(target=search, name="plesio-leader-search", daemon=True).start()
     return found
+
+
+def _wait_open(closed: Callable[[], bool], pauses: int) -> bool:
+    """Sleep for this many pauses, and return True. Return False as soon as `closed()` is true."""
+    for _ in range(pauses):
+        time.sleep(PROBE_S)
+        if closed():
+            return False
+    return True
 
 
 def _in_threads(ask: Callable[[HostPort], None], addresses: list[HostPort]) -> None:

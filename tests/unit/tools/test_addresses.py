@@ -7,6 +7,7 @@ import contextlib
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -198,3 +199,16 @@ def test_a_strangers_refusal_does_not_end_a_worker_that_was_accepted(tmp_path: P
                 asyncio.run(asyncio.wait_for(scenario(listener), 150))
             finally:
                 worker.kill()
+
+
+def test_a_leaders_second_name_is_tried_rarely_but_still_leads_to_a_successor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(addresses, "PROBE_S", 0.0)
+    left, pauses, probed_after = threading.Event(), list[None](), list[int]()
+
+    def probe(_: addresses.HostPort) -> int:
+        probed_after.append(len(pauses))
+        return 2 if len(probed_after) == 1 else 3
+
+    search = addresses.LeaderSearch([("10.0.0.1", 1), ("trainer", 1)], probe)
+    search.watch(("10.0.0.1", 1), 2, lambda: bool(pauses.append(None)), left.set)
+    assert left.wait(60) and probed_after[1] - probed_after[0] >= 100
