@@ -6,6 +6,7 @@ a class instead of a function, each worker process creates one instance for each
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import inspect
@@ -27,7 +28,8 @@ from plesio.pool.worker.functions import Functions
 CHECK = f"{__name__}:check"
 # Two names of `apply`, one for each of the user's functions, because the pool measures durations for each name.
 APPLY = (f"{__name__}:apply", f"{__name__}:apply_next")
-USER_ERRORS = (Exception, SystemExit)  # what a user's code may raise without ending the worker
+# What a user's code may raise without ending the worker. A CancelledError comes from the code's own `asyncio.run`.
+USER_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
 MAX_MESSAGE = 2000  # the most characters of an error message in dead.jsonl
 Versions = dict[str, str]  # name of a user's module -> digest of its file
 _MISSING = object()

@@ -235,7 +235,7 @@ class PoolCoordinator:
         if released:
             self.segments.release(released)
         for channel, question in questions:  # after the commit, so that answers show only durable facts
-            self.outbox.put(channel, answer(self.state, question, self.embedded, self.shared))
+            self.outbox.put(channel, answer(self.state, question, self.embedded, self.shared, len(self.programs)))
         self.outbox.send()
 
     async def _handle(self, batch: Sequence[s.Stimulus]) -> None:

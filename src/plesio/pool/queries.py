@@ -16,7 +16,7 @@ from plesio.pool.core import failures
 from plesio.pool.core.clients import revivable
 from plesio.pool.core.hangs import explain_hung_tasks
 from plesio.pool.core.lock_table import BARRIER
-from plesio.pool.core.options import DEFAULT_QUEUE, RESERVED, SPARE, QueueSettings, id_of, name_of
+from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, RESERVED, SPARE, QueueSettings, id_of, name_of
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.spares import explain_stall
@@ -29,8 +29,13 @@ MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
 MAX_SEARCHED = 50_000  # a search reads only the newest tasks, because the pool does nothing else meanwhile
 
 
-def answer(state: PoolState, query: Query, embedded: bool, shared: bool = False) -> QueryReply:
-    """Return the answer to a query, or a reply that says why there is none. For the flags, see PoolCoordinator."""
+def answer(state: PoolState, query: Query, embedded: bool, shared: bool = False, programs: int = 1) -> QueryReply:
+    """Return the answer to a query, or a reply that says why there is none. For the flags, see PoolCoordinator.
+
+    `programs`: how many clients keep an embedded pool alive.
+    """
+    if query.what == "stranded":
+        return QueryReply(query.number, json.encode(_unfinished(state) if embedded and programs == 1 else 0))
     if query.what == "embedded":
         return QueryReply(query.number, json.encode(embedded))
     if query.what == "shared":
@@ -42,6 +47,12 @@ def answer(state: PoolState, query: Query, embedded: bool, shared: bool = False)
         return QueryReply(query.number, json.encode(view(state, query.argument)))
     except (UserError, ValueError) as error:
         return QueryReply(query.number, b"", str(error))
+
+
+def _unfinished(state: PoolState) -> int:
+    """Return how many tasks have not ended. Messages, aliases and plesio's own tasks do not count."""
+    functions = (task.recipe.fn for task in state.durable.tasks.records.values() if not task.ended)
+    return sum(fn not in ("", MESSAGE) and not fn.startswith("plesio.") for fn in functions)
 
 
 def _row(state: PoolState, task: TaskRecord) -> dict[str, Any]:

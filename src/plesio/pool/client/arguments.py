@@ -6,9 +6,9 @@ import difflib
 import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
-from plesio.errors import UserError
+from plesio.errors import TaskFailed, UserError
 from plesio.pool.client.future import Future
 from plesio.pool.core.options import RECIPE_OPTIONS, id_of
 from plesio.values import Ref
@@ -26,13 +26,19 @@ def ids_of(names: Sequence[str]) -> list[int]:
     return [id_of(name) for name in names]
 
 
-def futures_in(futures: Iterable[Future]) -> list[Future]:
-    """Return the argument of `gather` as a list. Raises UserError if it contains something else than futures."""
-    found = list(futures)
+def results_of(futures: Iterable[Future], timeout: float | None) -> list[Any]:
+    """Return the results for `gather`. Raises UserError if its argument contains something else than futures."""
+    found = list(futures)  # a generator must submit all its tasks before `result` waits for one
     if others := [item for item in found if not hasattr(item, "result")]:
         kind = type(others[0]).__name__
         raise UserError(f"gather needs futures, but got an object of type {kind}; for a map, write list(client.map(...))")
-    return found
+    try:
+        return [future.result(timeout) for future in found]
+    except TaskFailed:
+        for future in found:  # the first error stands for all
+            if isinstance(future, Future):
+                future.mark_handled()
+        raise
 
 
 def seconds_of(value: Any, option: str = "delay_s") -> float:
@@ -87,6 +93,16 @@ def check_keywords(
             if name in ("every_s", "cron"):
                 advice = "use client.schedule for periodic tasks"
             raise UserError(f"{name!r} is neither an option of submit nor a parameter of {fn.__qualname__}; {advice}")
+
+
+def refuse_task_option(name: str) -> NoReturn:
+    """Raise UserError for an unknown option of `plesio.task`."""
+    known, meant = (*RECIPE_OPTIONS, "run"), CELERY_OPTIONS.get(name, name)
+    similar = difflib.get_close_matches(meant, known, 1)
+    advice = f"did you mean {similar[0]!r}?" if similar else f"use one of {', '.join(known)}"
+    if meant in ("key", "delay_s"):
+        advice = f"pass {meant} to submit"
+    raise UserError(f"{name!r} is not an option of plesio.task; {advice}")
 
 
 @functools.lru_cache(maxsize=256)

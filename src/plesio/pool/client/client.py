@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from plesio.errors import CannotSend, PlesioError, UserError, WireError
 from plesio.pool import traces
-from plesio.pool.client.arguments import check_keywords, futures_in, ids_of, refuse_key, seconds_of, with_references
+from plesio.pool.client.arguments import check_keywords, ids_of, refuse_key, results_of, seconds_of, with_references
 from plesio.pool.client.async_executor import AsyncExecutor
 from plesio.pool.client.averaging import average
 from plesio.pool.client.connection import PoolConnection
@@ -102,6 +102,7 @@ class Client(AsyncExecutor):
         """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
 
         The pool deletes received results of 1 MiB or more, unless `keep_results` is true, or you know their key or name.
+        Without `keep_results`, the client prints a line about failed tasks whose futures the program never reads.
         """
         self._stop_schedules()
         self._connection.close(keep_results)
@@ -267,8 +268,7 @@ class Client(AsyncExecutor):
 
     def gather(self, futures: Iterable[Future], timeout: float | None = None) -> list[Any]:
         """Wait up to `timeout` seconds for each future in turn. Return all results, or raise the first error."""
-        # `futures` can be a generator that submits tasks. It must submit all tasks before `result` waits for one.
-        return [future.result(timeout) for future in futures_in(futures)]
+        return results_of(futures, timeout)
 
     def reduce(
         self,

@@ -24,7 +24,7 @@ from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
-from plesio.pool.client.notices import note_blocking, note_unacked, say
+from plesio.pool.client.notices import note_blocking, note_stranded, note_unacked, say
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import effects as e
@@ -87,6 +87,7 @@ class PoolConnection:
         self._heard_s = time.monotonic()
         self._thread.start()
         self.submitter.confirms_each = forks.ends_by_signal()
+        forks.call_at_exit(self.submitter.failures.report)  # runs after `close`
         forks.call_at_exit(self.close)  # sends the tasks that a script submitted just before its end
         forks.reset_in_child(self, PoolConnection._leave_to_parent)
 
@@ -376,6 +377,8 @@ class PoolConnection:
             if not self.block_has_failed:
                 note_unacked(unacked)
             self.wait_settled()
+        if self.address.embedded and self.is_usable and not (self._must_open or self.block_has_failed):
+            note_stranded(self.ask)
         self.submitter.print_refusals()
         for id in () if keep_results else tuple(self.large.received):
             self.submitter.release(id, True)
@@ -388,6 +391,7 @@ class PoolConnection:
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join(2.0)
         self._end_all(WireError(CLOSED))
+        self.submitter.failures.close(quiet=keep_results or self.block_has_failed)
 
     def _end_all(self, error: PlesioError) -> None:
         """End all open futures and requests with this error, because the pool will not answer them."""

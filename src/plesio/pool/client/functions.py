@@ -13,6 +13,7 @@ from typing import Any, Literal, TypeVar, overload
 from msgspec.structs import replace
 
 from plesio.errors import UserError
+from plesio.pool.client.arguments import refuse_task_option
 from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe, check_type
 from plesio.pool.exceptions import class_names
 from plesio.pool.worker import modules
@@ -42,6 +43,7 @@ def task(
     requires: dict[str, float] | None = None,
     yields_s: float = 0.0,
     run: Literal["process", "thread"] = "process",
+    **unknown: Any,
 ) -> F | Callable[[F], F]:
     """Return a decorator that sets the default options of a function's tasks. Direct calls ignore these options.
 
@@ -53,6 +55,8 @@ def task(
     """
     if function is not None and not callable(function):
         raise UserError(f"plesio.task takes its options by name, but got {function!r}; write @plesio.task(queue=...)")
+    if unknown:
+        refuse_task_option(next(iter(unknown)))
     if run not in ("process", "thread"):
         raise UserError(f"run is {run!r}; it must be 'process' or 'thread'")
     options = Recipe("", queue, priority, timeout_s, retries, _amounts(requires or {}), yields_s)

@@ -18,6 +18,7 @@ from plesio.deferred import check_ran, check_will_run
 from plesio.errors import PlesioError, TaskCancelled, UserError
 from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
+from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.core.options import LARGE_VALUE, name_of
 from plesio.values import Ref, SegmentStore, decode
 
@@ -31,6 +32,7 @@ class FutureOwner(Protocol):
     shares: SegmentStore
     named: set[int]
     refusals: UnreadRefusals
+    failures: UnreadFailures
     inherited: UserError | None
 
     @property
@@ -51,7 +53,7 @@ class Future(concurrent.futures.Future[Any]):
     It also works with `as_completed` and `wait` of `concurrent.futures`, and with `gather` and `wait` of `asyncio`.
     """
 
-    def __init__(self, owner: FutureOwner, id: int) -> None:
+    def __init__(self, owner: FutureOwner, id: int, fn: str = "") -> None:
         # `as_completed` and `wait` use these three attributes. The base class would make a Condition, which is slow.
         self._condition = RLock()  # type: ignore[assignment]
         self._state = "PENDING"
@@ -62,6 +64,7 @@ class Future(concurrent.futures.Future[Any]):
         self.submitted_by: object = None  # the Client; None for a message, or for a task that is only followed
         self.inputs: Sequence[Future] = ()  # keeps the results in the task's arguments alive until the task ends
         self._owner = owner
+        self._unread_fn = fn  # the task's function; '' if the client need not report the task's failure
         self._data: bytes | None = None
         self._value: Any = _MISSING
         self._error: PlesioError | None = None
@@ -125,7 +128,13 @@ class Future(concurrent.futures.Future[Any]):
             self._note_read()
         return self._error
 
+    def mark_handled(self) -> None:
+        # The program learns of this task's failure, even a later one, so the client does not report it at the end.
+        self._unread_fn = ""
+        self._owner.failures.forget(self.id)
+
     def _note_read(self) -> None:
+        self.mark_handled()
         if self._owner.inherited is None:  # after a fork, a lost thread may hold the lock of the refusals
             self._owner.refusals.forget((self.id,))
 
@@ -151,6 +160,7 @@ class Future(concurrent.futures.Future[Any]):
         that waits for the pool, such as `counter.add`, raises UserError. `submit`, `put` and `ack` do not wait.
         """
         check_will_run("a callback", callback)
+        self.mark_handled()
         if getattr(callback, "__module__", None) == "asyncio.tasks":  # `asyncio.wait` expects the thread of its loop
             callback = functools.partial(in_loop, asyncio.get_running_loop(), callback)
         self._owner.add_callback(self, callback)
@@ -185,6 +195,10 @@ class Future(concurrent.futures.Future[Any]):
 
     def fail(self, kind: str, message: str, exception: bytes = b"") -> None:
         """Set the failure that the pool reported."""
+        if self.thread and (fn := self._unread_fn):
+            self._owner.failures.add(self.id, self, fn, kind, message)
+            if not self._unread_fn:  # another thread has called `mark_handled` meanwhile
+                self.mark_handled()
         self.end(exceptions.unpack(kind, message, exception))
 
     def end(self, error: PlesioError) -> None:
@@ -216,6 +230,7 @@ class Future(concurrent.futures.Future[Any]):
             raise UserError(f"task {self.name} belongs to another pool; pass future.result() instead of the future")
         if (error := self._owner.inherited) is not None and self._error is error:  # the pool may not have the task yet
             raise error
+        self.mark_handled()  # the task that needs this result fails with this task's error
         return Ref(self.id)
 
     def run_callbacks(self) -> None:

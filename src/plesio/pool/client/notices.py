@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import sys
+from collections.abc import Callable
 from types import FrameType
 
+from plesio.errors import PlesioError
 from plesio.pool import traces
 from plesio.pool.client import forks
 from plesio.pool.core.client_submissions import Group
@@ -14,6 +17,7 @@ from plesio.pool.core.stimuli import Submit
 from plesio.pool.worker import context
 
 BLOCKED_S = 1.0  # the client warns if one call blocks an event loop for this long
+STRANDED_S = 2.0  # how long a closing client waits for the number of unfinished tasks
 IN_COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 GATHER = "write `await asyncio.gather(*futures)`, with futures from submit"
 MENDS = {
@@ -67,6 +71,17 @@ def note_other_arguments(group: Group, original: int) -> None:
     if not fn.startswith("plesio.") and traces.KEYWORD.encode() not in group.args[0]:  # each call has another trace
         text = f"the key {group.key!r} belongs to task {name_of(original)}, which calls {fn} with other arguments"
         _say_once(fn, f"{text}; the new call does not run, and gets that task's result; use another key for other arguments")
+
+
+def note_stranded(ask: Callable[[str, str, float], int]) -> None:
+    """Warn if the last client of an embedded pool leaves unfinished tasks behind, unless an exception explains this."""
+    with contextlib.suppress(PlesioError, TimeoutError):
+        if not forks.program_has_failed() and (count := ask("stranded", "", STRANDED_S)):
+            say(
+                f"the pool stops with its last client, but has unfinished tasks ({count}); what is left runs only when a "
+                "program starts this pool again; wait for the tasks with `with plesio.connect() as client:` or "
+                "future.result(), or keep a pool running with `plesio up`"
+            )
 
 
 def note_unacked(count: int) -> None:

@@ -16,6 +16,7 @@ from plesio.pool.client import forks, lock_calls, notices
 from plesio.pool.client.future import Future, in_callback, run_callback
 from plesio.pool.client.link import Link
 from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals
+from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_submissions import ClientSubmissions, Group, is_message
@@ -50,6 +51,7 @@ class TaskSubmitter:
         self._large = large
         self.submissions = ClientSubmissions(session)
         self.refusals = UnreadRefusals()
+        self.failures = UnreadFailures()
         self._link = link
         self._session = session
         self._resubmit = resubmit
@@ -98,7 +100,7 @@ class TaskSubmitter:
         with self._lock:
             self._link.check()
             id = self.submissions.add(recipe, args, delay_s, key, needs)
-            future = self._futures[id] = Future(self, id)
+            future = self._futures[id] = Future(self, id, recipe.fn)
             if inputs:
                 future.inputs = inputs
             if self._in_slot and (tasks := submitted.current()):
@@ -184,6 +186,7 @@ class TaskSubmitter:
                 for future in filter(None, map(self._futures.get, ids)):
                     future.thread = 0
                 self.refusals.forget(ids)
+                self.failures.forget(*ids)
             self._link.send(s.Cancel(tuple(ids)))
 
     def wait(self, future: Future, timeout: float | None) -> None:

@@ -10,6 +10,7 @@ Nothing stops a thread but the end of its process. So a slot with too many aband
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import os
 import signal
@@ -61,6 +62,7 @@ class ConcurrentTasks:
         self._yielding: set[int] = set()  # ids of the running tasks to cancel when the slot must end
         self._deadlines_s: dict[int, float] = {}  # by id of a running task with a timeout: when the timeout ends
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
+        self._cancelled: set[int] = set()  # ids of the running tasks that this slot has cancelled
         self._alarm_is_set = False
         self._wake = asyncio.Event()
         self._pauses = ReconnectPauses()
@@ -80,6 +82,7 @@ class ConcurrentTasks:
 
     def cancel(self, ids: set[int]) -> None:
         for id in ids & self.active.keys():
+            self._cancelled.add(id)
             self.active[id].cancel()
 
     def on_alarm(self) -> None:
@@ -188,14 +191,14 @@ class ConcurrentTasks:
                     submissions.returned = True
                     await self.loop.run_in_executor(self.threads, submissions.wait)
             slot.add_result(item.id, encode(value, slot.shares, "result"))
-        except asyncio.CancelledError:
-            self._fail(item, failures.CANCELLED, "the task was stopped")
         except TransferFailed as error:
             self._fail(item, failures.LOST, str(error))
         except CannotSend as error:
             self._fail(item, failures.UNSENDABLE, str(error))
         except BaseException as error:  # a task's code can raise anything
-            if limit.expired() or item.id in self._interrupted:
+            if isinstance(error, asyncio.CancelledError) and item.id in self._cancelled:
+                self._fail(item, failures.CANCELLED, "the task was stopped")
+            elif limit.expired() or item.id in self._interrupted:
                 reason = f"the task ran for longer than its timeout of {item.timeout_s:g} s"
                 if item.id in self._interrupted:
                     reason += "; it blocked the other coroutines of its slot; run blocking calls with asyncio.to_thread"
@@ -211,13 +214,17 @@ class ConcurrentTasks:
             self._items.pop(item.id, None)
             self._yielding.discard(item.id)
             self._interrupted.discard(item.id)
+            self._cancelled.discard(item.id)
             self._wake.set()
 
     async def _result(
         self, item: QueuedTask, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         if not asyncio.iscoroutinefunction(function):
-            return await self.loop.run_in_executor(self.threads, _call_in_thread, function, args, kwargs)
+            value, error = await self.loop.run_in_executor(self.threads, _call_in_thread, function, args, kwargs)
+            if error is not None:
+                raise error
+            return value
         if item.timeout_s > 0:
             self._deadlines_s[item.id] = time.monotonic() + item.timeout_s
             self._set_alarm()
@@ -283,11 +290,14 @@ class ConcurrentTasks:
         self._watch()
 
 
-def _call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    """Return (result, None), or (None, an error that asyncio would replace by a copy without the traceback)."""
     failed = True
     try:
         value, failed = function(*args, **kwargs), False
-        return value
+        return value, None
+    except (concurrent.futures.CancelledError, concurrent.futures.InvalidStateError, TimeoutError) as error:
+        return None, error
     except StopIteration as error:  # asyncio cannot pass this exception on, so the task would never end
         raise RuntimeError("the task raised StopIteration") from error
     finally:  # only now, because the thread runs on after its task was cancelled or has timed out

@@ -17,7 +17,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from plesio import permissions
-from plesio.errors import UserError
+from plesio.errors import Stopped, UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS, CodeOrigin, Recipe, client_of
 from plesio.pool.worker import modules
 from plesio.pool.worker.settings import QueuedTask
@@ -25,6 +25,10 @@ from plesio.pool.worker.settings import QueuedTask
 CHECK_S = 0.1  # for a function that was submitted by name, a slot checks this often whether files were edited
 MAX_CHECKED = 10_000
 GUARD = 'move that code under `if __name__ == "__main__":`'
+IN_MODULE = "call plesio.connect() inside a function, or in a module without tasks"
+INSTALL = (
+    "install the function's package on the worker's machine, or start the worker in the folder that contains the module"
+)
 # A reserved slot calls only these functions. A prefix would not do, because a name can be a path of attributes.
 _STORAGE = ("add", "set_task", "has_code", "save_code", "load_code", "rows", "show", "files", "read_chunk")
 RESERVED_FUNCTIONS = frozenset({"plesio.runs.run_task:host_run", *(f"plesio.runs.storage:{x}" for x in _STORAGE)})
@@ -117,7 +121,8 @@ class Functions:
 def refuse_during_import() -> None:
     """Raise NotImportable if this thread imports a task's module. Otherwise each worker would run the whole program."""
     if module := getattr(_importing, "module", ""):
-        raise NotImportable(f"{module} connects to a pool while a worker imports it; {GUARD}")
+        advice = GUARD if module.endswith(".py") else f"{IN_MODULE}; in a script, {GUARD}"
+        raise NotImportable(f"{module} connects to a pool while a worker imports it; {advice}")
 
 
 def _import(name: str) -> ModuleType:
@@ -150,13 +155,12 @@ def _load(name: str, digest: str = "") -> Callable[..., Any]:
                 "otherwise copy the file to the worker's machine, or restart the worker"
             )
         found = find_in(found, path)
-    except NotImportable:
+    except (NotImportable, Stopped, KeyboardInterrupt):
         raise
-    except Exception as error:  # an imported module can raise anything
-        raise NotImportable(
-            f"this worker cannot import {name!r} ({type(error).__name__}: {error}); install the function's package on the "
-            "worker's machine, or start the worker in the folder that contains the module"
-        ) from error
+    except BaseException as error:  # an imported module can raise anything
+        missing = isinstance(error, ImportError) or (module_name.endswith(".py") and not os.path.isfile(module_name))
+        advice = INSTALL if missing else "correct this error, which the module's own code causes"
+        raise NotImportable(f"this worker cannot import {name!r} ({type(error).__name__}: {error}); {advice}") from error
     if not callable(found):
         raise NotImportable(f"{name!r} is of type {type(found).__name__}, but a task needs a function")
     return found  # type: ignore[no-any-return]

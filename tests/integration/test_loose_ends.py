@@ -1,0 +1,67 @@
+"""At its end, a program learns of the failures that it has not read, and of the tasks that stop with its pool."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+PROGRAM = """
+import concurrent.futures, contextlib, sys
+import plesio
+from plesio.errors import TaskFailed
+from plesio.pool.client import notices
+
+notices.STRANDED_S = 120.0  # the machine may be slow
+
+def charge(*_):
+    raise ValueError("payment failed\\nsecond line")
+
+def step(name):
+    print("step", name, file=sys.stderr)
+    return plesio.connect(workers=1)
+
+if __name__ == "__main__":
+    last = plesio.connect(workers=1)
+    with step("dropped") as client:
+        client.submit(charge)
+        client.map(charge, [1, 2])
+    with step("handled") as client:
+        client.submit(charge).exception()
+        client.submit(charge).add_done_callback(id)
+        client.submit(abs, client.submit(abs, [client.submit(charge), client.submit(charge)])).exception()
+        client.submit(charge, delay_s=3600).cancel()
+        with contextlib.suppress(TaskFailed):
+            client.gather([client.submit(charge), client.submit(charge)])
+        with contextlib.suppress(TaskFailed):
+            list(client.map(charge, [1, 2, 3]))
+        read_later = client.submit(charge)
+    read_later.exception()
+    client = step("keep_results")
+    concurrent.futures.wait([client.submit(charge)], 120)
+    client.close(keep_results=True)
+    with step("kept") as client:
+        never_read = client.submit(abs, "text")
+    client = step("not the last client")
+    client.submit(abs, 1, delay_s=3600)
+    client.close()
+    print("step exit", file=sys.stderr)
+    last.submit(abs, 2, delay_s=3600)
+    last.queue("mail").put("a message is no task")
+    last.flush()
+"""
+
+
+def test_a_program_learns_of_unread_failures_and_unfinished_tasks(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(PROGRAM)
+    done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    said: dict[str, list[str]] = {}
+    for part in done.stderr.split("step ")[1:]:
+        name, *lines = part.splitlines()
+        said[name] = [line for line in lines if "have failed" in line or "pool stops" in line]
+    [dropped], [kept, stranded] = said.pop("dropped"), said.pop("exit")
+    assert "failed (3)" in dropped and dropped.endswith("shop.py:charge: ValueError: payment failed")
+    assert "unfinished tasks (2)" in stranded and "plesio up" in stranded
+    assert "failed (1)" in kept and "abs: TypeError" in kept
+    assert said == {"handled": [], "keep_results": [], "kept": [], "not the last client": []}
