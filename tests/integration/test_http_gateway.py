@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
+from typing import NoReturn
 
 import pytest
 
 import plesio
+from plesio.errors import UserError
 from plesio.pool.client import Client
 from plesio.pool.client.embedded import attach
 from plesio.pool.core.options import name_of
@@ -101,5 +104,32 @@ def test_a_full_queue_gets_429_with_the_time_to_try_again(client: Client) -> Non
         with pytest.raises(Refusal, match="full") as refused:
             await submit()
         assert refused.value.status == 429 and int(refused.value.headers["Retry-After"]) >= 1
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("begun", [False, True])
+def test_a_request_whose_client_has_left_stops_counting_as_unconfirmed(
+    client: Client, monkeypatch: pytest.MonkeyPatch, begun: bool
+) -> None:
+    monkeypatch.setattr(gatewaying, "THREADS", 1)
+    began, left = threading.Event(), threading.Event()
+
+    def refuse(_: object) -> NoReturn:
+        began.set()
+        left.wait(WAIT_S)
+        raise UserError("this request is invalid")
+
+    async def run() -> None:
+        gateway = Gateway(client)
+        sizes = [gatewaying.UNCONFIRMED_BYTES + 1] if begun else [0, gatewaying.UNCONFIRMED_BYTES + 1]
+        requests = [asyncio.create_task(gateway.submit(size, refuse)) for size in sizes]
+        assert await asyncio.to_thread(began.wait, WAIT_S)
+        for request in requests:
+            request.cancel()
+        await asyncio.wait(requests)
+        left.set()
+        await gateway.call(int)  # the only thread has finished its earlier work
+        await gateway.submit(1, lambda durable: client.submit("math:factorial", 3, block=False, on_durable=durable))
 
     asyncio.run(run())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import re
 import socket
 from collections.abc import AsyncIterator
@@ -97,6 +98,38 @@ def test_a_request_with_two_lengths_ends_its_connection(protocol: Any) -> None:
 def test_a_large_head_is_refused_with_the_limits(protocol: Any, headers: bytes, end: bytes) -> None:
     answers = answers_to(protocol, HEAD + headers + end)
     assert answers.startswith(b"HTTP/1.1 400") and b"100 headers, with 64 KiB" in answers
+
+
+@both
+def test_a_large_head_is_refused_after_a_complete_request(protocol: Any) -> None:
+    async def run() -> None:
+        async with connected(protocol) as (connection, client, _):
+            connection.idle_s = connection.timeout_keep_alive = 10 * WAIT_S
+            connection._timer.cancel()  # only the limit may end this connection
+            connection.data_received(HEALTH + HEAD + b"a: " + b"x" * (80 << 10))
+            assert b"401" not in await read_all(client)
+
+    asyncio.run(run())
+
+
+@both
+@pytest.mark.parametrize("method", [b"POST", b"HEAD"])
+@pytest.mark.parametrize("answered", [False, True])
+def test_a_bad_chunk_of_a_stranger_logs_no_traceback(
+    protocol: Any, method: bytes, answered: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("uvicorn.error"), "handlers", [caplog.handler])
+
+    async def run() -> None:
+        async with connected(protocol) as (connection, client, _):
+            connection.data_received(method + b" / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
+            while answered and not connection.cycle.response_complete:
+                await asyncio.sleep(0.001)
+            connection.data_received(b"zz\r\n")
+            assert (await read_all(client)).startswith(b"HTTP/1.1 401" if answered else b"HTTP/1.1 400")
+
+    asyncio.run(run())
+    assert "Traceback" not in caplog.text
 
 
 @both

@@ -11,7 +11,7 @@ import json
 import time
 from asyncio import sleep
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -48,6 +48,10 @@ class Stream(StreamingResponse):
     """A response that consists of server-sent events."""
 
     media_type = "text/event-stream"
+
+    async def __call__(self, *args: Any) -> None:
+        async with aclosing(self.body_iterator):  # type: ignore[type-var]  # so a lost listener stops counting at once
+            await super().__call__(*args)
 
 
 @router.get("", response_class=Stream, responses=documented() | {200: {"description": ABOUT}})

@@ -10,7 +10,7 @@ import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -58,7 +58,7 @@ class Gateway:
         self.watched: dict[int, WatchedTask] = {}
         self.listeners = 0  # how many clients listen to events
         self._loop = asyncio.get_running_loop()
-        self._threads = ThreadPoolExecutor(THREADS, "plesio-http")
+        self._threads = futures.ThreadPoolExecutor(THREADS, "plesio-http")
         self.unacknowledged = UnacknowledgedMessages(lambda work: self._loop.run_in_executor(self._threads, work))
         self._small: OrderedDict[int, None] = OrderedDict()  # ids of ended tasks with small results, the oldest first
         self._large: OrderedDict[int, None] = OrderedDict()  # ids of ended tasks with large results, the oldest first
@@ -78,8 +78,10 @@ class Gateway:
 
     async def call(self, function: Callable[..., T], *args: Any) -> T:
         """Call a blocking function in a thread. Raises a Refusal, with status 503 if that takes too long."""
+        return await self._result(self._loop.run_in_executor(self._threads, function, *args))
+
+    async def _result(self, work: asyncio.Future[T]) -> T:
         try:
-            work = self._loop.run_in_executor(self._threads, function, *args)
             return await asyncio.wait_for(work, ANSWER_S + 1.0)
         except TimeoutError:
             raise unavailable() from None
@@ -138,17 +140,19 @@ class Gateway:
             raise unavailable("the pool does not answer, and too many requests already wait for it; try again later")
         durable = asyncio.Event()
 
-        def confirmed() -> None:
-            self._unconfirmed_bytes -= size_bytes
-            durable.set()
-
-        self._unconfirmed_bytes += size_bytes
-        try:
-            future = await self.call(submit, lambda: in_loop(self._loop, confirmed))
-        except Refusal as refusal:
-            if refusal.status != 503:
+        def release() -> None:
+            if not durable.is_set():
                 self._unconfirmed_bytes -= size_bytes
-            raise
+                durable.set()
+
+        def release_if_failed(work: futures.Future[Future]) -> None:  # also runs if the HTTP client has disconnected
+            if work.cancelled() or work.exception() is not None:
+                in_loop(self._loop, release)
+
+        work = self._threads.submit(submit, lambda: in_loop(self._loop, release))
+        self._unconfirmed_bytes += size_bytes
+        work.add_done_callback(release_if_failed)
+        future = await self._result(asyncio.wrap_future(work))
         try:
             await asyncio.wait_for(durable.wait(), ANSWER_S)
         except TimeoutError:

@@ -54,4 +54,9 @@ class LimitedProtocol(IdleTimeout, H11Protocol):
         self.conn = LimitedParser(h11.SERVER, MAX_HEAD_BYTES)
 
     def send_400_response(self, msg: str) -> None:
-        super().send_400_response(self.conn.reason or msg)
+        if self.cycle is not None and not self.cycle.response_complete:
+            self.cycle.disconnected = True  # h11 would raise an error for the app's answer
+        try:
+            super().send_400_response(self.conn.reason or msg)
+        except h11.LocalProtocolError:  # the request has an answer already, or its answer may have no body
+            self.transport.close()

@@ -12,6 +12,7 @@ from plesio.web.head_limits import LARGE_HEAD, MAX_HEAD_BYTES, MAX_HEADERS
 from plesio.web.idle_connections import IdleTimeout
 
 MAX_PIPELINED, MAX_PIPELINED_BYTES = 16, 64 << 10  # of the requests that wait for the answer to an earlier one
+PIECE_BYTES = 16 << 10  # the parser does not tell where a request ends, so the rest of that piece counts for no head
 
 
 class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
@@ -23,15 +24,17 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         self._unset_keepalive_if_required()
-        self._head_bytes += len(data)
-        try:
-            while data:
-                data = self._parse(data)
-        except httptools.HttpParserError:
-            return self._refuse(self._reason)
-        if self._head_bytes > MAX_HEAD_BYTES:
-            self._refuse(LARGE_HEAD)
-        elif self.pipeline and sum(_size_bytes(cycle) for cycle, _ in self.pipeline) > MAX_PIPELINED_BYTES:
+        for at in range(0, len(data), PIECE_BYTES):
+            piece = data[at : at + PIECE_BYTES]
+            self._head_bytes += len(piece)
+            try:
+                while piece:
+                    piece = self._parse(piece)
+            except httptools.HttpParserError:
+                return self._refuse(self._reason)
+            if self._head_bytes > MAX_HEAD_BYTES:
+                return self._refuse(LARGE_HEAD)
+        if self.pipeline and sum(_size_bytes(cycle) for cycle, _ in self.pipeline) > MAX_PIPELINED_BYTES:
             self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
