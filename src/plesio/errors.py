@@ -32,8 +32,6 @@ class ModelMismatch(UserError):
 class AccessRefused(UserError):
     """The other side refused the connection; check the address, the token and the TLS settings."""
 
-    partial = False  # whether other addresses of a list did not answer, so that one of them may still accept this peer
-
 
 class TokenRefused(AccessRefused):
     """The coordinator refused the token; use the token of this run or pool."""

@@ -100,6 +100,9 @@ class PoolHost:
             self.node.leaving = self.node.hurry = True
             self._require_journal()
         self._kill_stopped(now_s)
+        for name in ("http.log", "page.log"):  # strangers can make these logs grow
+            with contextlib.suppress(OSError):
+                logs.cut(Path(self.settings.folder, "logs", name))
 
     def _require_journal(self) -> None:
         """Raise UserError if the folder has lost the journal. A child calls this before it opens the journal."""

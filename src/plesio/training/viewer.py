@@ -64,7 +64,7 @@ class Viewer:
         watching = keep_connected(
             to.host, to.port, to.token, "viewer", self._on_connected, self._on_message,
             on_lost=self._on_lost, tls=to.tls, on_failed=self._on_failed, address=self._coordinators.address,
-            ticket=self._coordinators.ticket,
+            ticket=self._coordinators.ticket, say=self.say,
         )  # fmt: skip
         self._began_s = time.monotonic()
         await run_until(self._over, watching)

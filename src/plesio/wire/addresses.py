@@ -107,7 +107,6 @@ class LeaderSearch:
             done.set()
         reasons = "; ".join(f"{host}:{port}: {errors[host, port]}" for host, port in self._addresses)
         if refusals := [error for error in errors.values() if isinstance(error, AccessRefused)]:
-            refusals[0].partial = len(refusals) < len(errors)
             raise refusals[0]
         raise WireError(f"no leading coordinator answers: {reasons}")
 

@@ -10,6 +10,7 @@ import select
 import socket
 import struct
 import threading
+import time
 import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -240,12 +241,13 @@ def _interrupt(sock: socket.socket | None) -> None:
 
 
 def _next_message(channel: BlockingChannel, where: str, timeout_s: float) -> bytes:
-    bodies: list[bytes] = []
-    while not bodies:
-        if not channel.ready(timeout_s):
-            raise WireError(f"{where} did not answer within {timeout_s:g} s")
-        bodies = channel.receive()
-    return bodies[0]
+    """Return the server's next message. The timeout is for all of it, because a stranger can send one byte at a time."""
+    until_s, left_s = time.monotonic() + timeout_s, timeout_s
+    while left_s > 0:
+        left_s = until_s - time.monotonic()  # after the deadline, look once more: this process may have been paused
+        if channel.ready(left_s) and (bodies := channel.receive()):
+            return bodies[0]
+    raise WireError(f"{where} did not answer within {timeout_s:g} s")
 
 
 def _wrapped(sock: socket.socket, tls: Tls, where: str) -> socket.socket:

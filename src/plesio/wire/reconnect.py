@@ -1,9 +1,7 @@
 """Connect again after a lost connection, on an event loop or in a blocking thread.
 
-AccessRefused ends the retries, because no retry helps against a wrong token, protocol version or TLS setting.
-But a peer that was accepted before keeps retrying in two cases:
-- Only some of its addresses refuse it. Such an address may have a new owner.
-- It is a worker. While its pool is down, a stranger on the pool's port can send any refusal.
+AccessRefused ends the retries of a new peer, because no retry helps against a wrong token, protocol version or TLS setting.
+A peer that was accepted before keeps retrying. While its server is down, a stranger on that port can send any refusal.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from typing import TypeVar
 
 from plesio.errors import AccessRefused, ProtocolRefused, UnknownMessage, WireError
 from plesio.wire import channel as wire
-from plesio.wire.addresses import PROBE_S, is_list
+from plesio.wire.addresses import PROBE_S, describe, is_list
 from plesio.wire.handshake import Ticket
 from plesio.wire.tls import Tls
 
@@ -43,9 +41,9 @@ class ReconnectPauses:
         return pause_s
 
 
-def is_final(error: Exception, accepted: bool, is_worker: bool = False) -> bool:
+def is_final(error: Exception, accepted: bool) -> bool:
     """Return whether an error ends the retries. `accepted`: whether this peer has been connected before."""
-    return isinstance(error, AccessRefused) and not (accepted and (is_worker or error.partial))
+    return isinstance(error, AccessRefused) and not accepted
 
 
 async def keep_connected(
@@ -53,6 +51,7 @@ async def keep_connected(
     on_message: wire.OnMessage, kind: str = "control", on_lost: Callable[[], None] = lambda: None,
     tls: Tls | None = None, on_failed: Callable[[Exception], None] = lambda error: None,
     address: Callable[[], tuple[str, int]] | None = None, ticket: Callable[[], Ticket | None] = lambda: None,
+    accepted: bool = False, say: Callable[[str], None] = lambda text: None,
 ) -> None:  # fmt: skip
     """Connect, and connect again whenever the connection ends, until cancelled. Raises AccessRefused.
 
@@ -60,8 +59,10 @@ async def keep_connected(
     `on_failed` is called after each failed attempt to connect. An exception from it ends the retries.
     `address`: returns the host and port for the next attempt, if they can change.
     `ticket`: returns the ticket that replaces `token` in the next attempt, if there is one.
+    `accepted`: whether the run has accepted this peer on another connection. A ticket shows this, too.
+    `say`: tells the user of a refusal that does not end the retries, once until the next connection.
     """
-    pauses, accepted, unknown = ReconnectPauses(), False, list[UnknownMessage]()
+    pauses, told, unknown = ReconnectPauses(), False, list[UnknownMessage]()
 
     def on_close(channel: wire.Channel, error: Exception | None) -> None:
         unknown[:] = [*unknown, error] if isinstance(error, UnknownMessage) else []
@@ -71,11 +72,14 @@ async def keep_connected(
         try:
             channel = await wire.connect(host, port, ticket() or token, role, kind, on_message, on_close, tls)
         except (OSError, WireError, AccessRefused) as error:
-            if is_final(error, accepted):
+            if is_final(error, accepted or ticket() is not None):
                 raise
+            if isinstance(error, AccessRefused) and not told:
+                told = True
+                say(f"{describe(host, port)} refuses the connection ({error}); trying again, in case the run returns")
             on_failed(error)
         else:
-            accepted = True
+            accepted, told = True, False
             pauses.reset()
             try:
                 with contextlib.suppress(WireError):  # raised if the connection is already lost again
@@ -94,7 +98,7 @@ async def keep_connected(
 
 def connect_and_serve(
     connect: Callable[[], Connection], serve: Callable[[Connection], Result], on_lost: Callable[[Exception], None],
-    accepted: bool = False, is_worker: bool = False,
+    accepted: bool = False,
 ) -> Result:  # fmt: skip
     """Call `connect`, then `serve`, and return its result. If one of them fails, wait and begin again. For blocking sockets.
 
@@ -107,7 +111,7 @@ def connect_and_serve(
             pauses.reset()
             return serve(connection)
         except (OSError, WireError, AccessRefused) as error:
-            if is_final(error, accepted, is_worker):
+            if is_final(error, accepted):
                 raise
             on_lost(error)
         time.sleep(pauses.next_s())

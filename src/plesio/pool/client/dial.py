@@ -45,7 +45,7 @@ def dial(
 ) -> Welcome | None:
     """Connect to the pool and send the message that `hello` returns. Retry until the pool answers.
 
-    Returns None if `closed()` becomes true. Raises AccessRefused if the pool refuses the client, and WireError after
+    Returns None if `closed()` becomes true. Raises AccessRefused if the pool refuses a new client, and WireError after
     `timeout_s` seconds. A client that connects again passes timeout_s=None, which sets no limit.
     """
     began_s, warned = time.monotonic(), False
@@ -66,7 +66,8 @@ def dial(
         if to.restart is not None:
             to.restart()
 
-    return connect_and_serve(attempt, lambda welcome: welcome, on_failed, accepted=timeout_s is None)
+    is_own = to.embedded or to.host.startswith("/")  # such a pool refuses a client if its folder has got a new token
+    return connect_and_serve(attempt, lambda welcome: welcome, on_failed, accepted=timeout_s is None and not is_own)
 
 
 def _introduce(channel: BlockingChannel, hello: ClientUp) -> tuple[WelcomeClient, list[Any]]:

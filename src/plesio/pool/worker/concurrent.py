@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from plesio.errors import CannotSend, TransferFailed, WireError
+from plesio.errors import AccessRefused, CannotSend, TransferFailed, WireError
 from plesio.pool import traces
 from plesio.pool.core import failures
 from plesio.pool.worker import context, leftovers, submitted
@@ -282,7 +282,7 @@ class ConcurrentTasks:
         """Try once to connect to the pool again. The running tasks go on meanwhile."""
         try:
             await self.loop.run_in_executor(None, self.slot.connect)
-        except (OSError, WireError):
+        except (OSError, WireError, AccessRefused):
             await asyncio.sleep(self._pauses.next_s())
             return
         self._pauses.reset()

@@ -169,7 +169,7 @@ class WorkerNode:
             self._say_joined()
         except (OSError, WireError, AccessRefused) as error:
             self.channel = None
-            if is_final(error, self._accepted, is_worker=True):
+            if is_final(error, self._accepted):
                 self._refused, self.leaving = error, True
             elif isinstance(error, AccessRefused) and self._told != "refused":
                 self.say(f"{self._where} now refuses this worker ({error}); trying again, in case its pool returns")

@@ -56,7 +56,7 @@ class ConcurrentCalls(Protocol):
         """The ids of the running tasks."""
 
     def run(self, item: QueuedTask) -> None:
-        """Run this task and all that arrive meanwhile. Raises WireError or AccessRefused if reconnecting fails."""
+        """Run this task and all that arrive meanwhile. They go on while the slot reconnects."""
 
     def cancel(self, ids: set[int]) -> None:
         """Cancel the running tasks whose ids are in `ids`."""
@@ -108,7 +108,7 @@ class WorkerSlot:
         signal.signal(signal.SIGALRM, self._on_alarm)
         threading.Thread(target=self._flush_while_running, name="early-results", daemon=True).start()
         try:
-            connect_and_serve(self.connect, lambda _: self._work(), self._on_lost, is_worker=True)
+            connect_and_serve(self.connect, lambda _: self._work(), self._on_lost)
         finally:
             traces.flush()
 

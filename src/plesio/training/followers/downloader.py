@@ -128,10 +128,13 @@ class Downloader(threading.Thread):
             if not self._over:
                 self._say("the run has closed the connection")
         except (OSError, WireError, AccessRefused) as error:
-            if self.followed.folder is None and is_final(error, self._accepted):  # a folder's address can be outdated
+            if self.followed.folder is None and isinstance(error, AccessRefused):  # a folder's address can be outdated
                 advice = f"give token_file= or --token-file the file {TOKEN_FILE} of the run that listens there now"
                 refused = TokenRefused(f"the run at {self.followed.name} refused the token; {advice}")
-                raise (refused if isinstance(error, TokenRefused) else error) from None
+                reason = refused if isinstance(error, TokenRefused) else error
+                if is_final(error, self._accepted):
+                    raise reason from None
+                return self._say(str(reason))
             unknown = self.followed.folder is None and not self._accepted
             advice = "; name the address of a run, not of a pool, and open the next port, too" if unknown else ""
             self._say(f"the run does not answer ({str(error) or 'timeout'}){advice}")

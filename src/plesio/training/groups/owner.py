@@ -16,7 +16,8 @@ from typing import Any
 import msgspec
 import torch
 
-from plesio.errors import CodecError, TokenRefused, UserError, WireError
+from plesio.errors import AccessRefused, CodecError, TokenRefused, UserError, WireError
+from plesio.processes import logs
 from plesio.training.core.versions import MAX_HELD_PER_LEARNER, MISSED_FACTOR
 from plesio.training.groups import messages as m
 from plesio.training.groups.memory import SpooledState, return_freed_memory
@@ -188,17 +189,22 @@ class FragmentServer:
             listener, token=token, on_channel=self._on_channel, on_close=self._on_close, tls=self.tls,
             on_message=lambda channel, *frame: self.links[channel].on_frame(channel, *frame),
         )  # fmt: skip
+        accepted = told = False
         while True:
             try:
                 link = await calls.connect(*root, own_token, self.tls, m.CALLS, self._for_run, m.OWNER)
+                accepted, told = True, False
                 link.channel.accept_frames(m.CHUNKS)
                 await link.call(m.RegisterOwner(self.number, listener.getsockname()[1]))
                 await link.closed.wait()
             except WireError as error:
-                if isinstance(error.__cause__, TokenRefused):
+                if isinstance(error.__cause__, TokenRefused) and not accepted:  # see wire/reconnect.py
                     raise UserError(
                         f"the run has refused --synchronizer-token-file; copy {m.TOKEN_FILE} from its folder"
                     ) from error
+                if isinstance(error.__cause__, AccessRefused) and not told:
+                    told = True
+                    logs.warn(f"{error}; trying again, in case the run returns")
             for channel in list(self.links):  # another process may get this fragment now
                 channel.abort()
             await asyncio.sleep(RETRY_S)

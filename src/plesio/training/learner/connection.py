@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from plesio.errors import PlesioError, WireError
+from plesio.processes import logs
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
@@ -200,6 +201,7 @@ class LearnerConnection:
         return keep_connected(
             *self.coordinators.address(), self.token, "learner", self._on_connected, self._on_control,
             on_lost=self._on_lost, tls=self.tls, address=self.coordinators.address, ticket=self.coordinators.ticket,
+            say=logs.warn,
         )  # fmt: skip
 
     def _on_connected(self, channel: wire.Channel) -> None:
@@ -250,7 +252,7 @@ class LearnerConnection:
         bulk = self._bulk
         connection = keep_connected(
             *self._synchronizer, self.token, "learner", bulk.on_connected, bulk.on_frame, "bulk", bulk.on_lost, self.tls,
-            ticket=lambda: self._bulk_ticket,
+            ticket=lambda: self._bulk_ticket, accepted=True, say=logs.warn,
         )  # fmt: skip
         self._bulk_task = asyncio.create_task(connection)
         self._bulk_task.add_done_callback(self._on_bulk_ended)
@@ -271,7 +273,7 @@ class LearnerConnection:
             self._hung = True
 
     def _on_bulk_ended(self, task: asyncio.Task[None]) -> None:
-        """Tell the main thread if an error ended the bulk connection, e.g. because the synchronizer refused the learner."""
+        """Tell the main thread if an error ended the bulk connection, e.g. because its messages cannot be read."""
         if not task.cancelled() and isinstance(error := task.exception(), PlesioError):
             self._on_error(error)
 
