@@ -115,7 +115,7 @@ class Run(StateKeeper):
     def replaying(self) -> bool:
         """True while a learner that has joined late goes through the epochs that the run has finished.
 
-        Its model does not change meanwhile. So skip early stopping then: `if run.replaying: continue`.
+        Its model does not change meanwhile. So put early stopping under `if not run.replaying:`, but not a scheduler's step.
         """
         return self.script is not None and self.script.replaying
 

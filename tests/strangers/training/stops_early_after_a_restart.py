@@ -1,5 +1,5 @@
 # run: plesio run --learners 1 --name r FILE; echo "exit $?"; MEND=1 plesio resume runs/r
-# prints: ...warning from learner-0: the script ended while it replayed epochs...`if run.replaying: continue`...
+# prints: ...warning from learner-0: the script ended while it replayed epochs...`if not run.replaying:`...
 # prints: plesio: the run is not finished: ...`plesio resume runs/r`
 # prints: exit 2
 # prints: the last epoch is 9

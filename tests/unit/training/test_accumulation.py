@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice, pairwise
 from typing import Any
@@ -24,10 +25,10 @@ WARNING = "without an optimizer step"
 class Script:
     """A learner with one weight for each batch. A weight tells how often the gradient of its batch was in a step."""
 
-    def __init__(self, dealer: Dealer, index: int) -> None:
+    def __init__(self, dealer: Dealer, index: int, base: int = 0) -> None:
         self.model = torch.nn.Embedding.from_pretrained(torch.zeros(BATCHES, 1), freeze=False)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
-        self.engine: Any = Engine(dealer, 0)
+        self.engine: Any = Engine(dealer, base)
         self.engine.replica.parameters = list(self.model.parameters())
         self.script = PreparedScript(self.engine, [self.model], [self.optimizer], index, True)
         (self.loader,) = prepare_loaders([DataLoader(numbers(BATCHES), 1, shuffle=True)], self.script)
@@ -46,6 +47,16 @@ class Script:
             if steps(n, self.loader):
                 self.step()
             yield n
+
+    def cached_epoch(self, steps: Callable[[int, Any], bool]) -> None:
+        """Collect a group's batches, and only then compute their gradients, as open_clip does."""
+        cache = []
+        for n, batch in enumerate(self.loader, 1):
+            cache.append(batch)
+            if steps(n, self.loader):
+                while cache:
+                    self.backward(cache.pop())
+                self.step()
 
     def trained(self) -> torch.Tensor:
         return self.model.weight.detach().flatten()
@@ -84,6 +95,31 @@ def test_a_learner_asks_for_whole_groups_after_its_first_step() -> None:
     assert script.engine.participant.units.group == 3
 
 
+def test_a_script_that_caches_its_batches_gets_whole_groups(capsys: pytest.CaptureFixture[str]) -> None:
+    script = Script(Dealer(), 0)
+    for _ in range(2):
+        script.cached_epoch(RULES["3"])
+    assert script.engine.participant.units.group == 3 and WARNING not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("steps_on_last", [False, True])
+def test_a_script_that_drops_cached_batches_is_warned_once(steps_on_last: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    script = Script(Dealer(), 0)
+    for _ in range(3):
+        script.cached_epoch(lambda n, loader: n % 5 == 0 or (steps_on_last and loader.last))
+    assert (script.trained().sum(), capsys.readouterr().err.count(WARNING)) == ((36, 0) if steps_on_last else (30, 1))
+
+
+def test_a_script_that_skips_its_last_batch_is_not_warned(capsys: pytest.CaptureFixture[str]) -> None:
+    script = Script(Dealer(), 0)
+    for _ in range(2):
+        for n, batch in enumerate(script.loader, 1):
+            if n not in (4, BATCHES):
+                script.backward(batch)
+                script.step()
+    assert script.engine.participant.units.group == 1 and WARNING not in capsys.readouterr().err
+
+
 def test_a_script_that_skips_one_step_gets_no_further_batch() -> None:
     assert len(list(Script(Dealer(), 0).epoch(lambda n, loader: n < BATCHES))) == BATCHES
 
@@ -95,6 +131,31 @@ def test_a_script_that_reads_ahead_keeps_the_gradient_of_its_last_batch() -> Non
         if n % 4 == 0:
             script.step()
     assert script.trained().tolist() == [1] * BATCHES
+
+
+def read_ahead(batches: Any, count: int) -> Iterator[Any]:
+    held: deque[Any] = deque()
+    for batch in batches:
+        held.append(batch)
+        if len(held) > count:
+            yield held.popleft()
+    yield from held
+
+
+@pytest.mark.parametrize("base", [0, 7], ids=["slow", "restarted"])
+@pytest.mark.parametrize("ahead", [0, 1, 3], ids=["caches", "1 ahead", "3 ahead"])
+def test_a_script_that_holds_batches_takes_no_step_in_finished_epochs(ahead: int, base: int) -> None:
+    dealer = Dealer()
+    script = Script(dealer, 1, base)
+    dealer.free = {epoch: deque() for epoch in range(3)}
+    for epoch in range(4):
+        assert (script.engine.tokens, script.script.replaying) == (0, base > 0), epoch
+        for batch in read_ahead(script.loader, ahead) if ahead else ():
+            script.backward(batch)
+            script.step()
+        if not ahead:
+            script.cached_epoch(RULES["3"])
+    assert len(dealer.done) == BATCHES and not script.script.replaying and not script.script.ignores_steps
 
 
 def test_a_script_that_steps_after_its_loop_trains_each_batch_once(capsys: pytest.CaptureFixture[str]) -> None:

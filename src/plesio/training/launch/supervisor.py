@@ -77,7 +77,8 @@ class Supervisor(ProcessGroup):
 
     def lasting_warnings(self) -> list[str]:
         """Return the learners' warnings that the run's summary repeats, because files are missing or incomplete."""
-        found = (x for child in self.learners for x in child.warnings if "run.first" in x or m.NOT_IN_MODEL in x)
+        marks = ("run.first", m.NOT_IN_MODEL, m.NOT_TRAINED)
+        found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
         return list(dict.fromkeys(map(printable_lines, found)))
 
     def on_signal(self, signum: int) -> None:

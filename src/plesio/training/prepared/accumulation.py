@@ -3,6 +3,9 @@
 A *group* is the batches of one optimizer step. The coordinator deals whole groups once their size is known. If a learner's
 last group is still incomplete, the script gets *fillers*: batches whose gradients are zero. So the script itself takes the
 step, with its own clipping and loss scaling.
+
+A script may also *cache* a group's batches, and compute all gradients at its last one. It gets whole groups, too, but no
+fillers, because plesio could not tell a filler's gradient from the others.
 """
 
 from __future__ import annotations
@@ -17,12 +20,13 @@ from torch import Tensor
 
 from plesio.processes import logs
 from plesio.training.prepared.script import PreparedScript
+from plesio.training.protocol import NOT_TRAINED
 from plesio.training.tensors.shards import local_gradient
 
 MAX_FILLERS = 64  # the most fillers in a row, unless the script is known to have larger groups
 LEFT_OVER = (
-    "the script has computed gradients for the last batches of an epoch, but went on without an optimizer step for them. "
-    "These batches are not in the model, even if the run's summary counts them as applied. Step on the last batch, too: "
+    "the script has got the last batches of an epoch, but went on without an optimizer step for them. "
+    f"{NOT_TRAINED}, even if the run's summary counts them as applied. Step on the last batch, too: "
     '`if (step + 1) % accumulated == 0 or getattr(loader, "last", step + 1 == len(loader))`'
 )
 
@@ -39,6 +43,8 @@ class Accumulation:
         self.finds_last = False
         self._sizes: Counter[int] = Counter()  # size of a group -> how many steps had that size
         self._pending = 0  # how many batches have computed gradients since the last step
+        self._gaps: Counter[int] = Counter()  # number of batches between two steps of a pass -> how often it occurred
+        self._cached = 0  # how many batches a script that caches has got after the last step of a complete pass
         self._samples = 0  # the samples (for texts: tokens) in these batches
         self._noted = script.optimizer_steps, script.rejoins  # when `_pending` was counted
         self._warned = False
@@ -47,6 +53,12 @@ class Accumulation:
     def _group(self) -> int:
         """The usual size of a group; 0 before the first step. A step that GradScaler skips does not change it."""
         return self._sizes.most_common(1)[0][0] if self._sizes else 0
+
+    @property
+    def _cached_group(self) -> int:
+        """The usual size of a group if the script caches its batches; else 0."""
+        gap = self._gaps.most_common(1)[0][0] if self._gaps else 0
+        return gap if gap > 1 and self._group == 1 else 0
 
     @property
     def _left_over(self) -> bool:
@@ -62,6 +74,7 @@ class Accumulation:
         """Yield the batches of one pass, and count those between two steps."""
         script, reads_ahead = self._script, False
         self._carry_over()
+        since_step: int | None = None  # None before the first step, whose batches include those that are read ahead
         for index, batch in enumerate(batches):
             activity, steps, counts = script.activity, script.optimizer_steps, not script.ignores_steps
             try:
@@ -72,15 +85,19 @@ class Accumulation:
                 if reads_ahead and used:  # the script would train on a real batch while a filler's gradient is ignored
                     self.fills = False
                 self._pending = self._pending + used if counts else 0
+                since_step = since_step + 1 if since_step is not None and counts else None
                 if self._pending and script.optimizer_steps != steps:
-                    self._end_group()
+                    self._end_group(since_step)
+                    since_step = 0
                 self._samples, self._noted = script.samples, (script.optimizer_steps, script.rejoins)
+        self._cached = (since_step or 0) if self._cached_group and not script.engine.arrivals.run_over else 0
 
-    def _end_group(self) -> None:
+    def _end_group(self, gap: int | None) -> None:
+        self._gaps.update([gap] if gap else [])
         self._sizes[self._pending] += 1
         self._pending = 0
         whole = not (self.finds_last or self._script.equal_parts)
-        self._script.engine.participant.units.group = self._group if whole else 1
+        self._script.engine.participant.units.group = (self._cached_group or self._group) if whole else 1
 
     def _carry_over(self) -> None:
         """Before a pass, count left-over batches for the next step. If their gradients are gone, repeat them or warn."""
@@ -92,11 +109,12 @@ class Accumulation:
             script.put_back([], untrained=True)
         else:
             self.warn_of_left_over()
-        self._pending = 0
+        self._pending = self._cached = 0
 
     def warn_of_left_over(self) -> None:
         """Warn once if the script has not stepped on its last batches."""
-        if self._left_over and not self._warned:
+        dropped = self._cached and self._noted == (self._script.optimizer_steps, self._script.rejoins)
+        if (self._left_over or dropped) and not self._warned:
             self._warned = True
             logs.warn(LEFT_OVER)
 

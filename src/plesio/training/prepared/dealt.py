@@ -32,8 +32,8 @@ FIRST_ENDED = (
 )
 REPLAY_ADVICE = (
     f"{ENDED_IN_REPLAY}, so this learner trains no more. A learner that joins late begins with the first epoch, and its "
-    "model does not change until the run's current one. If the script stops early, add `if run.replaying: continue` "
-    "before it checks for that. If it skips epochs because of a checkpoint, load the optimizer's state, too"
+    "model does not change until the run's current one. If the script stops early, put that check under "
+    "`if not run.replaying:`. If it skips epochs because of a checkpoint, load the optimizer's state, too"
 )
 BEHIND = (
     "the other learners have trained a whole epoch while the first learner (`run.first`) paused, because they wait for it "
@@ -64,6 +64,7 @@ class DealtLoader(PreparedLoader):
         self._left_after = 0  # how many batches the last pass had when the script left it; 0: the pass was complete
         self._had_trial = False  # see TRIAL
         self._trained_passes = 0
+        self._counted = False  # whether the newest pass has had a batch that counts
         self._holds = False  # whether the script has left the last pass with a batch that it may still train on
         self._replays = False  # whether this loader has printed REPLAY_BEGINS, but not yet REPLAY_ENDS
         self.accumulation = Accumulation(script)
@@ -143,11 +144,15 @@ class DealtLoader(PreparedLoader):
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
+        activity, ahead, self._counted = self._script.activity, 0, False
         with closing(self._pass()) as dealt, closing(self.accumulation.observe(dealt)) as batches:
             for batch in batches:
                 self._left_after += 1
                 yield batch
+                ahead += self._script.activity == activity
         self._left_after = 0
+        if ahead and self._script.activity != activity and not self._counted:  # the script still holds untrained batches
+            self._script.ignore_next(ahead)
 
     def _tell_replay(self, replays: bool) -> None:
         """Print a line where a replay begins, and one where it ends."""
@@ -186,10 +191,11 @@ class DealtLoader(PreparedLoader):
                 return
             script.put_back([], untrained=True)
             rest = [samples for index, samples in enumerate(self._batches(self._epoch)) if index not in seen]
-            for batch in load(self._loader, rest):
-                yield batch
-                if script.activity != before:  # the script trains after all: it had only skipped some batches
-                    break
+            with script.ignoring_steps():  # these batches belong to other learners
+                for batch in load(self._loader, rest):
+                    yield batch
+                    if script.activity != before:  # the script trains after all: it skips, caches or reads ahead
+                        break
             goes_on = script.activity != before
 
     def _deal(self, seen: set[int], unused: Callable[[], bool]) -> Iterator[Any]:
@@ -235,6 +241,7 @@ class DealtLoader(PreparedLoader):
                 self._drawn.batches.popleft()
                 if self._is_due(drawn):
                     self._tell_replay(False)
+                    self._counted = True
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))
                     self._count(_size(drawn.samples), batch)

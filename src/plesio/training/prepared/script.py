@@ -31,10 +31,8 @@ from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.schedules import call_for_new, catch_up, follow, parameters_of
 from plesio.training.prepared.step_numbers import estimate, next_number
 
-# The largest number of optimizers that a script may create for the run's models after it has joined.
-MOST_OPTIMIZERS = 16
-# If a script takes more optimizer steps than this on one batch, assume that it trains on the batch repeatedly.
-LONGEST_ITERATION = 16
+MOST_OPTIMIZERS = 16  # the largest number of optimizers that a script may create for the run's models after it has joined
+LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 # The number of first steps whose losses are all copied from the GPU. Later, at most one loss per second is copied.
 FIRST_LOSSES = 2 * COMPARED_STEPS
 
@@ -107,10 +105,9 @@ class PreparedScript:
         self.between_passes = False
         self.handles_end = False  # whether the script itself checks that the run is over
         self._ignoring = False
-        self._holds_ignored = False  # whether the script has left a loop with a batch whose step must still be ignored
+        self._holds_ignored = 0  # how many steps must still be ignored, because the script holds batches of an ended loop
         self._known_steps = 0
-        # The number of steps that all learners had taken when this learner joined.
-        self._first_step = engine.arrivals.steps
+        self._first_step = engine.arrivals.steps  # how many steps all learners had taken when this learner joined
         self._step: tuple[int, int] | None = None  # (the last result of `step`, `own_steps` at that time)
         self.samples = 0  # number of samples (for texts: tokens) since the last optimizer step
         self.passes = 0  # how many loops over training data are under way: several, if the script zips loaders
@@ -137,8 +134,7 @@ class PreparedScript:
         self._hooked.skipping = self.late
         for model in models:
             torch.nn.Module.register_forward_hook(model, LossFinder(self))  # a scripted model hides this method
-        for model in models:  # hooks on the first and the last parameter notice every backward pass
-            trained = [p for p in model.parameters() if p.requires_grad]
+            trained = [p for p in model.parameters() if p.requires_grad]  # the first and the last notice each backward pass
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
                 parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
         follow(self, 1 if loads else self.learners, self._loaded)
@@ -253,7 +249,7 @@ class PreparedScript:
         """Record that the script gets a batch from its loader."""
         self.kept.update()
         if self._holds_ignored and not self._ignoring:
-            self._holds_ignored, self._hooked.skipping = False, self.engine.arrivals.run_over
+            self.ignore_next(0)
         self._activity_before = self.activity
         self._batches_end_iterations = True
         self._end_iteration()
@@ -280,17 +276,21 @@ class PreparedScript:
     def ignoring_steps(self) -> Iterator[None]:
         """Ignore all optimizer steps within this block. If a generator is closed here before a step, ignore that step."""
         self._hooked.skipping = self._ignoring = True
-        steps, self._holds_ignored = self.optimizer_steps, False
+        steps, held = self.optimizer_steps, 0
         try:
             yield
             self.engine.participant.edits.resume()
         except GeneratorExit:  # as with `next(iter(loader))`
-            self._holds_ignored = self.optimizer_steps == steps
+            held = int(self.optimizer_steps == steps)
             raise
         finally:
             self._ignoring = False
-            self._hooked.skipping = self.engine.arrivals.run_over or self._holds_ignored
+            self.ignore_next(held)
             self.engine.replica.drop_gradients()
+
+    def ignore_next(self, steps: int) -> None:
+        """Ignore this many optimizer steps, or fewer if the script gets a new batch first."""
+        self._holds_ignored, self._hooked.skipping = steps, self.engine.arrivals.run_over or steps > 0
 
     def log(self, values: dict[str, Any]) -> None:
         """Keep values for the run's table and report. The value `loss` is the training loss."""
@@ -349,7 +349,7 @@ class PreparedScript:
                 if self._steps_per_iteration > 1:
                     self.engine.await_iteration()
                 self.late = False
-            self._holds_ignored = self._holds_ignored and not counts
+            self._holds_ignored = max(0, self._holds_ignored - counts)
             if not (self.late or self._ignoring or self._holds_ignored):
                 self._hooked.skipping = self.engine.arrivals.run_over
             self._changes.undo()

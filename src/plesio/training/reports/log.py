@@ -47,7 +47,8 @@ def other_samples(learners: Sequence[str]) -> str:
     return (
         f"{', '.join(learners)} and the first learner have different samples under the same numbers, so some data may be "
         "trained twice, and some not at all. Held-out data may be trained, too. Split and shuffle the data with a "
-        "fixed seed, for example `random_split(data, sizes, torch.Generator().manual_seed(0))`"
+        "fixed seed, for example `random_split(data, sizes, torch.Generator().manual_seed(0))`. Ignore this "
+        "warning if only random parts of the samples differ, such as negative examples"
     )
 
 
