@@ -26,7 +26,7 @@ from chaos.waiting import free_port, wait_for, wait_printed
 from plesio.errors import CannotSend, UserError
 from plesio.journal.lease import Candidate
 from plesio.journal.store import Store
-from plesio.journal.urls import remember_store
+from plesio.journal.urls import remember_store, store_of
 from plesio.pool import standby as hosts
 from plesio.pool.address import LEADER
 from plesio.pool.client.embedded import attach
@@ -136,6 +136,33 @@ def test_a_host_follows_no_leader_until_it_has_checked_the_token(
     with pytest.raises(UserError, match="has another token"):
         asyncio.run(asyncio.wait_for(tracking, WAIT_S))
     assert not (tmp_path / LEADER).exists()
+
+
+def test_a_standby_that_other_machines_cannot_reach_is_refused(postgres: Postgres, tmp_path: Path) -> None:
+    remember_store(tmp_path, f"{postgres.url}?journal=loopback", hosts.JOURNAL)
+
+    async def track() -> None:
+        store = store_of(tmp_path)
+        await store.open()
+        epoch = await store.elect("10.0.0.2:7710 (0)", 600.0)
+        await store.put_note(epoch, hosts.TOKEN_NOTE, hosts.derived("mine", hosts.TOKEN_NOTE).encode())
+        await store.close()
+        await hosts.track_leader(tmp_path, "mine", Candidate("127.0.0.1:7710 (1)", True), "127.0.0.1:7710", print)
+
+    with pytest.raises(UserError, match="could not reach this host"):
+        asyncio.run(asyncio.wait_for(track(), 30))
+
+
+def test_a_standby_says_what_keeps_it_from_taking_over(postgres: Postgres, tmp_path: Path) -> None:
+    remember_store(tmp_path, f"{postgres.url}?journal=obstacle", hosts.JOURNAL)
+
+    def say(text: str) -> None:
+        if "cannot take over" in text:
+            raise LookupError(text)
+
+    own = Candidate("here:1 (0)", True, obstacle=lambda: "its certificate has expired")
+    with pytest.raises(LookupError, match="its certificate has expired"):
+        asyncio.run(asyncio.wait_for(hosts.track_leader(tmp_path, "mine", own, "here:1", say), 30))
 
 
 def test_wrong_uses_are_refused_without_the_password(

@@ -8,10 +8,10 @@ from typing import Literal
 
 import msgspec
 
-from plesio.cli.options import is_loopback
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused
 from plesio.training.core.link_settings import START_ROUNDS, choose
 from plesio.training.probe import LargeProbeLost, LinkMeasurement
+from plesio.wire.addresses import is_loopback
 from plesio.wire.expiry import RENEW, Expiry
 
 OLDEST_PYTHON = (3, 11)

@@ -17,7 +17,7 @@ import msgspec
 
 from plesio import extras, permissions
 from plesio.cli import scripts
-from plesio.cli.options import check_folder, is_loopback, read_address, writing_to
+from plesio.cli.options import check_folder, read_address, writing_to
 from plesio.cli.output import print_json, say
 from plesio.cli.planning import plan as planned
 from plesio.cli.script_output import FirstLearnerOutput
@@ -48,6 +48,7 @@ from plesio.training.strategies.text import Every, unused_every
 from plesio.training.strategies.text import parse as parse_schedule
 from plesio.training.synchronizer import snapshots
 from plesio.wire import token_file as tokens
+from plesio.wire.addresses import is_loopback
 from plesio.wire.tls import load as load_tls
 
 SPEC_FILE, MODEL = "run.json", "model.safetensors"
@@ -293,10 +294,7 @@ def join_run(
     own_ranks: tuple[int, ...] = (),
     synchronizer_token_file: Path | None = None,
 ) -> None:
-    """Add learners on this machine to a run. Return when their scripts have ended, or after Ctrl-C when they have left.
-
-    `listen`: if it is given, also start a synchronizer for `region` at this address.
-    """
+    """Run learners on this machine until they end or leave. With `listen`, also start `region`'s synchronizer there."""
     coordinator = read_address(address, "the address")
     if own_ranks and not name:
         raise UserError("--rank needs a --name, which must be the same on all machines of the learner")

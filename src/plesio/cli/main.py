@@ -25,7 +25,6 @@ from plesio.cli.options import (
     Tls,
     check_local,
     check_region,
-    is_loopback,
     read_address,
     read_every,
 )
@@ -37,6 +36,7 @@ from plesio.cli.watching import page
 from plesio.errors import PlesioError, UserError
 from plesio.processes.terminal import queued_stderr, stop_on_hangup
 from plesio.version import VERSION
+from plesio.wire.addresses import is_loopback
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
 LISTEN_HELP = (

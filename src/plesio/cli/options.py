@@ -9,8 +9,8 @@ import contextlib
 import inspect
 import json
 import re
+import socket
 from collections.abc import Callable, Iterator
-from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional
 
@@ -19,7 +19,7 @@ import typer
 from plesio import permissions
 from plesio.errors import UserError, WireError
 from plesio.pool.core.options import MAX_PRIORITY
-from plesio.wire.addresses import split
+from plesio.wire.addresses import is_loopback, split
 
 if TYPE_CHECKING:
     from plesio.pool.client import Client
@@ -161,6 +161,13 @@ def read_address(text: str, what: str) -> tuple[str, int]:
         raise UserError(f"{what} {text!r} is not HOST:PORT, e.g. trainer:7700")
     if "," in host:
         split(host, int(port))
+    elif what == "--listen" and "localhost" not in host and not is_loopback(host):
+        with contextlib.suppress(OSError, UnicodeError):
+            if is_loopback(found := socket.gethostbyname(host)):  # Debian's /etc/hosts has such a line for the own name
+                raise UserError(
+                    f"--listen {text}: on this machine, {host!r} means {found}, so other machines could not connect; "
+                    f"write --listen 0.0.0.0:{port} or the machine's IP address, or correct /etc/hosts"
+                )
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -178,14 +185,6 @@ def check_region(name: str) -> str:
     if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,59}", name):
         raise UserError(f"--region {name!r} is not valid; choose up to 60 letters, digits, '.', '_' or '-', e.g. eu")
     return name
-
-
-def is_loopback(host: str) -> bool:
-    """Whether only programs on the same machine can reach this host, as with 127.0.0.1."""
-    try:
-        return host == "localhost" or ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def read_amounts(words: list[str] | None, what: str) -> dict[str, float]:

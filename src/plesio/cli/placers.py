@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Optional
 import typer
 
 from plesio import extras, permissions
-from plesio.cli.options import is_loopback
 from plesio.errors import UserError
+from plesio.wire.addresses import is_loopback
 
 if TYPE_CHECKING:
     from plesio.pool.address import HostSettings

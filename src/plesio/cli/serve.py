@@ -14,7 +14,6 @@ from plesio.cli.options import (
     AsJson,
     Requires,
     client_maker,
-    is_loopback,
     read_address,
     read_amounts,
     watch_tls,
@@ -23,6 +22,7 @@ from plesio.cli.options import (
 from plesio.cli.output import print_json, say
 from plesio.errors import UserError
 from plesio.serving.sources import check_exists, is_code, is_run
+from plesio.wire.addresses import is_loopback
 
 if TYPE_CHECKING:
     from plesio.serving.messages import ReplicaSettings

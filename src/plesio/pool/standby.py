@@ -23,7 +23,7 @@ from plesio.journal.store import Store
 from plesio.journal.urls import open_store, own_host, remember_store, store_of, url_of, warn_of_visible_password
 from plesio.pool.address import LEADER, disk_problem
 from plesio.wire import token_file
-from plesio.wire.addresses import LeaderFile
+from plesio.wire.addresses import LeaderFile, is_loopback
 from plesio.wire.tls import Tls, expired
 
 JOURNAL = "pool"  # the name of a pool's journal if its URL names none
@@ -108,7 +108,7 @@ async def track_leader(folder: Path, token: str, own: Candidate, local: str, say
         )
     tracking = _track(store, folder, token, own, local, say)
     reports = report_outages(folder, store, say), _report_disk(folder, say), _report_standbys(store, own, say)
-    await run_until(asyncio.Event(), tracking, *reports)
+    await run_until(asyncio.Event(), tracking, *reports, _report_obstacle(own, say))
 
 
 async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], None]) -> None:
@@ -135,6 +135,19 @@ async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:
         await asyncio.sleep(POLL_S)
 
 
+async def _report_obstacle(own: Candidate, say: Callable[[str], None]) -> None:
+    said = ""
+    while True:
+        if said != (said := own.obstacle()) and said:
+            say(f"warning: this host cannot take over the pool: {said}")
+        await asyncio.sleep(STANDBYS_S)
+
+
+def _is_local(name: str) -> bool:
+    """Return whether the candidate with this name listens only for programs on its own machine."""
+    return is_loopback(name.partition(" ")[0].rpartition(":")[0])
+
+
 async def _track(store: Store, folder: Path, token: str, own: Candidate, local: str, say: Callable[[str], None]) -> None:
     epoch, holder, checked = -1, "", False
     while True:
@@ -148,6 +161,11 @@ async def _track(store: Store, folder: Path, token: str, own: Candidate, local: 
                 LeaderFile(folder / LEADER).write(epoch, local)
                 say(f"this machine leads the pool (epoch {epoch})")
             elif epoch:
+                if _is_local(own.name) and not _is_local(holder) and head.expires_s > await store.now_s():
+                    raise UserError(
+                        f"{address} leads the pool, but other machines could not reach this host if it took over; "
+                        "add --listen, e.g. --listen 0.0.0.0:7710"
+                    )
                 LeaderFile(folder / LEADER).write(epoch, address)
                 say(f"this machine is a standby; it takes over when the lease of {address} ends (epoch {epoch})")
             elif own.standby:

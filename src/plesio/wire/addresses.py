@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from ipaddress import ip_address
 from pathlib import Path
 
 from plesio.errors import AccessRefused, PlesioError, PortInUse, UserError, WireError
@@ -29,6 +30,14 @@ HostPort = tuple[str, int]
 def is_list(host: str) -> bool:
     """Return whether `host` is the first part of a list of addresses, or names a LeaderFile."""
     return host.startswith("@/") or ("," in host and not host.startswith("/"))
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only programs on the same machine can reach this host, as with 127.0.0.1."""
+    try:
+        return host == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def describe(host: str, port: int) -> str:

@@ -15,6 +15,7 @@ import pytest
 
 from chaos.processes import children
 from chaos.waiting import free_port
+from plesio.cli.options import read_address
 from plesio.errors import PortInUse, TokenRefused, UserError, WireError
 from plesio.wire import addresses, blocking, channel
 from plesio.wire.reconnect import connect_and_serve, keep_connected
@@ -212,3 +213,11 @@ def test_a_leaders_second_name_is_tried_rarely_but_still_leads_to_a_successor(mo
     search = addresses.LeaderSearch([("10.0.0.1", 1), ("trainer", 1)], probe)
     search.watch(("10.0.0.1", 1), 2, lambda: bool(pauses.append(None)), left.set)
     assert left.wait(60) and probed_after[1] - probed_after[0] >= 100
+
+
+def test_a_name_that_means_loopback_on_its_own_machine_is_refused_for_listening(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "gethostbyname", lambda name: "10.0.0.2" if name == "spare" else "127.0.1.1")
+    with pytest.raises(UserError, match=r"'trainer' means 127\.0\.1\.1.*--listen 0\.0\.0\.0:7710"):
+        read_address("trainer:7710", "--listen")
+    for host, option in (("spare", "--listen"), ("localhost", "--listen"), ("127.0.1.1", "--listen"), ("trainer", "--join")):
+        assert read_address(f"{host}:1", option) == (host, 1)

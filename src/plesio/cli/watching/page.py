@@ -21,7 +21,7 @@ import typer
 
 from plesio import extras
 from plesio.cli.listeners import open_listener, url_of_listener
-from plesio.cli.options import is_loopback, read_address
+from plesio.cli.options import read_address
 from plesio.cli.output import say
 from plesio.errors import PlesioError, PortInUse, UserError
 from plesio.pool.address import start_ticks
@@ -29,6 +29,7 @@ from plesio.training.reports.files import replace
 from plesio.web.page import access
 from plesio.web.page.settings import PageSettings, shown_name
 from plesio.wire import token_file as tokens
+from plesio.wire.addresses import is_loopback
 
 DEFAULT_ADDRESS = ("127.0.0.1", 7770)
 KEY_FILE, ADDRESS_FILE = "page-key", "page.{pid}.{host}.json"  # several pages can show one folder
