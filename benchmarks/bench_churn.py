@@ -1,7 +1,10 @@
 """What kills and unequal speeds cost with default settings. Writes benchmarks/results/churn.json after 13 minutes.
 
-Kills: four paced learners lose one of them every 29 s. A twin without kills trains at the same time, and so does
-DistributedDataParallel, with the same kills. Speeds: three learners with speeds 1:1:3 are compared with their paces.
+Kills: four paced learners lose one of them every 29 s on average. The times are random, because a fixed period could
+fall in step with checkpoints. A twin without kills trains at the same time, and so does DistributedDataParallel, with the
+same kills.
+
+Speeds: three learners with speeds 1:1:3 are compared with their paces.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -58,12 +62,15 @@ def result_of(run_dir: Path) -> dict[str, Any]:
 
 def with_kills(folder: Path, kills: int) -> dict[str, Any]:
     paces = [STEP_S] * LEARNERS
-    faults = "; ".join(f"kill learner-{n % LEARNERS} at {n * KILL_S}s" for n in range(1, kills + 1))
+    dice = random.Random(0)
+    times_s = {n: round((n + dice.uniform(-0.25, 0.25)) * KILL_S, 1) for n in range(1, kills + 1)}
+    faults = "; ".join(f"kill learner-{n % LEARNERS} at {at_s}s" for n, at_s in times_s.items())
     runs = [start_run(folder, "killed", paces, "--chaos", faults), start_run(folder, "twin", paces)]
     ddp = start(folder, "ddp", churn.__file__, "ddp", folder, *paces)
+    began_s = time.monotonic()
     try:
-        for number in range(1, kills + 1):
-            time.sleep(KILL_S)
+        for number, at_s in times_s.items():
+            time.sleep(began_s + at_s - time.monotonic())
             os.kill(int((folder / f"pid-{number % LEARNERS}").read_text()), signal.SIGKILL)
         time.sleep(KILL_S)
     finally:
