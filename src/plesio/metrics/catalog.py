@@ -21,7 +21,7 @@ METRICS = {  # a name that ends with _total is a counter; the others are gauges
     "queue_running": "Tasks and messages that slots or clients have leased.",
     "queue_capacity": "How many tasks and messages can wait.",
     "tasks_ended_total": "Tasks and messages that have ended, by state.",
-    "run_up": "1 if the run is training.",
+    "run_up": "1 if the run is alive and not finished, also while it waits and makes no progress.",
     "run_finished": "1 if the run has reached its end.",
     "run_version": "Number of the newest committed version.",
     "run_tokens": "Tokens in committed versions.",
