@@ -18,7 +18,7 @@ import pytest
 
 from chaos.pool_command import PoolCommand
 from plesio.clock import SystemClock
-from plesio.errors import UserError
+from plesio.errors import PlesioError, UserError
 from plesio.pool.client.client import open_client
 from plesio.pool.client.dial import Address
 from plesio.pool.client.embedded import attach, connect
@@ -30,7 +30,8 @@ from plesio.pool.worker.node import HOST_TAG
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
 from plesio.pool.worker.status import SlotStatus
-from plesio.runs import requests
+from plesio.runs import learner_task, requests
+from plesio.training.core import names
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 STRATEGY = ("--strategy", "decoupled(every=8)", "--start-rounds", "4")
@@ -241,3 +242,16 @@ def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) 
 def test_an_embedded_pool_refuses_runs(tmp_path: Path) -> None:
     with connect(folder=tmp_path, workers=1) as client, pytest.raises(UserError, match="cannot host training runs"):
         requests.check_host(client)
+
+
+def test_a_learners_task_waits_while_its_predecessor_has_the_name_but_fails_with_its_script(tmp_path: Path) -> None:
+    log, pauses_s = tmp_path / "log", list[float]()
+    errors = [*[f"plesio: pool-0: the name 'pool-0' {names.TAKEN}; choose another"] * 9, "plesio: pool-0: KeyError"]
+
+    def run() -> int:
+        log.write_text(errors.pop(0))
+        return 2
+
+    with pytest.raises(PlesioError, match="KeyError"):
+        learner_task.run_until_done("pool-0", run, log, pauses_s.append)
+    assert len(pauses_s) == 9 and min(pauses_s) > 0

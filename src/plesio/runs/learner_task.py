@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -73,19 +74,29 @@ def learner(membership: dict[str, object]) -> str:
     )
     number = slot.slot.rpartition(".")[2]
     own_gpu = gpus.share_of(int(number), gpus.visible_gpus()) if number.isdigit() else {}
-    restarts, exit_code = RestartPolicy(), -1
-    while exit_code < 0:
+    environment = {**os.environ, **own_gpu, **pool.environment()}
+    run_until_done(member.name, lambda: _wait(_start(command, code_folder, environment, log)), log)
+    return member.name
+
+
+def run_until_done(name: str, run: Callable[[], int], log: Path, sleep: Callable[[float], None] = time.sleep) -> None:
+    """Call `run`, which returns the exit code of a learner's command, until it succeeds. Errors: see `learner`."""
+    restarts, refusals = RestartPolicy(), RestartPolicy(first_s=2.0, longest_s=YIELDS_S)
+    while True:
         began_s = time.monotonic()
-        exit_code = _wait(_start(command, code_folder, {**os.environ, **own_gpu, **pool.environment()}, log))
-        if exit_code > 0:
-            error = logs.last_line(log).removeprefix("plesio: ")
-            raise PlesioError(error or f"{member.name} ended with exit code {exit_code}")
+        if not (exit_code := run()):
+            return
         if exit_code < 0:
             pause_s = restarts.pause_s(time.monotonic() - began_s)
             if restarts.exhausted:
-                raise PlesioError(restarts.explain(member.name, exit_code))
-            time.sleep(pause_s)
-    return member.name
+                raise PlesioError(restarts.explain(name, exit_code))
+        elif names.TAKEN in (error := logs.last_line(log).removeprefix("plesio: ")):
+            # The learner of an earlier task still runs, because its worker was cut off, or has not stopped it yet.
+            pause_s = refusals.pause_s(0.0)
+            print(f"plesio: waiting until the former {name} has left the run", file=sys.stderr, flush=True)
+        else:
+            raise PlesioError(error or f"{name} ended with exit code {exit_code}")
+        sleep(pause_s)
 
 
 def _start(command: list[str], folder: Path, environment: dict[str, str], log: Path) -> subprocess.Popen[bytes]:

@@ -122,7 +122,7 @@ def answer_to_refused(message: s.Join | s.ReportBase, error: WireError, restarte
 
 
 def _name_taken(name: str) -> WireError:
-    return WireError(f"the name {name!r} is taken by a learner that is alive; choose another name with --name")
+    return WireError(f"the name {name!r} {names.TAKEN}; choose another name with --name")
 
 
 class LearnerGenerations:

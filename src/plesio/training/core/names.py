@@ -10,6 +10,7 @@ import hmac
 from hashlib import sha256
 
 OWN = "learner-"
+TAKEN = "is taken by a learner that is alive"
 PROOF_VARIABLE = "PLESIO_NAME_PROOF"
 TICKET_VARIABLE = "PLESIO_TICKET"  # the name and the key of a ticket; with it, only the run's coordinators get the proof
 
