@@ -63,7 +63,7 @@ def result_of(run_dir: Path) -> dict[str, Any]:
 def with_kills(folder: Path, kills: int) -> dict[str, Any]:
     paces = [STEP_S] * LEARNERS
     dice = random.Random(0)
-    times_s = {n: round((n + dice.uniform(-0.25, 0.25)) * KILL_S, 1) for n in range(1, kills + 1)}
+    times_s = {n: round((n + dice.uniform(-0.25, 0.25)) * KILL_S) for n in range(1, kills + 1)}
     faults = "; ".join(f"kill learner-{n % LEARNERS} at {at_s}s" for n, at_s in times_s.items())
     runs = [start_run(folder, "killed", paces, "--chaos", faults), start_run(folder, "twin", paces)]
     ddp = start(folder, "ddp", churn.__file__, "ddp", folder, *paces)
@@ -71,6 +71,8 @@ def with_kills(folder: Path, kills: int) -> dict[str, Any]:
     try:
         for number, at_s in times_s.items():
             time.sleep(began_s + at_s - time.monotonic())
+            if any(process.poll() is not None for process in (ddp, *runs)):
+                sys.exit("a training has ended too early:\n" + "".join(x.read_text()[-1000:] for x in folder.glob("*.log")))
             os.kill(int((folder / f"pid-{number % LEARNERS}").read_text()), signal.SIGKILL)
         time.sleep(KILL_S)
     finally:
