@@ -17,6 +17,7 @@ from unittest import mock
 import pytest
 
 from chaos.pool_command import PoolCommand
+from chaos.waiting import wait_for
 from plesio.clock import SystemClock
 from plesio.errors import PlesioError, UserError
 from plesio.pool.client.client import open_client
@@ -31,6 +32,8 @@ from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
 from plesio.pool.worker.status import SlotStatus
 from plesio.runs import learner_task, requests
+from plesio.runs.storage import Record
+from plesio.runs.supervisor import submit_learners
 from plesio.training.core import names
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -255,3 +258,13 @@ def test_a_learners_task_waits_while_its_predecessor_has_the_name_but_fails_with
     with pytest.raises(PlesioError, match="KeyError"):
         learner_task.run_until_done("pool-0", run, log, pauses_s.append)
     assert len(pauses_s) == 9 and min(pauses_s) > 0
+
+
+def test_a_restarted_supervisor_can_stop_the_learners_of_its_predecessor(pool: PoolCommand) -> None:
+    record = Record(run="twice", learners=2, priority=0, requires={"absent": 1}, digest="0")
+    spec = mock.Mock(script="tiny.py", argv=())
+    with attach(pool.folder) as former, attach(pool.folder) as later:
+        running = submit_learners(former, record, spec)
+        later.cancel([task.name for task in submit_learners(later, record, spec)])
+        later.flush()
+        wait_for(lambda: all(task.cancelled() for task in running), "the learners' tasks are cancelled", 60)

@@ -54,13 +54,21 @@ def start(
 
 def host(client: Client, run: str, priority: int) -> Future:
     """Submit the task that supervises a run. A resumed run continues after its last commit."""
-    future = client.submit(
-        "plesio.runs.run_task:host_run", run, queue=QUEUE, key=f"run {run}", priority=priority, requires=OWN_SLOT,
-        yields_s=LEAVE_S,
-    )  # fmt: skip
-    client.flush()
+    function = "plesio.runs.run_task:host_run"
+    future = submit_once(client, f"run {run}", function, run, priority=priority, requires=OWN_SLOT, yields_s=LEAVE_S)
     ask(client, "set_task", run, future.name)
     return future
+
+
+def submit_once(client: Client, key: str, function: str, argument: Any, **options: Any) -> Future:
+    """Submit a task with a key. If the pool has such a task, return that one: cancelling a duplicate would not stop it."""
+    future = client.submit(function, argument, queue=QUEUE, key=key, **options)
+    client.flush()
+    original = client.follow_key(key, QUEUE)
+    if original is None or original.id == future.id:
+        return future
+    future.mark_handled()
+    return original
 
 
 def resume(client: Client, run: str) -> Future:

@@ -23,9 +23,10 @@ from plesio.pool.client.dial import Address
 from plesio.pool.client.future import Future
 from plesio.processes.child import die_with_parent
 from plesio.runs import learner_task, storage
+from plesio.runs.requests import submit_once
 from plesio.runs.run_task import Reach
 from plesio.training import protocol as m
-from plesio.training.core.spec import decode_spec
+from plesio.training.core.spec import RunSpec, decode_spec
 from plesio.training.launch import run_lock
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
@@ -50,31 +51,15 @@ class PoolSupervisor(Supervisor):
         self.work, self.work_s = m.SynchronizerStatus(), 0.0  # what the synchronizer does, and since when
 
     async def run(self) -> None:
-        self.learner_tasks = await asyncio.to_thread(self._submit)
+        while not self.learner_tasks:
+            with contextlib.suppress(TimeoutError):  # the pool's coordinator may be restarting
+                self.learner_tasks = await asyncio.to_thread(submit_learners, self.client, self.record, self.plan.spec)
         self.spawn(self._wait_for_tasks())
         try:
             await super().run()
         finally:
             await self._cancel_tasks()
             await asyncio.to_thread(self.client.close)
-
-    def _submit(self) -> list[Future]:
-        """Submit a task for each learner. If an earlier supervisor of this run submitted these tasks, they continue."""
-        record, spec = self.record, self.plan.spec
-        futures = []
-        for i in range(record.learners):
-            member = learner_task.Membership(
-                run=record.run, name=f"pool-{i}", port=record.port, digest=record.digest, script=spec.script,
-                argv=spec.argv, priority=record.priority,
-            )  # fmt: skip
-            key = f"{record.run}/{i} at {record.port}"
-            futures.append(
-                self.client.submit(
-                    learner_task.FUNCTION, msgspec.to_builtins(member), queue=storage.QUEUE, key=key,
-                    priority=record.priority, requires=record.requires, retries=RETRIES, yields_s=learner_task.YIELDS_S,
-                )
-            )  # fmt: skip
-        return futures
 
     def running_scripts(self) -> list[str]:
         return [f"pool-{i}" for i, task in enumerate(self.learner_tasks) if not task.done()]
@@ -123,6 +108,23 @@ class PoolSupervisor(Supervisor):
         }  # fmt: skip
         with contextlib.suppress(OSError):
             storage.write_whole(self.plan.run_dir / storage.PROGRESS, msgspec.json.encode(progress))
+
+
+def submit_learners(client: Client, record: storage.Record, spec: RunSpec) -> list[Future]:
+    """Submit a task for each learner. If an earlier supervisor of this run submitted these tasks, they continue."""
+    futures = []
+    for i in range(record.learners):
+        member = learner_task.Membership(
+            run=record.run, name=f"pool-{i}", port=record.port, digest=record.digest, script=spec.script,
+            argv=spec.argv, priority=record.priority,
+        )  # fmt: skip
+        futures.append(
+            submit_once(
+                client, f"{record.run}/{i} at {record.port}", learner_task.FUNCTION, msgspec.to_builtins(member),
+                priority=record.priority, requires=record.requires, retries=RETRIES, yields_s=learner_task.YIELDS_S,
+            )
+        )  # fmt: skip
+    return futures
 
 
 def main() -> None:
