@@ -142,7 +142,7 @@ def submit(
 ) -> None:
     """Call a function on a worker of a pool.
 
-    Prints the task's name as soon as the task is on disk.
+    Prints the task's name as soon as the task is on disk. With --wait, prints the result instead.
     Example: plesio submit --wait math:gcd 12 18
     """
     from plesio.cli import submit as submitting

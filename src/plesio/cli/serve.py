@@ -164,7 +164,7 @@ def _check(settings: ReplicaSettings) -> None:
     if settings.link != "none" and settings.stages == 1:
         raise UserError("--link is the codec between stages; add --stages, or omit --link")
     if is_run(settings.model) and settings.follow not in ("", settings.model):
-        raise UserError(f"{settings.model} is a run, and is followed already; omit --follow")
+        raise UserError(f"{settings.model} is a run, so the server follows it and no other run; omit --follow")
     if settings.engine == "vllm" and (code or shrinks):
         raise UserError(
             "--engine vllm takes a model's folder or a run, and neither --int8 nor --prune; omit one of them"

@@ -82,6 +82,8 @@ class PostgresSession:
                 except psycopg.Error as error:
                     if not isinstance(error, TRANSIENT) or isinstance(error, psycopg.errors.ProgramLimitExceeded):
                         advice = "check that the user may create and change the tables plesio_*"
+                        if isinstance(error, psycopg.errors.ProgramLimitExceeded):
+                            advice = "the statement exceeds a limit of PostgreSQL; see the database's log"
                         raise StoreError(f"{self._problem(error)}; {advice}") from None
                     self.cannot_connect = asked_s == float("inf")
                     if late := time.monotonic() - asked_s >= limit_s and error.sqlstate is None:

@@ -80,7 +80,7 @@ def test_a_state_file_stays_until_its_download_has_ended(monkeypatch: pytest.Mon
         for key in keys[1:]:
             fragment.for_run(m.OfferState(key), b"")
     assert torch.equal(unpack_state(found.view())[1], values)
-    with pytest.raises(WireError, match="does not have that version"):
+    with pytest.raises(WireError, match="lacks the requested version"):
         fragment.for_rank("rank", m.FetchStateChunk(keys[0], 0), b"")
 
 

@@ -30,7 +30,7 @@ class StepTimes:
             self.mean_s *= 1 + (straggling.slowdown - 1) * straggling.to_slow / (straggling.to_slow + straggling.to_fast)
 
     def draw(self, count: int) -> float:
-        """Return the time of the next `count` steps."""
+        """Return how many seconds the next `count` steps take together."""
         return count * self.step_s if self.straggling is None else sum(map(self._draw, [self.straggling] * count))
 
     def _draw(self, x: Straggling) -> float:

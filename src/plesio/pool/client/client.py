@@ -242,7 +242,7 @@ class Client(AsyncExecutor):
         If a task fails, the iterator raises the task's error and cancels the remaining tasks.
         """
         if not iterables:
-            raise UserError("map needs items; write map(function, items)")
+            raise UserError("map got no iterable; write client.map(function, items)")
         refuse_key("map", options)
         until_s = None if timeout is None else time.monotonic() + timeout
         futures = (self.submit(fn, *items, **options) for items in zip(*iterables, strict=False))

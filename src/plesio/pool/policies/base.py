@@ -1,4 +1,4 @@
-"""The interfaces of scheduling policies. A policy is pure: it uses neither a clock nor a random generator."""
+"""The interfaces of scheduling policies. A policy may have a state, but it uses neither a clock nor a random generator."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ class OrderingPolicy(Protocol):
     """Decides which task starts next: the ready task with the lowest rank."""
 
     def rank(self, priority: int, submitted_s: float) -> float:
-        """Return a task's rank. It must grow with `submitted_s`: of tasks with equal priority, the oldest starts first."""
+        """Return a task's rank. It must grow with `submitted_s`: of tasks with equal priority, the oldest starts first.
+
+        At the same `submitted_s`, a higher priority must not get a higher rank.
+        """
         ...
 
 
@@ -29,5 +32,6 @@ class PlacementPolicy(Protocol):
         """Return the index of the slot that gets the task. `slots`: the slots that can run it, at least one.
 
         `cost_s`: how long an average slot needs for the task. `choice`: a seed for random policies, different for each task.
+        Of two equally fast slots, the policy must prefer an idle one to a busy one.
         """
         ...

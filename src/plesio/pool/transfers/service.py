@@ -72,7 +72,7 @@ class SegmentService:
                 while left:
                     part = yield
                     if len(part) > left:
-                        raise WireError("a part of a segment is longer than the segment")
+                        raise WireError("an upload has more bytes than its sender announced")
                     offset, left = size - left, left - len(part)
                     write_at(descriptor, part, offset)
         except UserError as error:

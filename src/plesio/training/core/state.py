@@ -29,7 +29,7 @@ DIGESTS_KEPT, INCIDENTS_KEPT = 8, 8
 
 
 class Member(msgspec.Struct):
-    """A learner in its newest generation."""
+    """The run's record of one learner. Each time that the learner joins, it gets a higher `generation`."""
 
     name: str
     generation: int

@@ -67,7 +67,7 @@ class MergedFragment:
             case m.FetchStateChunk(key) if key[0] == "state" and (key in self.versions or (reader, key) in self._leaving):
                 return self._chunk(reader, request)
             case _:
-                raise WireError("this fragment synchronizer does not have that version")
+                raise WireError("this fragment synchronizer lacks the requested version, or cannot handle the request")
         return b""
 
     def forget(self, reader: object) -> None:

@@ -287,7 +287,7 @@ class Replica:
         return self.kind != "local" or self._unsent is not None
 
     def show_base(self) -> None:
-        """Copy the base into the model, so that the models of all learners are equal. `hide_base` ends this."""
+        """Set the model to the base, so that all learners have equal models. Keep the unsent changes for `hide_base`."""
         if self.kind == "local" and self._unsent is None:
             self._unsent = self._gathered().sub_(self.anchor)
             self.anchor.copy_(self.base)

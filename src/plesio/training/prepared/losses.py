@@ -28,7 +28,7 @@ class GuessedLoss:
         _listeners().add(self)
 
     def offer(self, output: Any) -> None:
-        """Remember the scalars with a gradient in a model's output."""
+        """Remember the scalar tensors in `output` that require a gradient. If it has none, keep the earlier ones."""
         parts = output if isinstance(output, tuple) else (output,)
         self.scalars = [x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad] or self.scalars
 
