@@ -114,6 +114,7 @@ def test_a_host_with_a_full_disk_and_a_wrong_clock_warns_and_takes_over(
         small.says("joined the pool")
         small.fill()
         small.says("is full; this host can still lead")
+        small.says("a take-over waits up to 60 s")
         leader.send_signal(signal.SIGINT)
         assert leader.wait(WAIT_S) == 0
     small.says("this machine leads")
@@ -122,6 +123,9 @@ def test_a_host_with_a_full_disk_and_a_wrong_clock_warns_and_takes_over(
         assert client.submit("math:gcd", 12, 18).result(WAIT_S) == 6
     (at_s,) = (fact.at_s for fact in read_facts(tmp_path / "a") if isinstance(fact, TasksSubmitted))
     assert at_s < time.time() + 86400
+    with plesio.connect(address, token_file=str(tmp_path / "token")) as client:
+        large = os.urandom(2 << 20)
+        assert client.submit("operator:add", large, b"!").result(WAIT_S) == large + b"!"
 
 
 def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_room(

@@ -17,6 +17,7 @@ from typing import Any
 from plesio.errors import UserError
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
+from plesio.journal.leadership import LEASE_S, UNTOUCHED_S
 from plesio.journal.lease import POLL_S, Candidate, wait_for_store
 from plesio.journal.outages import report_outages
 from plesio.journal.store import Store
@@ -80,7 +81,9 @@ async def check_token(store: Store, token: str) -> bool:
     if recorded not in (None, derived(token, TOKEN_NOTE).encode()):
         raise UserError(
             "the pool in this database has another token; copy the token file from the machine that started the pool, "
-            "and name it with --token-file. For a separate pool, add ?journal=NAME to the URL"
+            "and name it with --token-file. For a separate pool, add ?journal=NAME to the URL. To keep this host's "
+            "token instead, as after you restored an older backup, end all hosts, and run "
+            f"`DELETE FROM plesio_notes WHERE name = '{JOURNAL}' AND key = '{TOKEN_NOTE}'` (with ?journal=, use that name)"
         )
     return recorded is not None
 
@@ -108,7 +111,7 @@ async def track_leader(folder: Path, token: str, own: Candidate, local: str, say
         )
     tracking = _track(store, folder, token, own, local, say)
     reports = report_outages(folder, store, say), _report_disk(folder, say), _report_standbys(store, own, say)
-    await run_until(asyncio.Event(), tracking, *reports, _report_obstacle(own, say))
+    await run_until(asyncio.Event(), tracking, *reports, _report_obstacle(own, say), _report_lease(store, say))
 
 
 async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], None]) -> None:
@@ -126,11 +129,23 @@ async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], No
             say(said)
 
 
+async def _report_lease(store: Store, say: Callable[[str], None]) -> None:
+    said = False
+    while True:
+        left_s = (await store.head()).expires_s - await store.now_s()
+        if said != (said := left_s > UNTOUCHED_S + LEASE_S) and said:
+            say(
+                f"warning: the leader's lease ends only in {left_s:.0f} s; the database's clock may have been set back. "
+                f"Until then, a take-over waits up to {UNTOUCHED_S:.0f} s, also after a restart of all hosts"
+            )
+        await asyncio.sleep(STANDBYS_S)
+
+
 async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:
     was_full = False
     while True:
         if was_full != (was_full := bool(disk_problem(folder))):
-            effect = "this host can still lead, but it loses its logs and cannot receive large values; free some space"
+            effect = "this host can still lead, but it loses its logs, and large values are slower; free some space"
             say(f"warning: the disk of {folder} is full; {effect}" if was_full else f"the disk of {folder} has room again")
         await asyncio.sleep(POLL_S)
 

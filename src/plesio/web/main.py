@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import ssl
 import sys
@@ -11,7 +12,8 @@ from typing import Any
 import msgspec
 import uvicorn
 
-from plesio.errors import PlesioError
+from plesio.errors import PlesioError, WireError
+from plesio.pool.client.client import Client
 from plesio.pool.client.embedded import attach
 from plesio.pool.http_process import WebSettings
 from plesio.web.app import build
@@ -46,10 +48,17 @@ def configure(app: Guard, listener: HttpListener, tls: str, **options: Any) -> u
     return config
 
 
+def _wait_for_pool(folder: str) -> Client:
+    """Return a client as soon as a coordinator answers. Meanwhile, the host tells the user what the pool waits for."""
+    while True:
+        with contextlib.suppress(WireError):  # raised after several seconds of retries
+            return attach(folder, patient=False)
+
+
 def serve(settings: WebSettings) -> None:
-    """Serve the pool over HTTP until SIGTERM. Raises UserError or WireError if no pool runs in the folder."""
+    """Serve the pool over HTTP until SIGTERM. Raises UserError if no pool runs in the folder."""
     listener = HttpListener(settings.listener)
-    app = build(attach(settings.folder, patient=False), settings.token, Path(settings.folder))
+    app = build(_wait_for_pool(settings.folder), settings.token, Path(settings.folder))
     limits = {"limit_concurrency": MAX_CONNECTIONS, "timeout_graceful_shutdown": SHUTDOWN_S}
     uvicorn.Server(configure(app, listener, settings.tls, http=LimitedProtocol, **limits)).run(sockets=[listener])
 

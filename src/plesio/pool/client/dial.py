@@ -14,7 +14,7 @@ from plesio.pool.core.effects import WelcomeClient
 from plesio.pool.core.stimuli import ClientUp
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
-from plesio.wire.reconnect import connect_and_serve
+from plesio.wire.reconnect import connect_and_serve, restart_advice
 from plesio.wire.tls import Tls
 
 WARN_S = 20.0  # a client tells the user when it has tried to reconnect for this long
@@ -48,7 +48,7 @@ def dial(
     Returns None if `closed()` becomes true. Raises AccessRefused if the pool refuses a new client, and WireError after
     `timeout_s` seconds. A client that connects again passes timeout_s=None, which sets no limit.
     """
-    began_s, warned = time.monotonic(), False
+    began_s, warned = time.monotonic(), set[str]()
 
     def attempt() -> Welcome | None:
         if closed():
@@ -57,10 +57,10 @@ def dial(
         return channel, *_introduce(channel, hello())
 
     def on_failed(error: Exception) -> None:
-        nonlocal warned
-        if timeout_s is None and not warned and time.monotonic() - began_s > WARN_S:
-            warned = True
-            print(f"plesio: waiting for the pool at {to} ({error}); see its output for the reason", file=sys.stderr)
+        advice = restart_advice(error) or "; see its output for the reason"
+        if timeout_s is None and advice not in warned and time.monotonic() - began_s > WARN_S:
+            warned.add(advice)
+            print(f"plesio: waiting for the pool at {to} ({error}){advice}", file=sys.stderr)
         if timeout_s is not None and time.monotonic() - began_s > timeout_s:
             raise WireError(f"no pool answers at {to}: {error}; check that the pool runs at this address") from error
         if to.restart is not None:

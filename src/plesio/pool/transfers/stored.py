@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import mmap
+import os
 import time
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterator
 from typing import Any
 
 from plesio.errors import CannotSend, SegmentGone
@@ -18,13 +20,17 @@ MAX_BYTES = 1 << 30  # the sender of a larger value would give up before the dat
 
 
 class StoredShares(Shares):
-    """The leader's segments. Owned by its event loop, which runs `delete_dropped`."""
+    """The leader's segments. Owned by its event loop, which runs `delete_dropped`.
+
+    If the disk has no room for an upload, memory holds the upload until the database has it; at most MAX_BYTES in all.
+    """
 
     def __init__(self, files: Shares, journal: Journal[Any, Any]) -> None:
         super().__init__(files.folder, files.limit_bytes)
         self._journal = journal
         self._keys: dict[str, list[str]] = {}  # segment -> its notes
         self._touched_s: dict[str, float] = {}
+        self._in_memory: dict[str, memoryview] = {}
         self._dropped: asyncio.Queue[str] = asyncio.Queue()
 
     async def recover(self) -> None:
@@ -33,20 +39,48 @@ class StoredShares(Shares):
         for key in await self._journal.store.note_keys(PREFIX):
             self._record(key)
 
-    def create(self, size: int) -> Any:
+    @contextlib.contextmanager
+    def create(self, size: int) -> Iterator[tuple[str, int]]:
         if size > MAX_BYTES:
             raise CannotSend(
                 f"a value of {size >> 20} MiB is too large for the database, whose limit is {MAX_BYTES >> 20} MiB; "
                 "write the value to shared storage, and pass its path"
             )
-        return super().create(size)
+        with contextlib.ExitStack() as stack:
+            try:
+                segment = stack.enter_context(super().create(size))
+            except CannotSend as no_room:
+                if size + sum(map(len, self._in_memory.values())) > MAX_BYTES:
+                    raise
+                try:
+                    segment = stack.enter_context(self._create_in_memory(size))
+                except OSError:
+                    raise no_room from None
+            yield segment
+
+    @contextlib.contextmanager
+    def _create_in_memory(self, size: int) -> Iterator[tuple[str, int]]:
+        name, descriptor = os.urandom(16).hex(), os.memfd_create("plesio-upload")
+        try:
+            os.ftruncate(descriptor, size)
+            self._in_memory[name] = memoryview(mmap.mmap(descriptor, size))
+            self._keys[name], self._touched_s[name] = [], time.monotonic()  # a sweep frees it if `save` is never called
+            yield name, descriptor
+        except BaseException:
+            self.drop([name])
+            raise
+        finally:
+            os.close(descriptor)
 
     async def save(self, name: str, size: int) -> None:
-        """Copy a complete file to the store. Raises Fenced if this coordinator was displaced."""
-        view = self.open(name)[:size]
-        for offset in range(0, size, PART_BYTES):
-            self._record(key := f"{PREFIX}{name}/{offset // PART_BYTES}")
-            await self._journal.store.put_note(self._journal.epoch, key, bytes(view[offset : offset + PART_BYTES]))
+        """Copy a complete upload to the store. Raises Fenced if this coordinator was displaced."""
+        view = self._in_memory.get(name) or self.open(name)[:size]
+        try:
+            for offset in range(0, size, PART_BYTES):
+                self._record(key := f"{PREFIX}{name}/{offset // PART_BYTES}")
+                await self._journal.store.put_note(self._journal.epoch, key, bytes(view[offset : offset + PART_BYTES]))
+        finally:
+            self._in_memory.pop(name, None)
 
     async def parts(self, name: str, offset: int, size: int) -> AsyncIterator[memoryview]:
         """Yield a range of a segment from the store. Raises SegmentGone if the segment lacks a part of the range."""
@@ -74,6 +108,7 @@ class StoredShares(Shares):
 
     def drop(self, names: Collection[str]) -> None:
         for name in names:
+            self._in_memory.pop(name, None)
             with contextlib.suppress(KeyError):
                 del self._touched_s[name]
                 for key in self._keys.pop(name):

@@ -33,7 +33,7 @@ from plesio.pool.worker.slot_process import SlotProcess
 from plesio.processes import logs
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
-from plesio.wire.reconnect import ReconnectPauses, is_final
+from plesio.wire.reconnect import ReconnectPauses, is_final, restart_advice
 from plesio.wire.tls import Tls, load
 
 HOST_TAG = (("@host", 1.0),)  # the tag of the slot that `NodeSettings.own` adds
@@ -172,7 +172,8 @@ class WorkerNode:
             if is_final(error, self._accepted):
                 self._refused, self.leaving = error, True
             elif isinstance(error, AccessRefused) and self._told != "refused":
-                self.say(f"{self._where} now refuses this worker ({error}); trying again, in case its pool returns")
+                plan = f"trying again, in case its pool returns{restart_advice(error)}"
+                self.say(f"{self._where} now refuses this worker ({error}); {plan}")
                 self._told = "refused"
             elif not self._told and time.monotonic() >= self.quiet_until_s:
                 self.say(f"no pool answers at {self._where} ({error}); trying again")
