@@ -1,7 +1,8 @@
 """Run many tasks at a time in one slot: coroutines on an event loop, and functions with `run="thread"` in threads.
 
 While such tasks run, the event loop also reads the slot's connection. If a task with a plain function arrives meanwhile,
-it runs on the event loop's thread, and all coroutines pause until it ends.
+it runs on the event loop's thread, and all coroutines pause until it ends. An idle slot also runs the event loop, because
+a task may have left a coroutine or a timer behind.
 
 asyncio cannot cancel a coroutine that blocks the event loop. After its timeout, a signal interrupts such a coroutine.
 Nothing stops a thread but the end of its process. So a slot with too many abandoned threads ends, and its node restarts it.
@@ -42,6 +43,10 @@ RUNS_ON = (
     "; its thread runs on, because Python cannot stop a thread, so a retry can overlap it; give the blocking call its own "
     "timeout, or make the task a plain function with run='process', which the timeout stops"
 )
+UNFINISHED = (
+    "ends, and drops unfinished coroutines that its tasks have started: {}; "
+    "if such work must not be lost, await it in the task, or submit it as a task"
+)
 REPLACED = (
     f"more than {MAX_ABANDONED} threads of timed-out or cancelled tasks still ran, and only the end of their process stops "
     "them; give the blocking calls in thread tasks and in asyncio.to_thread their own timeouts"
@@ -70,15 +75,36 @@ class ConcurrentTasks:
         self._watched_fd: int | None = None  # file descriptor of the connection, while the event loop reads it
 
     def run(self, item: QueuedTask) -> None:
-        asyncio.set_event_loop(self.loop)
         main = self.loop.create_task(self._main(item))
         self.slot.status.set_concurrent(True)
+        self._run_until(main)
+        self.slot.status.set_concurrent(False)
+        main.result()
+
+    def run_idle(self, timeout_s: float) -> None:
+        assert self.slot.channel is not None
+        if (fd := self.slot.channel.sock.fileno()) < 0:
+            return
+        ended = self.loop.create_future()
+        timer = self.loop.call_later(timeout_s, ended.cancel)
+        self.loop.add_reader(fd, ended.cancel)
+        try:
+            self._run_until(self.loop.create_task(asyncio.wait([ended])))
+        finally:
+            timer.cancel()
+            self.loop.remove_reader(fd)
+
+    def warn_of_unfinished(self) -> None:
+        left = asyncio.all_tasks(self.loop).difference(self.active.values())
+        if names := ", ".join(sorted({getattr(task.get_coro(), "__qualname__", "?") for task in left})):
+            print(f"{self.slot.settings.slot} {UNFINISHED.format(names)}", file=sys.stderr, flush=True)
+
+    def _run_until(self, main: asyncio.Task[Any]) -> None:
+        asyncio.set_event_loop(self.loop)
         while not main.done():
             # These exceptions stop asyncio's loop when an inner asyncio task raises them. The awaiting task gets them, too.
             with contextlib.suppress(SystemExit, KeyboardInterrupt):
                 self.loop.run_until_complete(main)
-        self.slot.status.set_concurrent(False)
-        main.result()
 
     def cancel(self, ids: set[int]) -> None:
         for id in ids & self.active.keys():

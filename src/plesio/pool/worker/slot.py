@@ -58,6 +58,12 @@ class ConcurrentCalls(Protocol):
     def run(self, item: QueuedTask) -> None:
         """Run this task and all that arrive meanwhile. They go on while the slot reconnects."""
 
+    def run_idle(self, timeout_s: float) -> None:
+        """Run the coroutines that ended tasks have left, until a message arrives or `timeout_s` has passed."""
+
+    def warn_of_unfinished(self) -> None:
+        """Name the coroutines that ended tasks have left in the log. The slot calls this when it ends."""
+
     def cancel(self, ids: set[int]) -> None:
         """Cancel the running tasks whose ids are in `ids`."""
 
@@ -111,6 +117,8 @@ class WorkerSlot:
             connect_and_serve(self.connect, lambda _: self._work(), self._on_lost)
         finally:
             traces.flush()
+            if self.concurrent is not None:
+                self.concurrent.warn_of_unfinished()
 
     def _on_lost(self, error: Exception) -> None:
         if self.channel is not None:
@@ -158,7 +166,9 @@ class WorkerSlot:
         while not self.leaving:
             if not self.queue:
                 self.flush()
-                self.receive(IDLE_S)
+                self.receive(IDLE_S if self.concurrent is None else BUSY_S)
+                if self.concurrent is not None and not self.queue:
+                    self.concurrent.run_idle(IDLE_S)
                 received_s = time.monotonic()
                 continue
             now_s = time.monotonic()
