@@ -20,7 +20,7 @@ def ids_of(names: Sequence[str]) -> list[int]:
     """Return the ids of the tasks with these names. Raises UserError if `names` is not a list of names."""
     if isinstance(names, str):
         raise UserError(f"this method needs a list of task names, but got one text; write [{names!r}]")
-    names = list(names)
+    names = list(names) if isinstance(names, Iterable) else [names]
     if others := [name for name in names if not isinstance(name, str)]:
         raise UserError(f"this method needs task names such as '3-17', but got {others[0]!r}; pass future.name")
     return [id_of(name) for name in names]

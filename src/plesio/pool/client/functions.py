@@ -138,8 +138,8 @@ def _find(module: str, path: str) -> Any:
 
 
 @functools.lru_cache(maxsize=1024)
-def _identify(function: Callable[..., Any]) -> tuple[str, str]:
-    """Return the name of a function, and the digest of its file. An installed function has the digest ''."""
+def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
+    """Return the name of a function, the digest of its file, and its helpers. An installed function has only a name."""
     module, path = getattr(function, "__module__", None), function.__qualname__
     owner = getattr(function, "__self__", None)
     if isinstance(owner, type):  # an inherited class method has the name of the base class
@@ -160,8 +160,9 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str]:
             "apply decorators with @ where the function is defined, or submit a function of your own that calls it"
         )
     file = getattr(sys.modules[module], "__file__", None) or ""
-    users = file.endswith(".py") and not modules.is_installed(file)
-    return f"{name}:{path}", modules.digest_of(sys.modules[module]) if users else ""
+    if not file.endswith(".py") or modules.is_installed(file):
+        return f"{name}:{path}", "", b""
+    return f"{name}:{path}", modules.digest_of(sys.modules[module]), modules.helpers_of(sys.modules[module])
 
 
 modules.on_unload.append(_identify.cache_clear)
@@ -179,9 +180,9 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
     if recipe.retry_for and not recipe.retries and "retries" not in changes:
         raise UserError("retry_for has no effect without retries; add for example retries=3")
     if not any(tag.startswith(RESERVED) for tag, _ in recipe.requires):  # a reserved slot runs only plesio's code
-        digest = "" if isinstance(function, str) else _identify(function)[1]
+        digest, helpers = ("", b"") if isinstance(function, str) else _identify(function)[1:]
         given = tuple(changes) if isinstance(function, str) and not function.startswith("plesio.") else None
-        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest, given))
+        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest, given, helpers))
     return _checked(recipe)
 
 

@@ -259,7 +259,10 @@ class Topic:
         self._unsettled = unsettled  # ids of the messages that the Client must still ack or nack
 
     def publish(self, value: Any, priority: int = 0, block: bool = True) -> Future:
-        """Send a message to all subscriptions. The Future is done once the pool has stored it. See MessageQueue.put."""
+        """Send a message to all subscriptions. The Future is done once the pool has stored it. See MessageQueue.put.
+
+        If the topic has no subscription, the pool drops the message.
+        """
         check_type(int, priority=priority)
         submitter = self._connection.submitter
         recipe = submitter.intern(Recipe(TOPIC, self.name, priority))

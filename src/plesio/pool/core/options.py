@@ -29,11 +29,13 @@ class CodeOrigin(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     `digest`: the digest of the function's file; '': the worker uses the file that it has.
     `given`: for a function that was submitted by name, the options that the submitter has set. The first slot that gets
     the task reads the other options from the function; see `with_defaults`. None: the recipe's options are complete.
+    `helpers`: the versions of the user's modules that the function's file imports; see worker/modules.py.
     """
 
     folders: tuple[str, ...] = ()
     digest: str = ""
     given: tuple[str, ...] | None = None
+    helpers: bytes = b""
 
 
 class Recipe(msgspec.Struct, frozen=True, array_like=True):

@@ -47,9 +47,10 @@ class Functions:
         self._reserved = reserved
         self._known: dict[str, Callable[..., Any]] = {}
         self._checked: dict[tuple[int, str, CodeOrigin], tuple[str, ...]] = {}  # (client, function, origin) -> folders
+        self._matched: dict[bytes, int] = {}  # helpers -> how many modules were loaded when they last matched
         self._checked_s = 0.0
         self._last_origin, self._last_id = CodeOrigin(), 0  # of the last task for which `select_code` succeeded
-        modules.on_unload += (self._known.clear, self._checked.clear)
+        modules.on_unload += (self._known.clear, self._checked.clear, self._matched.clear)
 
     def select_code(self, item: QueuedTask) -> None:
         """Import the code that the task's client means, for `get`. Raises NotImportable if this worker lacks that code."""
@@ -61,9 +62,21 @@ class Functions:
             item.origin = CodeOrigin()  # the client must not choose the folders from which this slot imports
         if item.origin is not self._last_origin or item.id != self._last_id + 1 or item.fn not in self._known:
             self._last_id = 0
+            modules.task_helpers.set(b"")  # a module might catch a refused import, and then serve other programs
             self._select(item)  # only once for the tasks of one client in one batch
             self.get(item.fn)
+            self._check_helpers(item)
+        modules.task_helpers.set(item.origin.helpers)
         self._last_origin, self._last_id = item.origin, item.id
+
+    def _check_helpers(self, item: QueuedTask) -> None:
+        if (helpers := item.origin.helpers) and self._matched.get(helpers) != (count := modules.loaded_count()):
+            if path := modules.differing_helper(helpers):
+                self._checked.pop((client_of(item.id), item.fn, item.origin), None)  # the user may restore the file
+                raise NotImportable(modules.DIFFERS.format(path))
+            if len(self._matched) >= MAX_CHECKED:
+                self._matched.clear()
+            self._matched[helpers] = count
 
     def _select(self, item: QueuedTask) -> None:
         key, digest = (client_of(item.id), item.fn, item.origin), item.origin.digest
@@ -148,12 +161,7 @@ def _load(name: str, digest: str = "") -> Callable[..., Any]:
     try:
         found: Any = _import(module_name)
         if digest and modules.digest_of(found) != digest:
-            raise NotImportable(
-                f"{found.__file__} on this worker differs from the file that submitted the task; if you have edited it, "
-                "start the program again, and run these tasks with the new code: "
-                "`plesio tasks retry --matching 'differs from the file'`; "
-                "otherwise copy the file to the worker's machine, or restart the worker"
-            )
+            raise NotImportable(modules.DIFFERS.format(found.__file__))
         found = find_in(found, path)
     except (NotImportable, Stopped, KeyboardInterrupt):
         raise

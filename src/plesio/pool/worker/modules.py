@@ -3,6 +3,9 @@
 A user's module is one that is not installed: a script, a file beside it, or a package under development. If one of them
 has changed, a slot unloads all of them, because the others may refer to the old code. Like `sys.modules`, the state of
 this file belongs to the process.
+
+A helper is a user's module that a function's file imports, directly or not. A task names the version of each helper, so
+that all slots run the same code for it. Each message repeats this list, so a helper takes only 8 bytes; see `_entry`.
 """
 
 from __future__ import annotations
@@ -12,18 +15,27 @@ import contextlib
 import functools
 import hashlib
 import importlib.util
+import inspect
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import NamedTuple
 
 from plesio import permissions
+from plesio.errors import UserError
 
 SCRIPT = "plesio_script_"  # a script is imported as a module whose name begins with this text
 INSTALLED = (Path(os.__file__).parent, Path(sys.executable).parent, Path(__file__).parents[2])
+DIFFERS = (
+    "{} on this worker differs from the file that submitted the task; if you have edited it, start the program again, "
+    "and run these tasks with the new code: `plesio tasks retry --matching 'differs from the file'`; "
+    "otherwise copy the file to the worker's machine, or restart the worker"
+)
 
 
 class LoadedFile(NamedTuple):
@@ -36,6 +48,7 @@ class LoadedFile(NamedTuple):
 
 
 on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
+task_helpers: ContextVar[bytes] = ContextVar("task_helpers", default=b"")  # those of the running task
 _loaded: dict[str, LoadedFile] = {}  # by module name
 _own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
 _task_folders: tuple[str, ...] = ()  # the folders of the program that submitted the latest task
@@ -46,7 +59,10 @@ class _RecordingLoader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         stamp, source = _stamp(self.path), self.get_data(self.path)
-        _loaded[fullname] = LoadedFile(self.path, stamp, _digest(source), source)
+        file = LoadedFile(self.path, stamp, _digest(source), source)
+        if _differs(fullname, file, task_helpers.get()):  # an import inside of the task's function
+            raise UserError(DIFFERS.format(self.path))
+        _loaded[fullname] = file
         return self.source_to_code(source, self.path)
 
 
@@ -97,6 +113,61 @@ def loaded_names() -> set[str]:
     return set(_loaded)
 
 
+def loaded_count() -> int:
+    """Return how many of the user's modules this worker has imported."""
+    return len(_loaded)
+
+
+def helpers_of(module: ModuleType) -> bytes:
+    """Return the versions of a module's helpers, as `CodeOrigin.helpers`. It imports nothing.
+
+    In a worker, only imported helpers count, because the worker would not notice an edit of the others.
+    """
+    in_worker, package = module.__name__ in _loaded, module.__package__ or ""
+    own = _loaded[module.__name__].source if in_worker else _read(module.__file__ or "")
+    pending, seen, entries = [package, *_imported_names(own, package)], {"", "__main__"}, []
+    while pending:
+        if (name := pending.pop()) in seen:
+            continue
+        seen.add(name)
+        pending.append(parent := name.rpartition(".")[0])
+        if (file := _loaded.get(name) if in_worker else _find_file(name)) is not None:
+            entries.append(_entry(name, file))
+            pending += _imported_names(file.source, name if file.path.endswith("__init__.py") else parent)
+    return b"".join(entries)
+
+
+def _find_file(name: str) -> LoadedFile | None:
+    """Read the file that this program has imported under a name, or would import. None: it is not a user's module."""
+    if name in sys.modules:
+        path = inspect.getattr_static(sys.modules[name], "__file__", None)  # this does not load a lazy module
+    else:
+        path = next(map(str, _places(name, user_folders())), None)
+    if not isinstance(path, str) or not path.endswith(".py") or is_installed(path) or not os.path.isfile(path):
+        return None
+    return LoadedFile(path, _stamp(path), _digest(source := _read(path)), source)
+
+
+def _entry(name: str, file: LoadedFile) -> bytes:
+    """Return 4 bytes for a module's name, followed by 4 bytes for its content."""
+    return zlib.crc32(name.encode()).to_bytes(4) + bytes.fromhex(file.digest[:8])
+
+
+@functools.lru_cache(maxsize=64)
+def _entries(helpers: bytes) -> dict[bytes, bytes]:
+    return {helpers[at : at + 4]: helpers[at : at + 8] for at in range(0, len(helpers), 8)}
+
+
+def _differs(name: str, file: LoadedFile, helpers: bytes) -> bool:
+    entry = _entry(name, file)
+    return _entries(helpers).get(entry[:4], entry) != entry
+
+
+def differing_helper(helpers: bytes) -> str:
+    """Return the path of a helper that this worker has imported in another version, or ''."""
+    return next((file.path for name, file in tuple(_loaded.items()) if _differs(name, file, helpers)), "")
+
+
 def versions(names: Iterable[str]) -> dict[str, str]:
     """Return name -> digest for these modules and for all that they have imported. Installed modules are left out."""
     found: dict[str, str] = {}
@@ -142,8 +213,13 @@ def _search_first(folders: tuple[str, ...]) -> None:
 
 def _is_hidden(name: str, file: Path, folders: tuple[str, ...]) -> bool:
     """Would an import from these folders find another file for this module? Many projects have a `utils.py`."""
+    return next(_places(name, folders), file).resolve() != file.resolve()
+
+
+def _places(name: str, folders: tuple[str, ...]) -> Iterator[Path]:
+    """Return the files of a module in these folders, in the order in which an import searches."""
     places = (Path(folder, name.replace(".", "/") + end) for folder in folders for end in ("/__init__.py", ".py"))
-    return next(filter(os.path.exists, places), file).resolve() != file.resolve()
+    return filter(os.path.exists, places)
 
 
 def unload_if_edited() -> None:
@@ -211,6 +287,13 @@ def _stamp(path: str) -> tuple[int, int]:
     except OSError:
         return 0, 0
     return status.st_ctime_ns, status.st_size
+
+
+def _read(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError:
+        return b""
 
 
 def _file_digest(path: str) -> str:
