@@ -10,6 +10,7 @@ from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import guard, ledger, recovery, rounds
 from plesio.training.core import stimuli as s
+from plesio.training.core.names import OWN
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
 
@@ -99,7 +100,7 @@ def commit_now(tx: RunTransaction) -> None:
     if volatile.donor and asked_recently and not tx.heartbeats(volatile.donor).suspected(tx.now_s):
         return
     # learners that wait to leave come first: another one may be busy with work after its loop, or hang
-    donors = sorted(durable.live_members, key=lambda member: member.name not in volatile.leaving)
+    donors = sorted(durable.live_members, key=lambda x: (x.name not in volatile.leaving, not x.name.startswith(OWN)))
     for member in _first_donors(tx) if initial else donors:
         if tx.is_ready(member.name) or (initial and not tx.heartbeats(member.name).suspected(tx.now_s)):
             volatile.donor, volatile.snapshot_s = member.name, tx.now_s
@@ -118,7 +119,7 @@ def own_learners_decide(tx: RunTransaction) -> bool:
 
 def _first_donors(tx: RunTransaction) -> list[Member]:
     """Return the learners that may upload the first version, in order. Other machines come later: links can be slow."""
-    own = [member for member in tx.durable.live_members if member.name.startswith("learner-")]
+    own = [member for member in tx.durable.live_members if member.name.startswith(OWN)]
     if own_learners_decide(tx):
         return own
     return own + [member for member in tx.durable.live_members if member not in own]

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from plesio.records import Contribution, PushId, Version
 from plesio.training.core import facts as f
 from plesio.training.core import guard, ledger, link_settings, recovery, same_data, start
+from plesio.training.core.names import OWN
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
 from plesio.training.strategies import merge
@@ -260,8 +261,9 @@ def _choose_donor(tx: RunTransaction, after: Timeline, number: int, names: list[
     if not (waiting or due or final or after.changes_at(number)):
         return ""
     volatile.admitting |= waiting
-    volatile.donor, volatile.snapshot_s = names[0], tx.now_s
-    return names[0]
+    volatile.donor = min(names, key=lambda name: not name.startswith(OWN))  # an upload replaces the whole state
+    volatile.snapshot_s = tx.now_s
+    return volatile.donor
 
 
 def _choose_evaluator(tx: RunTransaction, names: list[str], pushes: frozenset[PushId], final: bool) -> str:

@@ -17,10 +17,12 @@ from torch.utils.hooks import RemovableHandle
 from plesio.errors import UserError
 from plesio.training.learner.clipping import Clipping, clip_mean
 from plesio.training.learner.optimizer_objects import same_random_numbers, stand_in, with_inner
+from plesio.training.learner.postponed import PostponedSteps
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.optimizers import (
     IMPLEMENTATION,
     NEEDS_STATE,
+    SETTINGS,
     MeanStep,
     export_state,
     from_tensor,
@@ -35,7 +37,6 @@ from plesio.training.tensors.shards import like, local, local_gradient
 from plesio.training.tensors.updates import Values, gradient_values
 
 SCALING = ("grad_scale", "found_inf")  # attributes that torch's GradScaler sets on an optimizer during its step
-SETTINGS = "optim.settings"  # the name of a tensor with the settings of all parameter groups
 SCHEDULED = ("lr", "momentum", "betas", "initial_lr")  # settings that learning-rate schedulers change
 
 
@@ -80,7 +81,7 @@ class UserOptimizers:
         self._outer: dict[int, Optimizer] = {}  # id of a stepper -> the script's optimizer that contains it or is it
         self.steppers: list[Optimizer] = []
         self._state: Mapping[str, Tensor] = {}  # from the last `load`: the states of optimizers that are not made yet
-        self._early: list[tuple[list[Tensor | None], bytes]] = []  # postponed `apply` calls: their optimizer is not made yet
+        self._early = PostponedSteps()  # postponed `apply` calls: their optimizer is not made yet
         for optimizer in optimizers:
             self._add(optimizer)
         self._needs_state = any(optimizer.state for optimizer in self.steppers)
@@ -109,8 +110,8 @@ class UserOptimizers:
         self.optimizers.append(optimizer)
         self._add(optimizer)
         load_state(self._state, self.steppers, self.parameters, first=known)
-        early, self._early = self._early, []
-        for mean, step in early:
+        early, self._early = self._early, PostponedSteps()
+        for mean, step in early.steps:
             self.apply(mean, step)
         return True
 
@@ -255,7 +256,8 @@ class UserOptimizers:
         includes the parameters' norms.
         """
         values = self.parameters if self._recorded_steps <= 2 * len(self.steppers) else ()
-        return sum(p._version for p in self.parameters) + sum(float(local(p).detach().double().norm()) for p in values)
+        norms = (local(p).detach().double().norm().nan_to_num(0.0, 0.0) for p in values)  # NaN would differ from itself
+        return sum(p._version for p in self.parameters) + sum(map(float, norms))
 
     def _refusal(self, optimizer: Optimizer, reason: str) -> str:
         return (
@@ -277,8 +279,8 @@ class UserOptimizers:
         """
         settings = read_step(step)
         self.stepped = any(wanted is not None for wanted in settings.groups)
-        if self._early or any(group is not None for group in settings.groups[len(self.steppers) :]):
-            self._early.append(([None if x is None else x.clone() for x in mean], step))
+        if self._early.steps or any(group is not None for group in settings.groups[len(self.steppers) :]):
+            self._early.add(mean, step, self._recorded_steps)
             return
         gradients = {id(p): g for p, g in zip(self.parameters, mean, strict=True)}
         for index in settings.unused:
@@ -355,14 +357,14 @@ class UserOptimizers:
         Leave out settings that a scheduler changes, because this script has a scheduler, too.
         """
         load_state(tensors, self.steppers, self.parameters)
-        self._state, self._early = later_states(tensors, len(self.steppers)), []
+        self._state, self._early = later_states(tensors, len(self.steppers)), PostponedSteps()
         if SETTINGS not in tensors:
             return
         initial, now = from_tensor(tensors[SETTINGS])
         for optimizer, before, after in zip(self.steppers, initial, now, strict=False):
             for group, old, new in zip(optimizer.param_groups, before, after, strict=False):
                 own = settings_of(group)
-                fixed = ("params", *IMPLEMENTATION, *(SCHEDULED if "initial_lr" in new else ()))
+                fixed = ("params", *IMPLEMENTATION, *(SCHEDULED if "initial_lr" in new or "initial_lr" in own else ()))
                 group.update(
                     {k: v for k, v in new.items() if k not in fixed and own.get(k) == old.get(k) and v != old.get(k)}
                 )

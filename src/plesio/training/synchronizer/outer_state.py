@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import math
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
@@ -132,8 +133,8 @@ class OuterState:
         tensors |= {name: tensors[first] for name, first in self.layout.aliases.items()}
         return model_files(tensors | self.files)
 
-    def check_state(self, data: bytes | memoryview) -> None:
-        """Check a state file that a learner uploaded. Raises CodecError unless it fits this model and is finite."""
+    def check_state(self, data: bytes | memoryview, learner: str = "") -> None:
+        """Check a state file that `learner` has uploaded. Raises CodecError unless it fits this model and is finite."""
         layout, theta, tensors = unpack_state(data)
         if self.layout is not None and layout.signature() != self.layout.signature():
             raise CodecError("the uploaded state belongs to another model")
@@ -146,7 +147,17 @@ class OuterState:
             raise CodecError("the uploaded state's buffers do not match its model")
         state_checks.check_files(tensors)
         state_checks.check_buffers(uploaded, self._loaded_buffers)
-        state_checks.check_optimizers(tensors)
+        state_checks.check_optimizers(tensors, len(layout.names))
+        changed = state_checks.changed_settings(tensors)
+        if not learner.startswith(OWN) and (reason := self._excess_of_rate(learner, _largest_rate(changed, RATES))):
+            raise CodecError(f"the uploaded state is refused: {reason}")
+
+    def _excess_of_rate(self, learner: str, rate: float) -> str:
+        """Return why this result of `_largest_rate` is far above those in the other learners' pushes; '' if it is not."""
+        others = max((x for name, x in list(self._largest_rates.items()) if name != learner), default=0.0)
+        if rate <= (GROWTH * max(1.0, others) if others else LARGEST):
+            return ""
+        return f"its optimizer has a learning rate, momentum or weight decay of {rate:.3g}, which is far too large"
 
     def check(self, data: bytes | memoryview, mine: bytes, rule: bytes, kind: Kind, cuts: Collection[int] = (1,)) -> Update:
         """Parse a learner's push. Raises CodecError unless the push fits this model.
@@ -208,9 +219,8 @@ class OuterState:
         else:
             groups, step = [group for own in read_step(rule).groups for group in own or ()], 0.0
         rate, rates = _largest_rate(groups, RATES), self._largest_rates
-        others = max((x for name, x in rates.items() if name != learner), default=0.0)
-        if not rate <= (GROWTH * max(1.0, others) if others else LARGEST):
-            return f"its optimizer has a learning rate, momentum or weight decay of {rate:.3g}, which is far too large"
+        if reason := self._excess_of_rate(learner, rate):
+            return reason
         if self._largest_step and step > GROWTH * max(1.0, self._largest_parameter, self._largest_step):
             return f"its gradient would change a parameter by {step:.3g}, which is far too large"
         self._largest_step, rates[learner] = max(self._largest_step, step), max(rate, rates.get(learner, 0.0))
@@ -330,7 +340,7 @@ def _largest_rate(groups: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> f
     """Return the largest magnitude of these settings in the parameter groups; Inf if one is NaN."""
     settings = (group[key] for group in groups for key in keys if key in group)
     values = (x for setting in settings for x in (setting if isinstance(setting, tuple) else (setting,)))
-    return max((math.inf if math.isnan(x) else abs(x) for x in values), default=0.0)
+    return max((abs(x) if abs(x) <= sys.float_info.max else math.inf for x in values), default=0.0)
 
 
 def _buffers_in(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

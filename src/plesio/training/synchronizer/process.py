@@ -332,7 +332,7 @@ class Synchronizer:
             return
         try:
             data = await self._in_thread(decompress, payload, self.receiver.largest_payload())
-            await self._in_thread(self.outer.check_state, data)
+            await self._in_thread(self.outer.check_state, data, upload.name)
             code = await self._in_thread(digest, data)
             if self.versions.newest in (None, version):
                 await self._in_thread(self.outer.load, data)

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
 
+import msgspec
+import numpy as np
 import torch
 from torch import Tensor
 
-from plesio.errors import CodecError
+from plesio.errors import CodecError, ValueRefused
 from plesio.training.tensors.models import FILE, config_names
+from plesio.training.tensors.optimizers import SETTINGS, Setting, from_tensor
 
+AllSettings = list[list[dict[str, Setting]]]  # for each optimizer and each of its parameter groups
+STATE_NAME = re.compile(r"optim\.[0-9]{1,9}\.([0-9]{0,9})\.")  # see `export_state`
 PIECE = 1 << 20  # how many values are checked at once, so that a large tensor needs little further memory
 
 
@@ -29,16 +37,49 @@ def check_buffers(uploaded: Mapping[str, Tensor], known: Mapping[str, Tensor]) -
                 raise CodecError(f"the uploaded state contains NaN or Inf in {name[:80]!r}")
 
 
-def check_optimizers(tensors: Mapping[str, Tensor]) -> None:
-    """Raise CodecError if an optimizer's state has NaN or Inf.
+def check_optimizers(tensors: Mapping[str, Tensor], parameters: int) -> None:
+    """Raise CodecError if an optimizer's state cannot be read, or has NaN or Inf. `parameters`: how many the model has."""
+    for name in (name for name in tensors if name.startswith("optim.")):
+        found = STATE_NAME.match(name)
+        if name.count(".") >= 3 and (found is None or (found[1] and int(found[1]) >= parameters)):
+            raise CodecError(f"the uploaded state contains {name[:80]!r}, which belongs to no optimizer or parameter")
+        with _reading(name):
+            valid = _is_valid(from_tensor(tensors[name]) if name.endswith("#") else tensors[name])
+        if not valid:
+            raise CodecError(f"the uploaded state contains NaN or Inf in {name[:80]!r}")
+
+
+def changed_settings(tensors: Mapping[str, Tensor]) -> list[dict[str, Setting]]:
+    """Return, for each parameter group, the settings that other learners may load. Raises CodecError if they are invalid."""
+    if SETTINGS not in tensors:
+        return []
+    with _reading(SETTINGS):
+        initial, now = msgspec.convert(from_tensor(tensors[SETTINGS]), tuple[AllSettings, AllSettings])
+    groups = (pair for before, after in zip(initial, now, strict=False) for pair in zip(before, after, strict=False))
+    return [{key: value for key, value in new.items() if value != old.get(key)} for old, new in groups]
+
+
+@contextlib.contextmanager
+def _reading(name: str) -> Iterator[None]:
+    try:
+        yield
+    except (ValueRefused, msgspec.MsgspecError, TypeError, ValueError, RuntimeError) as error:
+        raise CodecError(f"the uploaded state contains {name[:80]!r}, which cannot be read") from error
+
+
+def _is_valid(state: Any) -> bool:
+    """Return whether a state, which may be nested, has neither NaN nor Inf.
 
     Inf is allowed in single numbers, such as the lowest loss so far, and in float16, where squared gradients overflow.
     """
-    for name in (name for name in tensors if name.startswith("optim.")):
-        state = tensors[name]
+    if isinstance(state, Tensor):
         may_be_infinite = state.numel() == 1 or state.dtype == torch.float16
-        if any((x.isnan() if may_be_infinite else ~x.isfinite()).any() for x in _pieces(state)):
-            raise CodecError(f"the uploaded state contains NaN or Inf in {name[:80]!r}")
+        return not any((x.isnan() if may_be_infinite else ~x.isfinite()).any() for x in _pieces(state))
+    if isinstance(state, dict | list | tuple):
+        return all(map(_is_valid, state.values() if isinstance(state, dict) else state))
+    if isinstance(state, np.ndarray | np.generic | float | complex) and (array := np.array(state)).dtype.kind in "fc":
+        return _is_valid(torch.from_numpy(array))
+    return True
 
 
 def _pieces(tensor: Tensor) -> tuple[Tensor, ...]:

@@ -22,6 +22,7 @@ from plesio.values import decode, encode
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")  # settings that do not change a step's result
 FUSED_STATES = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")  # torch does not check their sizes
 Setting = bool | int | float | tuple[float, ...]
+SETTINGS = "optim.settings"  # names a tensor with the settings of all parameter groups, at the join and now
 NEEDS_STATE = "optim.needs_state"  # names a tensor that marks optimizers which have a state before their first step
 LARGEST_LIMIT, MOST_CLIPS = 1e30, 8  # the largest limit of a Clip, and how often a step may clip one parameter
 
@@ -60,18 +61,19 @@ def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) 
     """Combine the encoded MeanSteps of a round's pushes. Take an optimizer's settings from the first push that has any.
 
     `weights`: the weight of each push in the mean gradient. `own`: how many of the first pushes are from the run's own
-    learners. If one of these steps an optimizer, only they decide whether the gradient is clipped.
+    learners. If one of these steps an optimizer, only they decide which optimizers exist, and whether to clip.
     """
     if len(set(steps)) == 1:
         return steps[0]
     decoded = [read_step(step) for step in steps]
+    deciding = [s for s in decoded[:own] if any(g is not None for g in s.groups)] or decoded
+    count = max(len(s.groups) for s in (*deciding, *decoded[:own]))
     groups = tuple(
-        next((g for g in found if g is not None), None) for found in zip_longest(*(s.groups for s in decoded))
+        next((g for g in found if g is not None), None) for found in zip_longest(*(s.groups[:count] for s in decoded))
     )
     unused = set(decoded[0].unused).intersection(*(s.unused for s in decoded))
     losses = [(s.loss, weight) for s, weight in zip(decoded, weights, strict=True) if s.loss is not None and weight > 0]
     loss = sum(x * weight for x, weight in losses) / sum(weight for _, weight in losses) if losses else None
-    deciding = [s for s in decoded[:own] if any(g is not None for g in s.groups)] or decoded
     clips = _merge_clips(next((s for s in deciding if s.clips), deciding[0]), decoded)
     return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips, any(s.edited for s in deciding)))
 
