@@ -169,7 +169,7 @@ def _factors(tx: RunTransaction, held: list[Contribution], every: float) -> tupl
     factors = merge.weights(strategy.merge, held, ages)
     if strategy.sends != "delta":
         return factors
-    share = _share_of_round(tx, {push.contributor for push in held})
+    share = _share_of_round(tx, held)
     if durable.merged.number < strategy.fragments and strategy.outer.adaptive and not any(push.last for push in held):
         share *= start.first_share(every)
     return tuple(share * factor for factor in factors)
@@ -218,6 +218,8 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
             codec=link_settings.codec_of_version(push.codec for push in held) if moves else "",
         )
     )
+    known = {name: version for name, version in volatile.merged_in.items() if name in durable.members}
+    volatile.merged_in = known | dict.fromkeys(senders, Version(durable.lineage, number))
     if not durable.identical:
         live = (push for push in held if push.contributor in volatile.heartbeats)
         if same := same_data.find(volatile.first_pushes, live):
@@ -227,15 +229,17 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
     tx.order(recovery.close_round_effect(durable.merging))
 
 
-def _share_of_round(tx: RunTransaction, contributors: set[str]) -> float:
-    """Return (number of these learners) / (number of learners that take part). The merged change is multiplied by it.
+def _share_of_round(tx: RunTransaction, pushes: list[Contribution]) -> float:
+    """Return (number of the pushes' senders) / (number of learners that take part). The merged change is multiplied by it.
 
     Without this, learners that push one after the other would each move the model as far as all of them together.
     Learners that have no units now, but have pushed before, take part, too: at the end of the data, they have only
-    finished earlier than the others.
+    finished earlier than the others. So do learners that have left or died, if the pushes' bases lack their last work.
     """
+    contributors, base = {push.contributor for push in pushes}, max(push.base for push in pushes)
+    missed = {name for name, x in tx.volatile.merged_in.items() if x.lineage == base.lineage and x.number > base.number}
     idle = {m.name for m in tx.durable.live_members if tx.heartbeats(m.name).tokens and tx.is_ready(m.name)}
-    return len(contributors) / len(contributors | expected_tokens(tx).keys() | idle)
+    return len(contributors) / len(contributors | expected_tokens(tx).keys() | idle | missed)
 
 
 def _recent_contributors(tx: RunTransaction, strategy: Strategy) -> set[str]:

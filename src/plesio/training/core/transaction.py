@@ -9,7 +9,7 @@ import msgspec
 from plesio.core.failure_detector import Heartbeats
 from plesio.core.refusals import Refusals, Repeats
 from plesio.core.shared_facts import Fact
-from plesio.records import SharedEntry
+from plesio.records import SharedEntry, Version
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.evaluations import Evaluation
@@ -27,6 +27,7 @@ class VolatileRun(msgspec.Struct):
     denied_requests: dict[str, tuple[int, int]] = {}  # by learner: (generation, number) of a request that got no units
     admitting: set[str] = set()  # new learners that the next synchronous round waits for
     leaving: dict[str, int] = {}  # learners that asked to leave, each with its generation
+    merged_in: dict[str, Version] = {}  # learner -> the newest version with one of its pushes
     script_epochs: int = 0  # see SetFirst.epochs
     all_ended: bool = False  # whether every learner's script has ended by itself
     donor: str = ""  # the learner that was asked to upload a state file
