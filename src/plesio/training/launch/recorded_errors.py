@@ -20,4 +20,5 @@ def recorded_error(name: str, is_learner: bool, log: Path) -> PlesioError:
     if not is_learner:
         return PlesioError(f"{name}: {raw['message']} (see {log})")
     where = f"{Path(raw['file']).name}, line {raw['line']}"
-    return UserError(f"{name}: the script raised {raw['type']}: {raw['message']} ({where}); see {log}")
+    hint = f". {raw['hint']}" if "hint" in raw else ""
+    return UserError(f"{name}: the script raised {raw['type']}: {raw['message']} ({where}){hint}; see {log}")

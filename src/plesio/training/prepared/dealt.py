@@ -19,6 +19,7 @@ from plesio.training.prepared.accumulation import Accumulation
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import BatchOrder, load
+from plesio.training.prepared.overruns import GUARD, explain_index_error
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import ENDED_IN_REPLAY
@@ -111,6 +112,8 @@ class DealtLoader(PreparedLoader):
     def at_exit(self) -> None:
         """If the script has ended by itself, tell the engine how far it has trained, or warn that it has only replayed."""
         script, engine = self._script, self._script.engine
+        if not succeeded.is_set() and script.learners > 1 and self._left_after > self._share:
+            explain_index_error()
         if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
         self.accumulation.warn_of_left_over()
@@ -176,9 +179,19 @@ class DealtLoader(PreparedLoader):
         if batches >= self._epoch_batches:
             self._epoch += 1
         elif self._had_trial or batches > max(1, TRIAL * self._share):
+            if script.learners > 1 and not script.equal_parts and self._left_alone(batches):
+                logs.warn(GUARD)
             script.use_equal_parts("leaves its loop before the DataLoader ends")
         else:
             self._had_trial = True
+
+    def _left_alone(self, batches: int) -> bool:
+        """Return whether the script has left its loop at `len(loader)`, and another learner cannot get that far.
+
+        That learner does not change to equal parts, so it gets only the batches that this one leaves in each epoch.
+        """
+        holds_more = any(epoch == self._epoch for epoch, _ in self._script.engine.participant.units.waiting)
+        return batches == self._share + 1 or (batches == self._share and holds_more)
 
     def _pass(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity

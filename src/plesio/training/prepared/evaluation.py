@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from plesio.errors import UserError
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.batches import size_of
-from plesio.training.prepared.order import load
+from plesio.training.prepared.order import load, read_epoch, without_repeats
 
 PARTS = 8  # the data are divided into this many parts per learner
 
@@ -68,7 +68,8 @@ def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Mea
 
 def _share(engine: LearnerEngine, loader: DataLoader[Any], measure: Measure, name: str, learners: int) -> Any:
     """Measure parts of the data until all learners together have measured all. Returns None if the run ends before."""
-    batches = list(loader.batch_sampler if loader.batch_sampler is not None else loader.sampler)
+    loader = without_repeats(loader)
+    batches = read_epoch(loader, loader.batch_sampler if loader.batch_sampler is not None else loader.sampler)
     parts = max(1, min(len(batches), PARTS * learners))
     own = Sums(measure)
     answer = engine.ask_part(name, parts)

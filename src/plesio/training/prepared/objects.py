@@ -16,7 +16,7 @@ from plesio.errors import UserError
 from plesio.training.prepared.accelerated import AcceleratedLoader
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.loader import SplitLoader
-from plesio.training.prepared.order import is_endless
+from plesio.training.prepared.order import is_endless, without_repeats
 from plesio.training.prepared.schedules import unwrap
 from plesio.training.prepared.script import PreparedScript
 
@@ -72,7 +72,8 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
         script.loaders += 1
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
-        part = DealtLoader(own, script) if loader is dealt else SplitLoader(own, script, script.loaders)
+        plain = without_repeats(own)
+        part = DealtLoader(plain, script) if loader is dealt else SplitLoader(plain, script, script.loaders)
         if loader is dealt:
             script.dealt = part
         if outer is not loader and outer.device is not None:
@@ -87,4 +88,5 @@ def _can_be_dealt(loader: DataLoader[Any]) -> bool:
 
 
 def _in_order(loader: DataLoader[Any]) -> bool:
+    loader = without_repeats(loader)
     return type(loader.batch_sampler) in (BatchSampler, type(None)) and isinstance(loader.sampler, SequentialSampler)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dis
 import itertools
 from collections.abc import Iterator, Sized
 from typing import Any
@@ -12,10 +13,14 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from plesio.errors import UserError
 from plesio.training.prepared.seeds import mix, reseed, shared
 
 MANY_SAMPLES = 10_000_000
+COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch
+SPARE_BATCHES = 10_000  # a sampler may always yield this many batches more than its loader's length
 
 
 def is_endless(loader: DataLoader[Any]) -> bool:
@@ -25,6 +30,52 @@ def is_endless(loader: DataLoader[Any]) -> bool:
     except TypeError:
         return True
     return samples > MANY_SAMPLES and isinstance(loader.dataset, Sized) and samples > 10 * len(loader.dataset)
+
+
+def without_repeats(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a copy with an ordinary sampler and loop, if the loader takes all its epochs from one endless iterator.
+
+    YOLO's InfiniteDataLoader and timm's MultiEpochsDataLoader do that to keep their workers. Other loaders are not changed.
+    """
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    repeats = getattr(loader, name)
+    if isinstance(repeats, Sized) or not isinstance(getattr(repeats, "sampler", None), Sized):
+        return loader
+    if not _only_passes_on(loader):
+        return loader
+    ordinary = type(type(loader).__name__, (type(loader),), {"__iter__": DataLoader.__iter__, "__len__": DataLoader.__len__})
+    own: DataLoader[Any] = object.__new__(ordinary)
+    own.__dict__.update(vars(loader), **{name: repeats.sampler}, _iterator=None)
+    return own
+
+
+def _only_passes_on(loader: DataLoader[Any]) -> bool:
+    """Return whether the loader's `__iter__` only yields the batches of an iterator that the loader keeps, unchanged."""
+    code = getattr(type(loader).__iter__, "__code__", None)
+    if code is None or any(step.opname.startswith(COMPUTING) for step in dis.get_instructions(code)):
+        return False
+    iterators = {key for key, value in vars(loader).items() if isinstance(value, _BaseDataLoaderIter)}
+    names = set(code.co_names) - {"range", "len", "next", "batch_sampler", "sampler"}
+    return bool(names) and names <= iterators
+
+
+def read_epoch(loader: DataLoader[Any], sampler: Any) -> list[Any]:
+    """Return the samples of all batches that `sampler` yields. Raises UserError if it goes far beyond `len(loader)`."""
+    if not isinstance(loader, DataLoader) or is_endless(loader):  # it has no length that tells the size of an epoch
+        return list(sampler)
+    length = len(loader)
+    most_samples = 10 * len(loader.dataset) if isinstance(loader.dataset, Sized) else 0
+    batches, samples = [], 0
+    for batch in sampler:
+        batches.append(batch)
+        samples += max(1, len(batch)) if isinstance(batch, (list, tuple)) else loader.batch_size or 1
+        if len(batches) > 10 * length + SPARE_BATCHES and samples > most_samples:
+            raise UserError(
+                f"len(loader) is {length}, but the loader's sampler has not ended after {len(batches)} batches. plesio "
+                "reads all batches of an epoch in advance, so let the sampler end after one epoch, and use an ordinary "
+                "DataLoader; `persistent_workers=True` keeps its workers"
+            )
+    return batches
 
 
 class BatchOrder:
@@ -52,7 +103,7 @@ class BatchOrder:
                 setattr(parts[index], name, first + epoch)
             before = _integers(parts)
             with shared(own):
-                self._batches = seed, epoch, list(sampler)
+                self._batches = seed, epoch, read_epoch(self._loader, sampler)
             if self._counters is None:
                 after = _integers(parts)
                 self._counters = {key: n for key, n in before.items() if after.get(key) == n + 1}

@@ -1,0 +1,115 @@
+"""Loaders and scripts that rely on `len(loader)`: samplers without an end, guards in the loop, and tables of values."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from torch.utils.data import DataLoader
+
+from plesio.errors import UserError
+from plesio.processes import logs
+from plesio.training.launch.recorded_errors import recorded_error
+from plesio.training.prepared.evaluation import evaluate
+from plesio.training.protocol import NOT_TRAINED
+from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Learner, learners, numbers, trained, values
+
+
+class Repeated:
+    def __init__(self, sampler: Any) -> None:
+        self.sampler = sampler
+
+    def __iter__(self) -> Iterator[Any]:
+        for _ in range(5000):  # stands for `while True`
+            yield from self.sampler
+        raise AssertionError("the sampler is read without end")
+
+
+class Infinite(DataLoader[Any]):
+    """YOLOv5's InfiniteDataLoader, and timm's MultiEpochsDataLoader."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        name = "sampler" if self.batch_sampler is None else "batch_sampler"
+        object.__setattr__(self, name, Repeated(getattr(self, name)))
+        self.iterator = super().__iter__()
+
+    def __len__(self) -> int:
+        return len((self.sampler if self.batch_sampler is None else self.batch_sampler).sampler)  # type: ignore[union-attr]
+
+    def __iter__(self) -> Any:
+        for _ in range(len(self)):
+            yield next(self.iterator)
+
+
+class Doubling(Infinite):
+    def __iter__(self) -> Any:
+        for _ in range(len(self)):
+            yield [2 * next(self.iterator)[0]]
+
+
+class Claims(Repeated):
+    def __len__(self) -> int:
+        return SAMPLES
+
+
+def test_loaders_that_keep_one_endless_iterator_are_divided_in_each_epoch() -> None:
+    both = learners(lambda: [Infinite(numbers(), BATCH), Infinite(numbers(), BATCH, shuffle=True)])
+    assert [type(loader).__name__ for loader in both[0].loaders] == ["SplitLoader", "DealtLoader"]
+    for number in (1, 1, 0):
+        seen = [value for pair in zip(*(trained(one, number) for one in both), strict=True) for value in pair]
+        assert sorted(seen) == list(range(SAMPLES))
+    assert sorted(values(both[0].loaders[1])) == list(range(SAMPLES))
+
+
+@pytest.mark.parametrize("batch_size", [BATCH, None])
+def test_a_loader_that_keeps_one_endless_iterator_is_evaluated_in_parts(batch_size: int | None) -> None:
+    parts, seen = iter([1, 0, *range(2, 8), None]), []
+    engine: Any = SimpleNamespace(ask_part=lambda *_: SimpleNamespace(part=next(parts), weight=1.0, sums=(0.0,)))
+    evaluate(engine, Infinite(numbers(), batch_size), lambda batch: seen.extend(batch[0].view(-1).tolist()) or 0, "a", 1)
+    assert sorted(seen) == list(range(SAMPLES))
+
+
+@pytest.mark.parametrize(
+    "make", [lambda: DataLoader(numbers(), BATCH, sampler=Claims(range(SAMPLES))), lambda: Doubling(numbers(), BATCH)]
+)
+def test_another_sampler_without_an_end_is_refused(make: Any) -> None:
+    with pytest.raises(UserError, match=r"len\(loader\) is 10.*end after one epoch"):
+        list(trained(learners(lambda: [make()])[0]))
+
+
+def fast_learner() -> Learner:
+    """Return a learner that can get all 10 batches of an epoch, although `len(loader)` is 5."""
+    return learners(lambda: [DataLoader(numbers(), BATCH, shuffle=True)])[0]
+
+
+@pytest.mark.parametrize(("taken", "ahead", "warnings"), [(6, False, 1), (5, True, 1), (5, False, 0), (3, True, 0)])
+def test_a_guard_that_only_a_fast_learner_reaches_is_reported(
+    taken: int, ahead: bool, warnings: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    learner = fast_learner()
+    loader = learner.loaders[0]
+    for _ in range(3):
+        for _ in itertools.islice(loader, min(taken, 5) if learner.script.equal_parts else taken):
+            learner.train()
+            assert not (ahead and loader.last and not learner.script.equal_parts)  # `last` leases the next unit
+    assert capsys.readouterr().err.count(NOT_TRAINED) == warnings
+
+
+@pytest.mark.parametrize(("error", "length", "hints"), [("IndexError", 5, 1), ("IndexError", 3, 0), ("KeyError", 5, 0)])
+def test_an_index_error_after_more_batches_than_the_length_is_explained(
+    error: str, length: int, hints: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(logs.LOG_VARIABLE, str(tmp_path / "log"))
+    monkeypatch.setattr("plesio.training.prepared.dealt.succeeded", SimpleNamespace(is_set=lambda: False))
+    learner = fast_learner()
+    for _ in itertools.islice(learner.loaders[0], length + 1):
+        learner.train()
+    (tmp_path / "log.error").write_text(json.dumps({"type": error, "message": "", "file": "a.py", "line": 1}))
+    learner.script.dealt.at_exit()  # type: ignore[union-attr]
+    assert str(recorded_error("learner-0", True, tmp_path / "log")).count("run.step") == hints
