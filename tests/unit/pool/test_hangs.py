@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
+import signal
+import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from chaos.waiting import wait_for
+from plesio.pool.core import coordinator as core
 from plesio.pool.core import effects as e
+from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, task_id
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
+from plesio.pool.worker.slot_process import SlotProcess
 from tests.pool_by_hand import ANN, Bench, results, runs
 
 BOB = "b" * 16
@@ -55,6 +63,47 @@ def test_an_outage_of_the_coordinator_does_not_count_as_a_hang() -> None:
     bench.now_s += 50
     assert runs(live(bench, 29)) == {}
     assert runs(live(bench, 3)) == {"b": [9]}
+
+
+@pytest.mark.parametrize("copy_ends", [True, False])
+def test_a_hung_task_gets_one_copy_although_its_slot_has_not_reconnected_after_a_restart(copy_ends: bool) -> None:
+    bench = hung_task()
+    core.recover(bench.state, bench.now_s)
+    bench.slot_up("b")
+    bench.state.volatile.measurements[fn := bench.state.durable.tasks.records[task_id(1, 9)].recipe.fn] = 8
+    bench.state.volatile.costs_s[fn] = bench.state.volatile.longest_task_s[fn] = 0.1
+    effects = []
+    for _ in range(80 if copy_ends else 400):
+        bench.handle(s.NodeUp("node of a", (("a", "1"),), (task_id(1, 9),)), s.NodeUp("node of b", (("b", "1"),)))
+        effects += bench.wait(0.5)
+    assert runs(effects) == {"b": [9]}
+    assert stopped(bench.finish("b", 9) if copy_ends else effects) == (["a"] if copy_ends else ["b"])
+
+
+def test_tasks_behind_a_long_one_are_requeued_if_their_slot_has_not_reconnected() -> None:
+    bench = Bench("a")
+    for n in range(1, 9):
+        bench.submit(n)
+        bench.finish("a", n, busy_s=0.001)
+    assert runs(bench.submit(9) + bench.submit(10)) == {"a": [9, 10]}
+    core.recover(bench.state, bench.now_s)
+    effects = bench.slot_up("b")
+    for _ in range(80):
+        bench.handle(s.NodeUp("node of a", (("a", "1"),), (task_id(1, 9),)), s.NodeUp("node of b", (("b", "1"),)))
+        effects += bench.wait(0.5)
+    assert runs(effects) == {"b": [10]}
+
+
+def test_a_slot_that_stays_stopped_is_killed(tmp_path: Path) -> None:
+    slot = SlotProcess("w.0", (), 0, tmp_path / "log", lambda _: None)
+    with subprocess.Popen(["sleep", "600"]) as process:
+        try:
+            slot.process.pid, seconds = process.pid, itertools.count()
+            process.send_signal(signal.SIGSTOP)
+            wait_for(lambda: slot.enforce_limits(float(next(seconds))) or process.poll(), "the slot is killed", 60)
+        finally:
+            process.kill()
+    assert next(seconds) >= 60 and slot.ended(-9)[0] == failures.LOST
 
 
 def test_a_task_that_always_hangs_blocks_only_one_slot_and_is_named() -> None:

@@ -27,7 +27,7 @@ from plesio.pool.core import (
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.hangs import STALL_S, copy_hung_tasks, requeue_hung_messages
+from plesio.pool.core.hangs import STALL_S, copy_hung_tasks, requeue_behind_absent, requeue_hung_messages
 from plesio.pool.core.preemption import ask_to_yield
 from plesio.pool.core.schedule import rebalance, schedule, speculate
 from plesio.pool.core.transaction import PoolState, PoolTransaction, VolatilePool
@@ -101,6 +101,7 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
     spares.unblock(tx)
     speculate(tx)
     copy_hung_tasks(tx)
+    requeue_behind_absent(tx)
     requeue_hung_messages(tx)
     ask_to_yield(tx)
     if volatile.delivered_large:

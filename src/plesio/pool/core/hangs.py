@@ -24,7 +24,7 @@ HUNG = "hung"  # the reason in the journal
 def _overdue(state: PoolState | PoolTransaction) -> Iterator[tuple[SlotSchedule, TaskRecord]]:
     """Yield the slots whose running task seems to hang, each with this task."""
     volatile = state.volatile
-    for slot in volatile.slots.values():
+    for slot in (*volatile.slots.values(), *volatile.absent.values()):
         spent_s = volatile.ticked_s - max(slot.progress_s, volatile.resumed_s)
         task = state.durable.tasks.records.get(next(iter(slot.tasks), 0))
         if spent_s < SHORTEST_S or task is None or task.id in slot.reports or slot.name in volatile.waiting:
@@ -42,10 +42,18 @@ def copy_hung_tasks(tx: PoolTransaction) -> None:
     for slot, task in list(_overdue(tx)):
         if volatile.copies.get(task.id) == slot.name:
             stop_running(tx, task, but=task.owner)
-            if task.owner in volatile.slots:
-                volatile.slots[task.owner].copied_in_vain = task.id
+            if (owner := volatile.slots.get(task.owner) or volatile.absent.get(task.owner)) is not None:
+                owner.copied_in_vain = task.id
         elif may_copy(tx, slot, task):
             start_copy(tx, task)
+
+
+def requeue_behind_absent(tx: PoolTransaction) -> None:
+    """Requeue the other tasks of a slot whose long task has kept it from reconnecting, as after a restart of the pool."""
+    for name, slot in tx.volatile.absent.items():
+        is_long = tx.now_s - max(slot.progress_s, tx.volatile.resumed_s) >= SHORTEST_S
+        if is_long and (ids := tuple(id for id in tx.tasks.leases.get(name, {}) if id not in slot.tasks)):
+            tx.emit(f.TasksReturned(name, ids, "taken back"))
 
 
 def explain_hung_tasks(state: PoolState) -> Iterator[tuple[TaskRecord, str]]:

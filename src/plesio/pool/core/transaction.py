@@ -122,6 +122,7 @@ class VolatilePool:
 
     def __init__(self) -> None:
         self.slots: dict[str, SlotSchedule] = {}  # slot name -> schedule, for connected slots
+        self.absent: dict[str, SlotSchedule] = {}  # slots that run a task, and reconnect only after it; see hangs.py
         self.node_heartbeats: dict[str, Heartbeats] = {}  # node name -> heartbeats, for connected nodes
         self.slot_heartbeats: dict[str, Heartbeats] = {}  # slot name -> heartbeats
         self.online: set[str] = set()  # session ids of connected clients

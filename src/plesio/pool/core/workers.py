@@ -39,9 +39,20 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
     for (name, incarnation), id in zip(stimulus.slots, stimulus.running, strict=False):
         if _find_slot(tx, name, incarnation) is not None:
             spares.set_waiting(tx, name, id if name in stimulus.waiting else None)
+            _note_absent(tx, tx.durable.slots[name], id)
         task = tx.tasks.records.get(id)
         if id and (task is None or task.ended):  # the slot still runs an ended task: repeat the order to stop it
             tx.order(e.StopTask(stimulus.node, name, incarnation, id))
+
+
+def _note_absent(tx: PoolTransaction, record: SlotRecord, running: int) -> None:
+    """Remember since when a slot without a connection runs this task. Only the slot's node reports that."""
+    name, absent = record.name, tx.volatile.absent
+    if name in tx.volatile.slots or running not in tx.tasks.leases.get(name, {}):
+        absent.pop(name, None)
+    elif name not in absent or running not in absent[name].tasks:
+        absent[name] = SlotSchedule(name, record.node, record.tags, tx.now_s)
+        absent[name].tasks[running] = 0.0
 
 
 def _slots_of(tx: PoolTransaction, node: str) -> list[SlotRecord]:
@@ -71,6 +82,7 @@ def slot_up(tx: PoolTransaction, stimulus: s.SlotUp) -> None:
     record = tx.durable.slots[name]
     tx.volatile.slot_heartbeats[name] = Heartbeats(tx.now_s)
     slot = tx.volatile.slots[name] = SlotSchedule(name, record.node, record.tags, tx.now_s)
+    tx.volatile.absent.pop(name, None)
     _forget_copies(tx, name)
     holds, leases = set(stimulus.holds), tx.tasks.leases.get(name, {})
     for id in stimulus.holds:
@@ -122,6 +134,7 @@ def end_slot(tx: PoolTransaction, record: SlotRecord, reason: str, blameless: bo
     """
     name = record.name
     tx.volatile.slots.pop(name, None)
+    tx.volatile.absent.pop(name, None)
     tx.volatile.slot_heartbeats.pop(name, None)
     spares.set_waiting(tx, name, None)
     _forget_copies(tx, name)

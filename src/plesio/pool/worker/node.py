@@ -292,6 +292,8 @@ class WorkerNode:
         kind, reason = slot.ended(code)
         if running:
             self.say(f"{slot.name} failed while it ran task {name_of(running)}: {reason}")
+        elif kind == failures.LOST:
+            self.say(f"the process of {slot.name} was replaced: {reason}")
         elif slot.status.is_replaced():
             self.say(f"the process of {slot.name} was replaced: {REPLACED}")
         message = s.SlotExited(slot.name, slot.incarnation, running, kind, reason)

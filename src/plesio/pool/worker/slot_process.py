@@ -12,9 +12,11 @@ from pathlib import Path
 from plesio.pool.core import failures
 from plesio.pool.worker.status import SlotStatus
 from plesio.processes.forked import ForkedProcess, resident_bytes
+from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.restarts import RestartPolicy, describe_exit
 
 OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to; then the node kills the slot's process
+STOPPED_S = 60  # the node kills a slot's process that a signal has stopped for this many seconds
 
 
 class SlotProcess:
@@ -33,6 +35,7 @@ class SlotProcess:
         self.process = ForkedProcess(lambda: run(self), log, RestartPolicy(factor=1.0))
         self._killed = ("", "")  # (kind of failure, reason) if the node killed the process
         self._stopping = (0, 0.0)  # (id of the task that must stop, when to kill its process)
+        self._freeze, self._freeze_checked_s = FreezeWatch(), 0.0
 
     @property
     def alive(self) -> bool:
@@ -76,7 +79,7 @@ class SlotProcess:
             self.signal(signal.SIGUSR1)
 
     def enforce_limits(self, now_s: float) -> None:
-        """Kill the process when its task does not stop in time, or when it uses too much memory."""
+        """Kill the process when its task does not stop in time, when it uses too much memory, or when it stays stopped."""
         running, deadline_s = self.status.running()
         if running != self._stopping[0]:
             self._stopping = (0, 0.0)
@@ -87,6 +90,10 @@ class SlotProcess:
         elif self.memory_bytes and (used := resident_bytes(self.process.pid)) > self.memory_bytes:
             reason = f"its process used {used >> 20} MiB, and the limit of a slot is {self.memory_bytes >> 20} MiB"
             self.kill(failures.MEMORY, reason)
+        elif now_s - self._freeze_checked_s >= 1.0:
+            self._freeze_checked_s = now_s
+            if self._freeze.check(self.process.pid) == STOPPED and self._freeze.checks >= STOPPED_S:
+                self.kill(failures.LOST, f"a signal had stopped its process for {STOPPED_S} s")
 
     def kill(self, kind: str, reason: str) -> None:
         """Kill the process. `ended` then returns this kind of failure and this reason."""
