@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import re
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from plesio.core.shared_facts import Fact
-from plesio.errors import UserError
+from plesio.errors import JournalRewound, UserError
 from plesio.journal.journal import Journal
 from plesio.journal.memory import MemoryStore
 from plesio.sim.training.cluster import Cluster
 from plesio.sim.training.hunt import RunHunt
+from plesio.training.core.facts import VersionCommitted
 from plesio.training.core.state import RUN, DurableRun
 from plesio.training.failover import restores
 from plesio.training.failover.stored_log import StoredLog
+from plesio.training.remote import commands
+from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.uploads import folder_at
+from plesio.training.remote.working_copy import WorkingCopy
 from plesio.training.reports.eventlog import EventLog
 from plesio.training.reports.events import Event, event_line, parse, read_events
 from plesio.training.reports.follow import RunFolder
@@ -24,6 +31,7 @@ from plesio.training.reports.history import fold
 from plesio.training.reports.summary import summarise
 from plesio.training.strategies.presets import Decoupled, Sync
 from plesio.training.strategies.schedule import Schedule
+from plesio.training.synchronizer import snapshots
 
 SEEDS = 24
 
@@ -149,5 +157,55 @@ def test_an_older_folder_is_refused_until_the_journal_is_rewound_to_it(tmp_path:
         assert (run.snapshot, run.tokens, run.unit_table) == (expected.snapshot, expected.tokens, expected.unit_table)
         assert run.lineage == cluster.reference.shadow.lineage
         assert fold(read_events(tmp_path)).units.applied == expected.unit_table.done
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("machine", ["former leader", "another", "of an earlier run"])
+def test_after_lost_writes_rewind_uses_the_newest_snapshot_or_says_why_not(tmp_path: Path, machine: str) -> None:
+    cluster = Cluster(2, Schedule.of(Decoupled(every=2)), learners=2, units=200, faults=0)
+    commit, batches, ends = cluster.journal.on_commit, list[list[Fact]](), dict[str, tuple[int, int]]()
+
+    def noted(facts: list[Fact]) -> None:
+        commit(facts)
+        batches.append([
+            replace(x, snapshot=f"{x.snapshot}.safetensors", digest="a" * 32) if isinstance(x, VersionCommitted) else x
+            for x in facts
+        ])  # fmt: skip
+        ends.setdefault(f"{cluster.reference.shadow.snapshot}.safetensors", (len(batches), cluster.reference.shadow.tokens))
+
+    cluster.journal.on_commit = noted
+    cluster.run()
+    old, named, newest = list(ends)[2:5]
+    said, store, run_dir = list[str](), MemoryStore(), tmp_path / "copy"
+    files = RemoteFiles(f"file://{tmp_path}/shared", print)
+    lines = ["".join(f"{event_line(seq, 1.0, x)}\n" for x in facts) for seq, facts in enumerate(batches, 1)]
+    commands.create(WorkingCopy(files, run_dir, print), b"{}", in_store=True)
+    files.write("events.jsonl", "".join(lines[: ends[named][0]]).encode())
+    for name in (old, newest):
+        files.write(f"snapshots/{Path(name).stem}.{'a' * 32}.safetensors", b"")
+    run_dir.mkdir()
+    if machine != "another":
+        own = "".join(lines[: ends[newest][0]])
+        other = re.sub(r'"started_unix_s":[\d.]+', '"started_unix_s":7.5', own)
+        (run_dir / "events.jsonl").write_text(own if machine == "former leader" else other)
+    start = newest if machine == "former leader" else old
+
+    async def check() -> None:
+        journal = Journal(store, RUN)
+        await journal.open("a", 0.0)
+        for facts in batches[: ends[named][0]]:
+            await journal.commit(1.0, facts)
+        with commands.using(WorkingCopy(files, run_dir, print), True, False, True):
+            with pytest.raises(JournalRewound, match="probably lost acknowledged writes.*--rewind"):
+                folder_at(run_dir, snapshots.DEFAULT).begin_lineage(named, {named: "a" * 32})
+            with pytest.raises(UserError, match=f"database is older than the folder.*continues from {start}") as refusal:
+                await restores.check_match(store, run_dir, print)
+        with commands.using(WorkingCopy(files, run_dir, print), True, False, True):
+            await restores.rewind(store, 1, run_dir, said.append)
+        run, _ = await journal.load()
+        assert (run.snapshot, run.tokens) == (start, ends[start][1])
+        for text in (str(refusal.value), *said):
+            assert (f"cannot use {newest}: neither the database nor the folder has the events" in text) == (start == old)
 
     asyncio.run(check())

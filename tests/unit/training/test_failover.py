@@ -8,10 +8,11 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from plesio.errors import Fenced, UserError
+from plesio.errors import Fenced, JournalRewound, UserError
 from plesio.journal.memory import MemoryStore
 from plesio.records import Version
 from plesio.training.core import facts as f
@@ -19,6 +20,8 @@ from plesio.training.core import stimuli as s
 from plesio.training.failover import checks
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
+from plesio.training.launch.standby import FailoverSupervisor
+from plesio.training.launch.supervisor import Supervisor
 from plesio.training.remote.uploads import RemoteSnapshots
 from plesio.training.remote.working_copy import Origin
 from plesio.training.reports.files import append, replace
@@ -115,3 +118,15 @@ def test_a_learner_can_look_for_the_leader_after_the_end_of_its_script() -> None
         "atexit.register(asyncio.run, connect('127.0.0.1:1,127.0.0.1', 2, 't', 'learner', 'control', print, print))"
     )
     assert "no leading coordinator" in subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
+
+
+@pytest.mark.parametrize("name", ["coordinator", "synchronizer"])
+def test_a_leader_ends_with_76_whichever_of_its_servers_notices_lost_writes(tmp_path: Path, name: str) -> None:
+    (tmp_path / "logs").mkdir()
+    (tmp_path / f"logs/{name}.log").write_text("the folder lacks a snapshot\n")
+    command, child = mock.Mock(FailoverSupervisor, plan=mock.Mock(run_dir=tmp_path)), mock.Mock(learner=False)
+    child.name = name
+    with mock.patch.object(Supervisor, "_on_exit"):
+        FailoverSupervisor._on_exit(command, child, mock.Mock(code=JournalRewound.exit_code))
+    (error,) = command._step_down.call_args.args
+    assert error.exit_code == 76 and "the folder lacks a snapshot" in str(error)

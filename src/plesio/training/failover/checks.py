@@ -43,7 +43,7 @@ async def check_new(url: str, spec: RunSpec, say: Say) -> None:
 async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say: Say) -> None:
     """Raise PlesioError unless the database has this run, the run is stopped, and its folder has a snapshot to load.
 
-    `rewind`: first set the journal back, or forward, to the newest snapshot in the folder.
+    `rewind`: first set the journal back, or forward, to the newest snapshot whose events are known.
     """
     async with _opened(url, spec, say, waits=True) as store:
         await _load(store, url, spec, bool(restores.saved_files(run_dir, say)))

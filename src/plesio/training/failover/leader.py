@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from plesio.core.shared_facts import Fact
-from plesio.errors import Fenced, JournalRewound, UserError
+from plesio.errors import Fenced, UserError
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.store import Store
@@ -25,6 +25,7 @@ from plesio.training.failover import restores
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.followers.access import LOOPBACK
+from plesio.training.remote.uploads import database_behind
 from plesio.training.reports.events import last_seq
 from plesio.wire.channel import Channel
 from plesio.wire.handshake import Ticket
@@ -115,11 +116,7 @@ class RunLeader:
         """Raise JournalRewound if the run would skip the data of a deleted snapshot, although `--rewind` can repeat it."""
         skips = self.journal.store.shared and any(isinstance(x, s.SnapshotUnusable) and x.used for x in batch)
         if skips and (snapshot := await restores.lacking(self.journal.store, self.run_dir, print)):
-            raise JournalRewound(
-                f"the run's folder lacks {snapshot}, which the database names; the database has probably lost "
-                "acknowledged writes in a promotion, unless the folder was restored from a backup. Resume with --rewind, "
-                "and give the database a synchronous standby if it has none"
-            )
+            raise database_behind(snapshot)
 
     async def note_jump(self, by_s: float) -> None:
         """Record that this machine's clock was set, so that a successor does not count this jump again. Raises Fenced."""

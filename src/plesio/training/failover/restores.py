@@ -18,8 +18,8 @@ from plesio.journal.store import Store
 from plesio.training.core.state import RUN, DurableRun, apply
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.remote.files import RemoteFiles
-from plesio.training.remote.uploads import FOLDER
-from plesio.training.remote.working_copy import origin_of
+from plesio.training.remote.uploads import FOLDER, newer_than, stored_names
+from plesio.training.remote.working_copy import OWN_EVENTS, origin_of
 from plesio.training.reports import eventlog
 from plesio.training.reports.events import event_line, fact_of, last_seq, parse, unpack
 from plesio.training.reports.files import replace
@@ -55,25 +55,28 @@ async def lacking(store: Store, run_dir: Path, say: Say) -> str:
 async def check_match(store: Store, run_dir: Path, say: Say) -> None:
     """Raise UserError if the folder lacks the journal's snapshot; see `lacking`."""
     if snapshot := await lacking(store, run_dir, say):
-        behind = last_seq(run_dir / eventlog.FILE) > await store.last_seq()
+        files = saved_files(run_dir, say)
+        behind = newer_than(snapshot, stored_names(files)) or last_seq(run_dir / eventlog.FILE) > await store.last_seq()
         older = "the database is older than the folder" if behind else "the folder is older than the database"
+        start = _best_start(await _histories(store, run_dir), files)[0].snapshot
+        result = f"the run then continues from {start}, and repeats later data"
+        advice = f", or add --rewind: {result}" if start else "; --rewind finds no snapshot whose events are complete"
         raise UserError(
             f"the run's folder lacks {snapshot}, which the database names; probably {older}. Restore both from the "
-            "same time, or add --rewind: the run then continues from the folder's snapshots, and repeats later data"
+            f"same time{advice}{_skipped(start, files)}"
         )
 
 
 async def rewind(store: Store, epoch: int, run_dir: Path, say: Say) -> None:
-    """As the leader, replace the journal by the state after the newest commit whose snapshot the folder has."""
+    """As the leader, replace the journal by the state after the newest known commit whose snapshot the folder has."""
     journal, path, files = Journal(store, RUN, Compaction(batches=1)), run_dir / eventlog.FILE, saved_files(run_dir, say)
     old, _ = await journal.load()
     rows = await _histories(store, run_dir)
-    starts = [_until_commit(one, files) for one in rows]
-    state, kept = max(((_fold(one), one) for one in starts), key=lambda pair: (pair[0].tokens, pair[0].fact_count))
+    state, kept = _best_start(rows, files)
     if not state.snapshot:
         raise UserError(
             "--rewind finds no snapshot in the run's folder whose events are complete; restore the folder and the "
-            "database from the same time, or start a new run"
+            f"database from the same time, or start a new run{_skipped('', files)}"
         )
     # The next lineage must be new, so that no version gets the name of an abandoned one.
     state.lineage = max(old.lineage, *(_fold(one).lineage for one in rows))
@@ -83,14 +86,40 @@ async def rewind(store: Store, epoch: int, run_dir: Path, say: Say) -> None:
     await StoredLog(store, path).save(epoch)
     await journal.commit(time.time(), [elected])
     await journal.compact(state)
-    say(f"the run continues from {state.snapshot} with {state.tokens} tokens; the database had {old.tokens} tokens")
+    (run_dir / OWN_EVENTS).unlink(missing_ok=True)
+    tokens = f"{state.tokens} tokens; the database had {old.tokens} tokens"
+    say(f"the run continues from {state.snapshot} with {tokens}{_skipped(state.snapshot, files)}")
+
+
+def _best_start(histories: list[list[bytes]], files: Collection[str]) -> tuple[DurableRun, list[bytes]]:
+    """Return the state with which `rewind` continues, and its events. The state has no snapshot if none is usable."""
+    starts = [_until_commit(one, files) for one in histories]
+    return max(((_fold(one), one) for one in starts), key=lambda pair: (pair[0].tokens, pair[0].fact_count))
+
+
+def _skipped(start: str, files: Collection[str]) -> str:
+    """Return sentences that say why `rewind` cannot use the snapshots after `start`; '' if there are none."""
+    if not (newer := newer_than(start, stored_names(files))):
+        return ""
+    return (
+        f". --rewind cannot use {', '.join(newer)}: neither the database nor the folder has the events that say which "
+        "data they contain. The machine that wrote them may have these events; there, give `plesio resume` the run's "
+        "working copy instead of the shared folder"
+    )
 
 
 async def _histories(store: Store, run_dir: Path) -> list[list[bytes]]:
-    """Return the lines of the events in the database, and those in the folder."""
-    path = run_dir / eventlog.FILE
-    histories = await StoredLog(store, path).read(), path.read_bytes() if last_seq(path) else b""
-    return [history.splitlines(keepends=True) for history in histories]
+    """Return the lines of the events in the database, those in the folder, and those that only this machine has."""
+    path, own = run_dir / eventlog.FILE, run_dir / OWN_EVENTS
+    histories = await StoredLog(store, path).read(), *(x.read_bytes() if last_seq(x) else b"" for x in (path, own))
+    *shared, local = (history.splitlines(keepends=True) for history in histories)
+    if local and _started(_fold(local)) != _started((await Journal(store, RUN).load())[0]):
+        return shared  # an earlier run at the same URL has left these events
+    return [*shared, local]
+
+
+def _started(run: DurableRun) -> float | None:
+    return None if run.spec is None else run.spec.started_unix_s
 
 
 def _until_commit(rows: list[bytes], files: Collection[str]) -> list[bytes]:

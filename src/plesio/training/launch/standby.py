@@ -234,8 +234,8 @@ class FailoverSupervisor(Supervisor):
     def _on_exit(self, child: ManagedProcess, ended: Exit) -> None:
         if child.name == "coordinator" and ended.code == Fenced.exit_code:
             self._step_down()
-        elif child.name == "coordinator" and ended.code == JournalRewound.exit_code:
-            reason = logs.last_line(self.plan.run_dir / "logs" / "coordinator.log")
+        elif not child.learner and ended.code == JournalRewound.exit_code:
+            reason = logs.last_line(self.plan.run_dir / "logs" / f"{child.name}.log")
             self._step_down(JournalRewound(f"{reason}. Unless a standby takes over, continue with `plesio resume`"))
         super()._on_exit(child, ended)
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import re
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
 
-from plesio.errors import StoreError
+from plesio.errors import JournalRewound, StoreError
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.failover.lease_file import LeaseFile
@@ -32,6 +33,27 @@ def folder_at(run_dir: Path, keep: snapshots.Keep) -> snapshots.SnapshotFolder:
     """Return the place for a run's snapshots: its URL if the folder is a working copy, and otherwise the folder."""
     origin = origin_of(run_dir)
     return snapshots.SnapshotFolder(run_dir, keep) if origin is None else RemoteSnapshots(run_dir, keep, origin)
+
+
+def stored_names(files: Iterable[str]) -> list[str]:
+    """Return the file names without the digests that snapshots have at a URL."""
+    return [f"{found['stem']}.safetensors" if (found := _NAME.fullmatch(name)) else name for name in files]
+
+
+def newer_than(snapshot: str, names: Iterable[str]) -> list[str]:
+    """Return the snapshots among `names` that have a higher version number, oldest first."""
+    own, _ = snapshots.number_of(snapshot) or (-1, 0)
+    newer = {(version, name) for name in names if (version := snapshots.number_of(name)) and version[0] > own}
+    return [name for _, name in sorted(newer)]
+
+
+def database_behind(snapshot: str) -> JournalRewound:
+    """Return the error for a leader whose database names a snapshot that the run has deleted."""
+    return JournalRewound(
+        f"the run's folder lacks {snapshot}, which the database names; the database has probably lost acknowledged writes "
+        "in a promotion, unless the folder was restored from a backup. The run needs --rewind; resume it first without "
+        "that option, to see what it would lose. Give the database a synchronous standby if it has none"
+    )
 
 
 class RemoteSnapshots(snapshots.SnapshotFolder):
@@ -56,6 +78,9 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
             for path in (*self.path.glob("snapshot-*"), *self.path.glob("frozen.*")):
                 path.unlink()
         elif not any(self._fetch(one, digests.get(one, "")) for one in snapshots.fallbacks(name, digests)):
+            there = set(stored_names(self.files.sizes(FOLDER)))
+            if self.owner is None and name not in there and newer_than(name, there):
+                raise database_behind(name)
             raise snapshots.all_damaged(f"{name} in {self.files.url}/{FOLDER}")
 
     def read(self, name: str, code: str) -> bytes | None:

@@ -23,6 +23,7 @@ from plesio.training.reports.follow import Tail
 
 ORIGIN = "remote.json"
 NOTICES = "remote-waits.jsonl"  # the synchronizer's messages about the storage; the command prints them
+OWN_EVENTS = "events-own.jsonl"  # events of this working copy that the URL lacked at a resume; `--rewind` can use them
 UPLOAD_S = 10.0  # the shortest pause between two uploads of the logs
 # Only these files are copied, so that tokens, keys and the user's own files stay on their machine.
 COPIED = re.compile(
@@ -91,6 +92,9 @@ class WorkingCopy:
                 continue  # the local log may tell why the run has crashed
             if wanted.fullmatch(name) and (data := self.files.read(name, size_bytes)) is not None:
                 path.parent.mkdir(parents=True, exist_ok=True)
+                has_own = name == journal_copies.EVENTS and self.owner is None and path.exists()
+                if has_own and not data.startswith(own := path.read_bytes()):
+                    replace(self.run_dir / OWN_EVENTS, own)
                 replace(path, data)
 
     async def keep_current(self) -> None:
