@@ -120,6 +120,12 @@ def test_a_script_that_skips_its_last_batch_is_not_warned(capsys: pytest.Capture
     assert script.engine.participant.units.group == 1 and WARNING not in capsys.readouterr().err
 
 
+def test_a_script_whose_groups_grow_during_a_warm_up_keeps_its_last_batch() -> None:
+    script = Script(Dealer(), 0)
+    list(script.epoch(lambda n, loader: n <= 7 or n % 2 == 1))
+    assert script.trained().tolist() == [1] * BATCHES
+
+
 def test_a_script_that_skips_one_step_gets_no_further_batch() -> None:
     assert len(list(Script(Dealer(), 0).epoch(lambda n, loader: n < BATCHES))) == BATCHES
 

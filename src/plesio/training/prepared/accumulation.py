@@ -42,6 +42,7 @@ class Accumulation:
         self.fills = script.learners > 1  # one learner must compute what the script computes alone
         self.finds_last = False
         self._sizes: Counter[int] = Counter()  # size of a group -> how many steps had that size
+        self._newest = 0  # the size of the newest group; groups may grow, as in YOLO's warm-up
         self._pending = 0  # how many batches have computed gradients since the last step
         self._gaps: Counter[int] = Counter()  # number of batches between two steps of a pass -> how often it occurred
         self._cached = 0  # how many batches a script that caches has got after the last step of a complete pass
@@ -63,8 +64,8 @@ class Accumulation:
     @property
     def _left_over(self) -> bool:
         """Whether the script has begun a group, and has not stepped."""
-        script = self._script
-        return self._pending > 0 and self._group != 1 and self._noted == (script.optimizer_steps, script.rejoins)
+        script, accumulates = self._script, self._group != 1 or self._newest > 1
+        return self._pending > 0 and accumulates and self._noted == (script.optimizer_steps, script.rejoins)
 
     def _has_gradients(self) -> bool:
         gradients = map(local_gradient, self._script.engine.replica.parameters)
@@ -95,7 +96,7 @@ class Accumulation:
     def _end_group(self, gap: int | None) -> None:
         self._gaps.update([gap] if gap else [])
         self._sizes[self._pending] += 1
-        self._pending = 0
+        self._newest, self._pending = self._pending, 0
         whole = not (self.finds_last or self._script.equal_parts)
         self._script.engine.participant.units.group = (self._cached_group or self._group) if whole else 1
 
