@@ -78,7 +78,7 @@ def note_stranded(ask: Callable[[str, str, float], int]) -> None:
     with contextlib.suppress(PlesioError, TimeoutError):
         if not forks.program_has_failed() and (count := ask("stranded", "", STRANDED_S)):
             say(
-                f"the pool stops with its last client, but has unfinished tasks ({count}); what is left runs only when a "
+                f"the pool stops with its last client, but has unfinished tasks ({count}); these tasks run only when a "
                 "program starts this pool again; wait for the tasks with `with plesio.connect() as client:` or "
                 "future.result(), or keep a pool running with `plesio up`"
             )

@@ -52,7 +52,7 @@ def database_behind(snapshot: str) -> JournalRewound:
     return JournalRewound(
         f"the run's folder lacks {snapshot}, which the database names; the database has probably lost acknowledged writes "
         "in a promotion, unless the folder was restored from a backup. The run needs --rewind; resume it first without "
-        "that option, to see what it would lose. Give the database a synchronous standby if it has none"
+        "that option, to see which snapshot it would use. Give the database a synchronous standby if it has none"
     )
 
 
