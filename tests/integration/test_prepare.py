@@ -108,6 +108,12 @@ def test_each_accumulated_batch_reaches_the_model_although_a_learner_is_killed(t
     assert all(push["tokens"] == len(list(ids_in(Span(*span) for span in push["ended"]))) for push in pushes)
 
 
+def test_a_guard_that_only_the_fast_learner_reaches_costs_no_step(tmp_path: Path) -> None:
+    train(tmp_path, script=SCRIPT.with_name("guarded.py"), strategy="decoupled")
+    merged = [unit for pushes in rounds(tmp_path) for units in pushes for unit in units]
+    assert len(merged) == len(set(merged)) == 4 * 40
+
+
 @pytest.mark.parametrize("strategy", ["sync", pytest.param("sync until rounds=10; decoupled", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "argv", [("torch.Generator",), ("numpy.Generator", "log"), ("torch",), ("numpy", "log")], ids=" ".join

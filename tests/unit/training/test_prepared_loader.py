@@ -53,7 +53,7 @@ class Engine:
         self.meter = SimpleNamespace(phase="", backwards=0, steps=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
         self.participant.edits, self.ignore_step = SimpleNamespace(held=None, resume=lambda: None), lambda: None
-        self.participant.units.seed = 5
+        self.participant.units.seed, self.participant.announce_cap = 5, lambda: None
         self.push_log = SimpleNamespace(
             base=SimpleNamespace(number=base), unsent=SimpleNamespace(steps=0), in_flight={}
         )

@@ -52,7 +52,8 @@ class GrantUnits(ToLearner, frozen=True):
 
     `over`: a version that contains all units up to your `until_epoch`; do not wait for more units. If `over` is None and
     `spans` is empty, push your unsent work, and wait. `seed`: the seed with which all learners shuffle the samples.
-    `dealt`: how many units of all data epochs have been leased so far.
+    `dealt`: how many units of all data epochs have been leased so far. `capped`: true once any learner has sent
+    `AskUnits.capped`.
     """
 
     request: int
@@ -60,6 +61,7 @@ class GrantUnits(ToLearner, frozen=True):
     over: Version | None = None
     seed: int = 0
     dealt: int = 0
+    capped: bool = False
 
 
 class EvaluatePart(ToLearner, frozen=True):

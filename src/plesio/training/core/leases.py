@@ -41,6 +41,7 @@ def on_request(tx: RunTransaction, stimulus: s.AskUnits) -> None:
     assert durable.dataset is not None
     if dataset.check and durable.dataset.check not in (0, dataset.check) and member.name not in durable.other_samples:
         tx.emit(f.OtherSamples((*durable.other_samples, member.name)))
+    tx.volatile.capped |= stimulus.capped
     if stimulus.request == member.request:
         seed = durable.dataset.seed
         tx.order(e.GrantUnits(member.name, member.generation, member.request, member.granted, seed=seed))
@@ -81,7 +82,7 @@ def grant_waiting(tx: RunTransaction) -> None:
         dataset = tx.durable.dataset
         assert dataset is not None
         dealt = tx.durable.data_epoch * dataset.units + tx.durable.cursor
-        tx.order(e.GrantUnits(name, asked.generation, asked.request, spans, over, dataset.seed, dealt))
+        tx.order(e.GrantUnits(name, asked.generation, asked.request, spans, over, dataset.seed, dealt, tx.volatile.capped))
 
 
 def _choose(tx: RunTransaction, asked: s.AskUnits) -> tuple[Span, ...]:

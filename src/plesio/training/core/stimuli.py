@@ -70,6 +70,7 @@ class AskUnits(FromLearner, frozen=True):
 
     `until_epoch`: the learner wants no units of later data epochs; None: it takes all.
     `group`: how many units the learner uses for one optimizer step. It may get more than `count`, to complete a group.
+    `capped`: the learner's script takes at most one learner's part of an epoch. The other learners must then do the same.
     """
 
     request: int
@@ -77,6 +78,7 @@ class AskUnits(FromLearner, frozen=True):
     dataset: Dataset
     until_epoch: int | None = None
     group: int = 1
+    capped: bool = False
 
 
 class Leave(FromLearner, frozen=True):

@@ -25,6 +25,7 @@ class VolatileRun(msgspec.Struct):
     unit_requests: dict[str, s.AskUnits] = {}  # by learner: its request for units, while it waits for them
     early_requests: dict[str, s.AskUnits] = {}  # by learner: its request, until the run's own learners declare the data set
     denied_requests: dict[str, tuple[int, int]] = {}  # by learner: (generation, number) of a request that got no units
+    capped: bool = False  # see GrantUnits
     admitting: set[str] = set()  # new learners that the next synchronous round waits for
     leaving: dict[str, int] = {}  # learners that asked to leave, each with its generation
     merged_in: dict[str, Version] = {}  # learner -> the newest version with one of its pushes

@@ -129,6 +129,11 @@ class LearnerConnection:
         self.open_request = request
         self.send(request)
 
+    def cap_request(self) -> None:
+        """If a request for units is open, send it again with `capped` set."""
+        if self.open_request is not None:
+            self.request_units(msgspec.structs.replace(self.open_request, capped=True))
+
     def leave(self, message: s.Leave) -> None:
         """Tell the coordinator that this learner wants to leave. Repeat this after each reconnection."""
 

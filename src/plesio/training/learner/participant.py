@@ -91,6 +91,11 @@ class Participant:
         name, generation = self.settings.name, self.push_log.generation
         self.connection.request_units(self.units.request(name, generation, count, dataset, until_epoch))
 
+    def announce_cap(self) -> None:
+        """Tell the coordinator that this learner is capped, before its next push can end the others' epoch."""
+        self.units.capped = True
+        self.connection.cap_request()  # without an open request, the next one comes before that push
+
     def push_gradient(self, weight: float = 0.0) -> None:
         """Push the gradient of the last step. `weight`: see Contribution."""
         phases = self.arrivals.spec.schedule.phases if self.arrivals.spec is not None else ()

@@ -26,6 +26,7 @@ class LeasedUnits:
         self.epochs = 0  # if not 0, a late learner's script must end after this many epochs; see SetFirst
         self.dealt = 0  # see GrantUnits
         self.group = 1  # see AskUnits
+        self.capped = False  # whether this learner or another one is capped; see AskUnits
         self.open_request: int | None = None
         self._requests = 0
 
@@ -33,14 +34,14 @@ class LeasedUnits:
         """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""
         self._requests += 1
         self.open_request, self.over, self.none_free = self._requests, None, False
-        return s.AskUnits(name, generation, self._requests, count, dataset, until_epoch, self.group)
+        return s.AskUnits(name, generation, self._requests, count, dataset, until_epoch, self.group, self.capped)
 
     def grant(self, message: e.GrantUnits) -> bool:
         """Add the units that the coordinator has granted. Returns whether this message ends the open request."""
         if message.request != self.open_request:
             return False
         self.seed, self.over, self.dealt = message.seed, message.over, max(self.dealt, message.dealt)
-        self.none_free = not message.spans
+        self.none_free, self.capped = not message.spans, self.capped or message.capped
         if self.none_free and self.over is None:
             return False
         self.open_request = None

@@ -27,6 +27,7 @@ from plesio.training.protocol import ENDED_IN_REPLAY
 MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
 UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume that it only reads the data
 TRIAL = 0.1  # a script may leave one loop after this part of its batches, e.g. to warm up; the next loop gets the rest
+LEAVES = "leaves its loop before the DataLoader ends"
 FIRST_ENDED = (
     "the script of the first learner has ended, so this learner ends, too. It was restarted or joined late, so it does "
     "not know the earlier epochs, for example for early stopping. The first learner's log has the script's last output"
@@ -144,6 +145,7 @@ class DealtLoader(PreparedLoader):
 
     def _part(self) -> Generator[Any, None, None]:
         self._review_last_pass()
+        self._follow_cap()
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
@@ -179,19 +181,24 @@ class DealtLoader(PreparedLoader):
         if batches >= self._epoch_batches:
             self._epoch += 1
         elif self._had_trial or batches > max(1, TRIAL * self._share):
-            if script.learners > 1 and not script.equal_parts and self._left_alone(batches):
-                logs.warn(GUARD)
-            script.use_equal_parts("leaves its loop before the DataLoader ends")
+            if script.learners > 1 and not script.equal_parts and batches - self._share in (0, 1):
+                self._announce_cap(batches)
+            script.use_equal_parts(LEAVES)
         else:
             self._had_trial = True
 
-    def _left_alone(self, batches: int) -> bool:
-        """Return whether the script has left its loop at `len(loader)`, and another learner cannot get that far.
+    def _announce_cap(self, batches: int) -> None:
+        """Tell the other learners that the script has left its loop at `len(loader)`. A slow one would never notice."""
+        participant = self._script.engine.participant
+        participant.announce_cap()
+        if batches > self._share or any(epoch == self._epoch for epoch, _ in participant.units.waiting):
+            logs.warn(GUARD)
 
-        That learner does not change to equal parts, so it gets only the batches that this one leaves in each epoch.
-        """
-        holds_more = any(epoch == self._epoch for epoch, _ in self._script.engine.participant.units.waiting)
-        return batches == self._share + 1 or (batches == self._share and holds_more)
+    def _follow_cap(self) -> None:
+        """Change to equal parts if a learner's script has left its loop at `len(loader)`. A replay must end first."""
+        script = self._script
+        if script.engine.participant.units.capped and not (script.equal_parts or script.replaying):
+            script.use_equal_parts(LEAVES)
 
     def _pass(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity
@@ -291,6 +298,7 @@ class DealtLoader(PreparedLoader):
         """Return the next unit; None at the end of the pass or of the run."""
         engine = self._script.engine
         unit = engine.next_unit(dataset, 1, self._until)
+        self._follow_cap()
         if unit is None and self._script.equal_parts:  # this was the answer to an earlier request for only one epoch
             unit = engine.next_unit(dataset, 1, None)
         return unit

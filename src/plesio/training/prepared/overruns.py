@@ -11,9 +11,9 @@ from plesio.processes import logs
 from plesio.training.protocol import NOT_TRAINED
 
 GUARD = (
-    "the script has left its loop after len(loader) batches, as with `if i >= len(loader): break`. Only a fast learner "
-    "reaches such a limit, so the learners' epochs differ from now on, and batches can be left at the end. "
-    f"{NOT_TRAINED}. Remove the limit, and let the DataLoader end the loop"
+    "the script has left its loop after len(loader) batches, as with `if i >= len(loader): break`. So all learners "
+    "take equally many steps from now on. If a learner dies, no other learner takes over its batches. "
+    f"{NOT_TRAINED} then. Remove the limit, and let the DataLoader end the loop"
 )
 TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
