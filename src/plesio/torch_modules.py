@@ -17,7 +17,7 @@ def attributes(model: Any) -> Named:
 
 
 def inner(model: Any) -> Named:
-    """Return the modules that are directly inside of the attributes, such as a pipeline's model."""
+    """Return the torch modules one level below the attributes of `model`, such as `self.pipeline.model`."""
     found = {}
     for name, part in _parts(model).items():
         indexed = isinstance(part, list | tuple | dict)

@@ -170,7 +170,10 @@ def _is_open(tx: PoolTransaction, slot: SlotSchedule) -> bool:
 
 
 def _is_stuck(tx: PoolTransaction, slot: SlotSchedule) -> bool:
-    """Has the slot's first task run so long that no task should wait behind it? A concurrent task blocks no other task."""
+    """Return whether a task blocks the slot: it waits for the pool, or it is first in line and has run too long.
+
+    A concurrent task never blocks its slot.
+    """
     if tx.volatile.waiting.get(slot.name) in slot.tasks:
         return True
     if slot.reserved or not tx.policies.stealing.is_stuck(len(slot.tasks), tx.now_s - slot.progress_s):

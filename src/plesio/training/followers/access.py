@@ -107,7 +107,7 @@ class FollowedRun:
         return False
 
     def guess(self) -> str:
-        """Return the end of a message that names a run with a similar name; '' if there is none."""
+        """Return '; did you mean RUN?' if a run has a similar name, and otherwise ''."""
         runs = {Path(run).name: run for run in reversed(_runs_in(Path(self.name).parent))}
         return "".join(f"; did you mean {runs[x]}?" for x in difflib.get_close_matches(Path(self.name).name, runs, 1, 0.7))
 

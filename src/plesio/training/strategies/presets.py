@@ -172,7 +172,7 @@ def Hierarchical(
 
 
 def Elastic(every: int = 8, elasticity: float = 0.9) -> Strategy:
-    """Each learner keeps its own model, and it and the run's model pull at each other. For experiments with exploration.
+    """Each learner keeps its own model. A push moves it and the run's model towards each other. For experiments.
 
     Cost: 1/every model up and learners/every down per step; no learner waits for another.
 

@@ -52,7 +52,7 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
             name = (f"@{number}:" if number else "") + raw.replace(COMPILED, "")
             if not isinstance(tensor, Tensor):
                 raise UserError(
-                    f"the model's state {raw!r} is no tensor but {type(tensor).__name__}, which learners cannot exchange; "
+                    f"the model's state {raw!r} has the type {type(tensor).__name__}, but learners exchange only tensors; "
                     "let `get_extra_state` return a tensor"
                 )
             if is_lazy(tensor):
