@@ -14,7 +14,7 @@ from plesio.core.task_states import TaskState
 from plesio.errors import UserError
 from plesio.pool.core import failures
 from plesio.pool.core.clients import revivable
-from plesio.pool.core.hangs import explain_hung_tasks
+from plesio.pool.core.hangs import explain_blocked, explain_hung_tasks
 from plesio.pool.core.lock_table import BARRIER
 from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, RESERVED, SPARE, QueueSettings, id_of, name_of
 from plesio.pool.core.resources import explain_unmet
@@ -215,6 +215,7 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     stall = explain_stall(state.volatile)
     unmet = [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
     unmet += [(task.recipe.requires, text) for task, text in explain_hung_tasks(state)]
+    unmet += [(recipe.requires, text) for recipe, text in explain_blocked(state)]
     return [*unmet, *(explain_lock_waits(state, int(client)) if client else ())]
 
 

@@ -27,7 +27,13 @@ from plesio.pool.core import (
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.hangs import STALL_S, copy_hung_tasks, requeue_behind_absent, requeue_hung_messages
+from plesio.pool.core.hangs import (
+    STALL_S,
+    ask_about_new_functions,
+    copy_hung_tasks,
+    requeue_behind_absent,
+    requeue_hung_messages,
+)
 from plesio.pool.core.preemption import ask_to_yield
 from plesio.pool.core.schedule import rebalance, schedule, speculate
 from plesio.pool.core.transaction import PoolState, PoolTransaction, VolatilePool
@@ -99,6 +105,7 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
     lock_leases.end_expired(tx)
     rebalance(tx)
     spares.unblock(tx)
+    ask_about_new_functions(tx)
     speculate(tx)
     copy_hung_tasks(tx)
     requeue_behind_absent(tx)

@@ -73,7 +73,7 @@ class SendFailure(Effect, frozen=True):
 
 
 class TaskBatch(msgspec.Struct, frozen=True, array_like=True):
-    """Tasks of one function for one slot.
+    """Tasks of one function for one slot. A batch without tasks asks whether the function is concurrent.
 
     `inputs`: for each task, the results that its arguments refer to, as (id, result).
     `attempt`: the number of this attempt. The slot repeats this number when it reports a failure.

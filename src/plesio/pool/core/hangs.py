@@ -1,17 +1,22 @@
 """Decides which tasks and which receivers of messages hang (invariant I6). Pure.
 
 See docs/decisions/0021-hangs-in-a-pool.md.
+
+A task can also wait without end because all slots run concurrent tasks. Only another concurrent task may join such a slot,
+but the pool learns from a slot whether a function is concurrent. So it asks a busy slot about a new function, and tells
+the user if a plain function keeps waiting.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core.clients import stop_running
 from plesio.pool.core.messages import owner_of
-from plesio.pool.core.options import name_of
-from plesio.pool.core.schedule import WELL_KNOWN, may_copy, start_copy
+from plesio.pool.core.options import Recipe, name_of
+from plesio.pool.core.schedule import WELL_KNOWN, fits, may_copy, start_copy
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import UNKNOWN_HOLD_S, PoolState, PoolTransaction, ReceiverActivity, SlotSchedule
 
@@ -19,6 +24,8 @@ SHORTEST_S = 30.0  # work that takes less time than this never counts as hung
 STALL_S = 10.0  # if the coordinator itself has stood still for this long, that time does not count for a hang
 FACTOR = 10.0  # work hangs if it takes this many times as long as the longest work of its kind
 HUNG = "hung"  # the reason in the journal
+ASK_S = 1.0  # the pool asks only about a task that has waited this long, because an import pauses the slot's coroutines
+SAY_S = 30.0  # the user is told when a plain task has waited this long, and its slots have finished no task meanwhile
 
 
 def _overdue(state: PoolState | PoolTransaction) -> Iterator[tuple[SlotSchedule, TaskRecord]]:
@@ -80,3 +87,40 @@ def requeue_hung_messages(tx: PoolTransaction) -> None:
                 tx.emit(f.TasksReturned(owner, ids, HUNG))
                 volatile.longest_hold_s[queue] = pause_s  # otherwise a slow message would change hands for ever
             activity.at_s = tx.now_s
+
+
+def ask_about_new_functions(tx: PoolTransaction) -> None:
+    """Let one slot import each unknown function that waits. The slot answers only if the function is concurrent."""
+    for recipe in _waiting(tx, ASK_S):
+        if recipe.fn in tx.volatile.costs_s:
+            continue
+        slots = [slot for slot in tx.volatile.slots.values() if fits(tx, slot, recipe) and _runs_concurrent(tx, slot)]
+        if slots and not any(recipe.fn in slot.asked for slot in slots):
+            slots[0].asked.add(recipe.fn)
+            tx.order(e.RunTasks(slots[0].name, (e.TaskBatch(recipe.fn, 0.0, (), (), origin=recipe.origin),)))
+
+
+def explain_blocked(state: PoolState) -> Iterator[tuple[Recipe, str]]:
+    """Yield the recipe of each plain task for which concurrent tasks leave no slot, with a message for the user."""
+    volatile = state.volatile
+    for recipe in _waiting(state, SAY_S):
+        slots = [slot for slot in volatile.slots.values() if slot.offers(recipe.requires) and (slot.tasks or not slot.spare)]
+        if slots and all(_runs_concurrent(state, x) and volatile.ticked_s - x.progress_s >= SAY_S for x in slots):
+            text = f"all slots run long async or thread tasks, and {recipe.fn} needs a slot of its own"
+            yield recipe, f"{text}; add workers, or make this function async or a thread task, too"
+
+
+def _waiting(state: PoolState | PoolTransaction, least_s: float) -> Iterator[Recipe]:
+    """Yield the recipe of each ready queue's next task, if it has waited this long and is not known to be concurrent."""
+    volatile, tasks = state.volatile, state.durable.tasks
+    for ready in tasks.ready_queues.values() if volatile.concurrent else ():
+        head = ready.head()
+        if head is None or not ready.for_slots or tasks.queues[ready.queue].settings.paused:
+            continue
+        if head.recipe.fn not in volatile.concurrent and volatile.ticked_s - max(head.queued_s, head.due_s) >= least_s:
+            yield head.recipe
+
+
+def _runs_concurrent(state: PoolState | PoolTransaction, slot: SlotSchedule) -> bool:
+    tasks = state.durable.tasks.leases.get(slot.name, {}).values()
+    return any(task.recipe.fn in state.volatile.concurrent for task in tasks)

@@ -42,8 +42,8 @@ class SlotSchedule:
     """What the scheduler knows about a connected slot. `tasks`: task id -> expected seconds, in the order of execution."""
 
     __slots__ = (
-        "backlog_s", "copied_in_vain", "exited", "leaving", "name", "node", "progress_s", "reports", "reserved", "spare",
-        "speed", "tags", "tasks",
+        "asked", "backlog_s", "copied_in_vain", "exited", "leaving", "name", "node", "progress_s", "reports", "reserved",
+        "spare", "speed", "tags", "tasks",
     )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
@@ -56,6 +56,7 @@ class SlotSchedule:
         self.reports: dict[int, bytes] = {}  # task id -> the task's newest progress report
         self.backlog_s = 0.0  # expected seconds of all tasks together
         self.copied_in_vain = 0  # id of this slot's task whose second copy hung, too
+        self.asked: set[str] = set()  # the functions about which the pool has asked this slot; see hangs.py
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
         self.exited = False  # whether the slot's process has ended, although its connection is still open

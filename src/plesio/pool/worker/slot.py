@@ -7,6 +7,7 @@ many of them at the same time, see concurrent.py.
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import threading
 import time
@@ -204,6 +205,10 @@ class WorkerSlot:
         if self.concurrent is not None:
             known.update(self.concurrent.active)
         for order in message.batches:
+            if not order.ids:  # the pool only asks whether the function is concurrent; see core/hangs.py
+                with contextlib.suppress(NotImportable):  # the task reports this when it gets a slot
+                    self.functions.select_code(example := QueuedTask(0, order.fn, 0.0, b"", (), 0, origin=order.origin))
+                    self.is_concurrent(example)
             attempt, yields, origin, depth = order.attempt, order.yields, order.origin, order.depth
             inputs = order.inputs or ((),) * len(order.ids)
             for id, args, needs in zip(order.ids, order.args, inputs, strict=True):

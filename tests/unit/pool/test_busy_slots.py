@@ -1,0 +1,59 @@
+"""Tasks that wait because all slots run coroutines or threads."""
+
+from __future__ import annotations
+
+import json
+
+from plesio.pool.core import effects as e
+from plesio.pool.core import stimuli as s
+from plesio.pool.core.options import QueueChange
+from plesio.pool.protocol import Query
+from plesio.pool.queries import answer
+from tests.pool_by_hand import FN, Bench, runs
+
+
+def busy_pool() -> Bench:
+    """Return a pool whose two slots each run a coroutine."""
+    pool = Bench("x", "y")
+    pool.submit(1, 2, fn="m:forever")
+    pool.handle(s.DeclareConcurrent("x", "1", "m:forever"))
+    return pool
+
+
+def asked(pool: Bench, seconds: int) -> list[tuple[str, str]]:
+    """Let time pass while the slots live. Return the slot and the function of each question."""
+    effects: list[e.Effect] = []
+    for _ in range(seconds):
+        pool.handle(*(s.NodeUp(f"node of {slot}", ((slot, "1"),)) for slot in "xy"))
+        effects += pool.wait(1.0)
+    return [(x.slot, batch.fn) for x in effects if isinstance(x, e.RunTasks) for batch in x.batches if not batch.ids]
+
+
+def said(pool: Bench) -> str:
+    return "".join(text for _, text in json.loads(answer(pool.state, Query(1, "unmet"), False).body))
+
+
+def test_one_busy_slot_is_asked_once_about_a_new_function_and_a_concurrent_one_then_starts() -> None:
+    pool = busy_pool()
+    assert not runs(pool.submit(3))
+    assert asked(pool, 5) == [("x", FN)]
+    assert [*runs(pool.handle(s.DeclareConcurrent("x", "1", FN))).values()] == [[3]]
+    assert not asked(pool, 40) and not said(pool)
+
+
+def test_the_user_learns_why_a_plain_task_waits_for_long() -> None:
+    pool = busy_pool()
+    pool.submit(3)
+    asked(pool, 20)
+    assert not said(pool)
+    asked(pool, 20)
+    assert f"{FN} needs a slot of its own" in said(pool)
+    pool.handle(s.SetQueue("default", QueueChange(paused=True)))
+    assert not said(pool)
+
+
+def test_a_wait_behind_plain_tasks_needs_no_question_and_no_message() -> None:
+    pool = Bench("x", "y")
+    pool.handle(s.DeclareConcurrent("x", "1", "m:forever"))
+    pool.submit(1, 3)
+    assert not asked(pool, 40) and not said(pool)
