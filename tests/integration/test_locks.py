@@ -159,6 +159,18 @@ def test_a_timeout_ends_the_wait_for_a_held_lock(client: Client) -> None:
     client.lock("busy").acquire(0).release()
 
 
+def test_an_acquire_that_does_not_block_works_as_in_threading(client: Client) -> None:
+    lock = client.lock("try")
+    assert lock.acquire(blocking=False)
+    assert lock.acquire(blocking=False) is False and lock.acquire(False) is False  # type: ignore[comparison-overlap]
+    assert asyncio.run(lock.acquire_async(blocking=False)) is False and waiting(client, "try") == 0
+    with pytest.raises(WouldDeadlock):  # True does not mean a timeout of one second
+        lock.acquire(True)
+    with pytest.raises(UserError, match="takes no timeout"):
+        lock.acquire(timeout=1, blocking=False)
+    lock.release()
+
+
 def test_readers_share_a_lock_and_a_waiting_writer_precedes_later_readers(client: Client) -> None:
     lock = client.rwlock("rw")
     reads = [in_thread(lambda: lock.read().acquire()), in_thread(lambda: lock.read().acquire())]

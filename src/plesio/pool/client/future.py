@@ -10,7 +10,7 @@ import sys
 import threading
 from _thread import RLock  # `threading.RLock` is a slower wrapper
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import msgspec
 
@@ -119,6 +119,12 @@ class Future(concurrent.futures.Future[Any]):
             assert self._data is not None
             self._value = decode(self._data)
         return self._value
+
+    def _refuse_get(self) -> NoReturn:  # not `__getattr__`, which would slow down every attribute
+        raise AttributeError("a Future has no method get; write future.result(), or `await future` in a coroutine")
+
+    if not TYPE_CHECKING:
+        get = property(_refuse_get, doc="Does not exist; use `result`.")
 
     def exception(self, timeout: float | None = None) -> PlesioError | None:
         """Wait for the task's end and return its error, or None if it succeeded. Raises TimeoutError."""

@@ -10,9 +10,10 @@ event loop.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Literal, NoReturn, overload
 
 from plesio.errors import LeaseLost, UserError
 from plesio.pool.client import forks
@@ -90,14 +91,29 @@ class Lock:
         self._limit = limit  # for a shared lock: how many owners may hold it at the same time; 0: any number
         self._held: dict[str, list[HeldLock]] = {}  # owner -> its acquisitions of this lock, the newest last
 
-    def acquire(self, timeout: float | None = None) -> HeldLock:
-        """Acquire the lock, as soon as it is free. Raises TimeoutError if that takes longer than `timeout` seconds."""
-        owner = this_thread()
-        return self._hold(owner, self.requests.call(self._acquire(owner, timeout, timeout is None), timeout or None))
+    @overload
+    def acquire(self, timeout: float | None = None) -> HeldLock: ...
+    @overload
+    def acquire(self, timeout: float | None = None, *, blocking: bool) -> HeldLock | Literal[False]: ...
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> HeldLock | Literal[False]:
+        """Acquire the lock, as soon as it is free. Raises TimeoutError if that takes longer than `timeout` seconds.
 
-    async def acquire_async(self, timeout: float | None = None) -> HeldLock:
-        owner = this_task()
-        return self._hold(owner, await self.requests.call_async(self._acquire(owner, timeout), timeout or None))
+        With `blocking=False`, return False if the lock is not free now, as `threading.Lock` does.
+        """
+        owner, (timeout, blocking) = this_thread(), _read_wait(timeout, blocking)
+        with contextlib.nullcontext() if blocking else contextlib.suppress(TimeoutError):
+            return self._hold(owner, self.requests.call(self._acquire(owner, timeout, timeout is None), timeout or None))
+        return False
+
+    @overload
+    async def acquire_async(self, timeout: float | None = None) -> HeldLock: ...
+    @overload
+    async def acquire_async(self, timeout: float | None = None, *, blocking: bool) -> HeldLock | Literal[False]: ...
+    async def acquire_async(self, timeout: float | None = None, *, blocking: bool = True) -> HeldLock | Literal[False]:
+        owner, (timeout, blocking) = this_task(), _read_wait(timeout, blocking)
+        with contextlib.nullcontext() if blocking else contextlib.suppress(TimeoutError):
+            return self._hold(owner, await self.requests.call_async(self._acquire(owner, timeout), timeout or None))
+        return False
 
     def _acquire(self, owner: str, timeout: float | None, blocks: bool = False) -> Callable[[ClientLocks], Acquire]:
         task = self.requests.calling_task(blocks)
@@ -157,6 +173,15 @@ class Lock:
         except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
+
+
+def _read_wait(timeout: float | None, blocking: bool) -> tuple[float | None, bool]:
+    """Return the timeout of an `acquire`, and whether it blocks. In `threading`, the first argument is `blocking`."""
+    if isinstance(timeout, bool):
+        timeout, blocking = None, timeout
+    if not blocking and timeout is not None:
+        raise UserError("acquire(blocking=False) does not wait, so it takes no timeout; pass only one of the two")
+    return timeout if blocking else 0, blocking
 
 
 class ReadWriteLock:
