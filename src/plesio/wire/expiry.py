@@ -16,6 +16,11 @@ PEM = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END"
 SEQUENCE, UTC_TIME = 0x30, 0x17  # tags of DER
 
 
+def check_clock(now_s: float) -> str:
+    """Return the advice for a certificate whose dates do not fit this machine's time."""
+    return f"check this machine's clock, which shows {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(now_s))}"
+
+
 class Expiry(NamedTuple):
     """The period in which a certificate in the file `path` is valid, as Unix times."""
 

@@ -26,7 +26,7 @@ from typing import Any
 
 from plesio import permissions
 from plesio.errors import PlesioError, TlsRefused, UserError, WireError
-from plesio.wire.expiry import RENEW, Expiry, first_expiry
+from plesio.wire.expiry import RENEW, Expiry, check_clock, first_expiry
 
 VARIABLE = "PLESIO_TLS"  # environment variable for child processes: the absolute paths 'cert,key,ca'
 MAX_CAS = 4  # the most CAs in a file: enough for an old and a new one; bundles of public CAs contain about a hundred
@@ -122,7 +122,7 @@ def expired(tls: Tls | None) -> str:
 
 
 def watch(text: str) -> None:
-    """Warn on stderr if these certificates expire soon: now, and from a thread while the process runs.
+    """Warn on stderr if these certificates expire soon or are not valid yet: now, and from a thread while the process runs.
 
     Does nothing if the files are watched already, or are unusable: the caller's own `load` reports that.
     """
@@ -143,8 +143,14 @@ def _warn_of_expiry(tls: Tls, last: str) -> str:
     """Return the warning that is due now, or ''. Print it unless it equals `last`."""
     expiry, now_s = tls.current().expiry, time.time()
     warning = expiry.describe(now_s) if expiry.is_near(now_s) else ""
+    advice = f"with an expired certificate, every new connection fails; {RENEW}"
+    if now_s < expiry.begins_s:
+        warning = f"the certificate {expiry.path} is not valid yet"
+        advice = f"every new connection fails, and tasks with large values wait; {check_clock(now_s)}"
+    elif now_s > expiry.ends_s:
+        advice += f"; or {check_clock(now_s)}"
     if warning and warning != last:
-        _warn(f"{warning}; with an expired certificate, every new connection fails; {RENEW}")
+        _warn(f"{warning}; {advice}")
     return warning
 
 
@@ -167,9 +173,11 @@ def from_environment(*, serves: bool = False) -> Tls | None:
 
 def explain(where: str, error: ssl.SSLError) -> PlesioError:
     """Return the exception for a failed connection to `where`: TlsRefused if no retry can help, otherwise WireError."""
-    reason = str(error.reason or "")
+    reason, which = str(error.reason or ""), f"the certificate of {where}, or that of the CA on this machine,"
     if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == EXPIRED:
-        return TlsRefused(f"the certificate of {where}, or that of the CA on this machine, has expired; {RENEW}")
+        return TlsRefused(f"{which} has expired; {RENEW}; or {check_clock(time.time())}")
+    if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == NOT_YET:
+        return TlsRefused(f"{which} is not valid yet; {check_clock(time.time())}")
     if isinstance(error, ssl.SSLCertVerificationError):
         why = f"uses a certificate that this side does not trust ({error.verify_message})"
         return TlsRefused(f"{where} {why}; both sides need --tls with certificates of one CA, or the same certificate")
@@ -178,6 +186,8 @@ def explain(where: str, error: ssl.SSLError) -> PlesioError:
     if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
         what = reason.partition("ALERT_")[2].replace("_", " ").lower()
         advice = RENEW if "EXPIRED" in reason else "use one signed by the server's CA"
+        if "EXPIRED" in reason or "BAD_CERTIFICATE" in reason:  # the latter is OpenSSL's alert for "not valid yet"
+            advice += "; or check the clock of the server's machine"
         return TlsRefused(f"{where} does not accept this certificate ({what}); {advice}")
     return WireError(f"the TLS connection to {where} failed: {error}")
 

@@ -9,6 +9,7 @@ import stat
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -199,6 +200,21 @@ def test_an_error_is_final_if_no_retry_can_help(reason: str, final: bool) -> Non
     error.reason = reason
     told = tls.explain("host:1", error)
     assert isinstance(told, TlsRefused if final else WireError) and "host:1" in str(told)
+
+
+def test_a_process_whose_clock_is_set_back_names_the_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cert.make(tmp_path, ["a"], [], 90)
+    own = tls.load(f"{tmp_path}/a.pem")
+    monkeypatch.setattr(tls, "time", SimpleNamespace(time=lambda: 0.0))
+    advice = "check this machine's clock, which shows 1970-01-01 00:00 UTC"
+    tls._warn_of_expiry(own, tls._warn_of_expiry(own, ""))
+    assert capsys.readouterr().err.count(advice) == 1
+    for code in (tls.NOT_YET, tls.EXPIRED):
+        error = ssl.SSLCertVerificationError()
+        error.reason, error.verify_code, error.verify_message = "", code, ""
+        assert advice in str(tls.explain("pool:1", error))
 
 
 def test_neither_importing_plesio_nor_its_help_loads_cryptography() -> None:
