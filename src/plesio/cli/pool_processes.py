@@ -198,7 +198,7 @@ def join(
         permissions.make_folder(folder.parent)
     settings = NodeSettings(
         host=host, port=port, token=token, name=name, slots=slots or usable_cores(), folder=str(folder.absolute()),
-        tags=tuple(sorted(amounts.items())), memory_bytes=memory_mb << 20,
+        tags=tuple(sorted(amounts.items())), memory_bytes=memory_mb << 20, token_file=str(token_file.absolute()),
     )  # fmt: skip
     say(f"worker {name} starts; logs in {folder}; Ctrl-C makes it leave the pool")
     WorkerNode(settings, files, say=say).run()

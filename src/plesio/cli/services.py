@@ -12,19 +12,25 @@ import typer
 
 from plesio import extras
 from plesio.cli.options import (
+    POOL,
+    Folder,
     Requires,
     TaskPriority,
     TaskQueue,
     TaskRetries,
     TaskTimeout,
     Tls,
+    To,
+    TokenFile,
+    check_local,
+    client_maker,
     missing_token,
     pool_command,
     read_address,
     read_amounts,
 )
 from plesio.cli.output import say
-from plesio.errors import UserError
+from plesio.errors import UserError, WireError
 
 if TYPE_CHECKING:
     from plesio.metrics.exporter import Exporter
@@ -53,14 +59,25 @@ def _exporting(listen: str) -> Iterator[Exporter]:
 
 
 @metrics.command()
-@pool_command
-def pool(client: Client, listen: Listen = "127.0.0.1:7790") -> None:
+def pool(
+    listen: Listen = "127.0.0.1:7790", to: To = None, token_file: TokenFile = None, tls: Tls = None, folder: Folder = POOL
+) -> None:
     """Serve the metrics of a pool, until Ctrl-C.
 
     Example: plesio metrics pool --listen 0.0.0.0:7790
     """
+    from plesio.pool.address import running_pool
+    from plesio.pool.client.embedded import attach
+
+    def local() -> Client:
+        if running_pool(folder) is None:
+            raise WireError(f"no pool runs in {folder}; start one with `plesio up --dir {folder}`, or name one with --to")
+        return attach(folder)
+
+    check_local(folder)
+    connect = client_maker(to, token_file, tls, "--to", local)
     with _exporting(listen) as exporter:
-        exporter.watch_pool(client)
+        exporter.watch_pool(connect)
 
 
 @metrics.command()

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from prometheus_client import CollectorRegistry, Metric, start_http_server
 
-from plesio.errors import PlesioError, UserError
+from plesio.errors import AccessRefused, PlesioError, UserError, WireError
 from plesio.metrics.catalog import METRICS, PREFIX, Reading, of_pool, of_run
 from plesio.pool.client import Client
 from plesio.training.launch import run_lock
@@ -19,6 +18,7 @@ from plesio.training.protocol import Status
 from plesio.training.remote.owners import is_shared
 from plesio.training.reports.follow import RunFolder
 from plesio.training.viewer import Target, Viewer
+from plesio.wire.reconnect import is_final
 
 POLL_S = 1.0
 STALE_S = 15.0  # a pool or run that has been silent for this long counts as down
@@ -59,8 +59,25 @@ class Exporter:
             found[name].add_sample(PREFIX + name, labels, float(value))
         return list(found.values())
 
-    def watch_pool(self, client: Client) -> None:
-        """Read a pool for ever. The client reconnects by itself."""
+    def watch_pool(self, connect: Callable[[], Client]) -> None:
+        """Read a pool for ever, and wait while it is down. Raises AccessRefused if the pool refuses the first client."""
+        self.update(of_pool(None), of_pool(None))
+        accepted, told = False, False
+        while True:
+            try:
+                with contextlib.closing(connect()) as client:
+                    accepted, told = True, False
+                    self._read_pool(client)
+            except (WireError, AccessRefused) as error:
+                if is_final(error, accepted):
+                    raise
+                if not told:
+                    self.say(f"waiting for the pool: {error}")
+                told = True
+            time.sleep(POLL_S)
+
+    def _read_pool(self, client: Client) -> None:
+        """Read a pool until the client gives up. Usually the client reconnects by itself."""
         while True:
             with contextlib.suppress(TimeoutError):
                 self.update(of_pool(client.ask("load")), of_pool(None))
@@ -76,14 +93,16 @@ class Exporter:
             time.sleep(POLL_S)
 
     def watch_run(self, name: str, target: Target) -> None:
-        """Read a run over the network for ever, also after it was stopped and resumed. Errors: see Viewer.run."""
+        """Read a run over the network for ever, and wait while it is down. Raises AccessRefused."""
 
         def show(status: Status) -> None:
             self.update(of_run(name, status, alive=True), of_run(name, status, alive=False))
 
-        for attempt in itertools.count():
+        self.update(of_run(name, None, alive=False), of_run(name, None, alive=False))
+        self.say(f"reading the run at {name}; until it answers, {PREFIX}run_up is 0")
+        while True:
             viewer = Viewer(target, show, self.say)
-            viewer.seen = attempt > 0  # only the first viewer gives up if no run answers
+            viewer.seen = True  # so that the viewer does not give up if no run answers
             asyncio.run(viewer.run())
             time.sleep(POLL_S)
 

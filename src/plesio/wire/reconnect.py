@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from plesio.errors import AccessRefused, ProtocolRefused, TokenRefused, UnknownMessage, WireError
+from plesio.errors import AccessRefused, ProtocolRefused, UnknownMessage, WireError
 from plesio.wire import channel as wire
 from plesio.wire.addresses import PROBE_S, describe, is_list
 from plesio.wire.handshake import Ticket
@@ -44,12 +44,6 @@ class ReconnectPauses:
 def is_final(error: Exception, accepted: bool) -> bool:
     """Return whether an error ends the retries. `accepted`: whether this peer has been connected before."""
     return isinstance(error, AccessRefused) and not accepted
-
-
-def restart_advice(error: Exception) -> str:
-    """Return the end of the message of a peer that keeps retrying after this error; '' unless its token was refused."""
-    advice = "; if the token has changed, restart this program, because it reads the token file only once"
-    return advice if isinstance(error, TokenRefused) else ""
 
 
 async def keep_connected(

@@ -41,6 +41,19 @@ def write(path: Path, token: str) -> None:
     temporary.replace(path)
 
 
+def read_again(path: str, refused: str) -> tuple[str, str]:
+    """Return the token for the next attempt after a server has refused one, and advice for the user.
+
+    `path`: the file from which the refused token came; '': there is no such file.
+    """
+    if not path:
+        return refused, "if the token has changed, restart this program"
+    try:
+        return read(Path(path)), f"if the token has changed, copy the new one to {path}"
+    except UserError as error:
+        return refused, str(error)
+
+
 def read(path: Path) -> str:
     """Return the token in this file. Raises UserError, whose message never contains the token."""
     try:

@@ -61,6 +61,20 @@ def test_a_worker_whose_token_is_refused_asks_for_a_restart(tmp_path: Path, monk
     assert RESTART in said[0]
 
 
+def test_a_worker_says_why_it_cannot_use_its_new_token_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node, "connect", failing([TokenRefused("no match")] * 3))
+    said, file = list[str](), tmp_path / "token"
+    settings = node.NodeSettings(host="pool", port=1, token="old", name="w", slots=0, folder="", token_file=str(file))
+    worker = node.WorkerNode(settings, None, say=said.append)
+    worker._accepted = True
+    file.write_text("a new token that is long enough")
+    for mode, token in ((0o644, "old"), (0o644, "old"), (0o600, file.read_text())):
+        file.chmod(mode)
+        worker._connect()
+        assert worker.settings.token == token
+    assert len(said) == 2 and "chmod 600" in said[0] and "new token" in said[1]
+
+
 def test_a_host_with_another_token_learns_how_to_keep_it() -> None:
     async def check() -> None:
         store = MemoryStore()

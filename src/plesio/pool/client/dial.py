@@ -8,22 +8,26 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from plesio.errors import WireError
+from plesio.errors import TokenRefused, WireError
 from plesio.pool import protocol as m
 from plesio.pool.core.effects import WelcomeClient
 from plesio.pool.core.stimuli import ClientUp
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
-from plesio.wire.reconnect import connect_and_serve, restart_advice
+from plesio.wire.reconnect import connect_and_serve
 from plesio.wire.tls import Tls
+from plesio.wire.token_file import read_again
 
 WARN_S = 20.0  # a client tells the user when it has tried to reconnect for this long
 WELCOME_S = 5.0  # how long the pool may take to answer the first message of a new connection
 
 
-@dataclass(frozen=True)
+@dataclass
 class Address:
-    """The address of a pool. `restart`: starts the pool again if it is embedded and has ended."""
+    """The address of a pool. `restart`: starts the pool again if it is embedded and has ended.
+
+    Only `token` ever changes: after a refusal, `dial` reads it from `token_file` again.
+    """
 
     host: str
     port: int
@@ -32,6 +36,7 @@ class Address:
     restart: Callable[[], None] | None = None
     embedded: bool = False  # whether the pool ends with its last client
     in_task: bool = False  # whether this process runs tasks of the same pool
+    token_file: str = ""
 
     def __str__(self) -> str:
         return describe(self.host, self.port)
@@ -57,10 +62,15 @@ def dial(
         return channel, *_introduce(channel, hello())
 
     def on_failed(error: Exception) -> None:
-        advice = restart_advice(error) or "; see its output for the reason"
+        advice = "see its output for the reason"
+        if isinstance(error, TokenRefused):
+            refused = to.token
+            to.token, advice = read_again(to.token_file, refused)
+            if to.token != refused:
+                return
         if timeout_s is None and advice not in warned and time.monotonic() - began_s > WARN_S:
             warned.add(advice)
-            print(f"plesio: waiting for the pool at {to} ({error}){advice}", file=sys.stderr)
+            print(f"plesio: waiting for the pool at {to} ({error}); {advice}", file=sys.stderr)
         if timeout_s is not None and time.monotonic() - began_s > timeout_s:
             raise WireError(f"no pool answers at {to}: {error}; check that the pool runs at this address") from error
         if to.restart is not None:

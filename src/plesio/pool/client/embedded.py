@@ -87,7 +87,8 @@ def connect(
             raise UserError(f"{url!r} is not the address of a pool; write HOST:PORT, or give a pool's folder as folder=")
         if not token_file:
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
-        return _open(Address(name.strip("[]"), int(number), read(Path(token_file)), load(tls) if tls else None))
+        token, path = read(Path(token_file)), str(Path(token_file).absolute())
+        return _open(Address(name.strip("[]"), int(number), token, load(tls) if tls else None, token_file=path))
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
     if pool_address.embedded and folder == FOLDER:
@@ -136,6 +137,7 @@ def _client(pool: RunningPool, folder: Path, restart: Callable[[], None] | None,
         load(pool.tls) if pool.tls else None,
         restart,
         pool.embedded and restart is not None,
+        token_file=pool.token_file,
     )
     return _open(address, None if pool.shared else shares_in(folder.absolute()), patient)
 

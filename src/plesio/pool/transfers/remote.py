@@ -16,7 +16,7 @@ from plesio.values.layout import ALIGNMENT, SegmentPart, offsets
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.receive_buffers import allocate
-from plesio.wire.reconnect import ReconnectPauses, restart_advice
+from plesio.wire.reconnect import ReconnectPauses
 from plesio.wire.resumable import PART_BYTES
 from plesio.wire.tls import Tls
 
@@ -136,7 +136,7 @@ class RemoteShares:
                 return connect(pool.host, pool.port, pool.token, self._role, self._tls, kind="bulk")
             except (OSError, WireError, AccessRefused) as error:  # the pool has accepted this peer; see reconnect.py
                 what = "cannot be used" if isinstance(error, AccessRefused) else "does not answer"
-                problem = f"the pool at {describe(pool.host, pool.port)} {what} ({error}){restart_advice(error)}"
+                problem = f"the pool at {describe(pool.host, pool.port)} {what} ({error})"
                 if self._ending():
                     raise TransferFailed(f"a large value was not transferred: {problem}") from error
             if time.monotonic() > say_s:

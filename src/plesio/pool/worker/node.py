@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from plesio.errors import AccessRefused, PlesioError, WireError
+from plesio.errors import AccessRefused, PlesioError, TokenRefused, WireError
 from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
@@ -33,8 +33,9 @@ from plesio.pool.worker.slot_process import SlotProcess
 from plesio.processes import logs
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
-from plesio.wire.reconnect import ReconnectPauses, is_final, restart_advice
+from plesio.wire.reconnect import ReconnectPauses, is_final
 from plesio.wire.tls import Tls, load
+from plesio.wire.token_file import read_again
 
 HOST_TAG = (("@host", 1.0),)  # the tag of the slot that `NodeSettings.own` adds
 HEARTBEAT_S = 0.5
@@ -61,6 +62,7 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     tls: str = ""
     pool: str = ""  # the pool's folder, see SlotSettings
     own: bool = False  # whether to add a slot that runs only tasks that manage training runs
+    token_file: str = ""  # the node reads this file again when the pool refuses its token
 
 
 class WorkerNode:
@@ -171,13 +173,27 @@ class WorkerNode:
             self.channel = None
             if is_final(error, self._accepted):
                 self._refused, self.leaving = error, True
-            elif isinstance(error, AccessRefused) and self._told != "refused":
-                plan = f"trying again, in case its pool returns{restart_advice(error)}"
-                self.say(f"{self._where} now refuses this worker ({error}); {plan}")
-                self._told = "refused"
+            elif isinstance(error, AccessRefused):
+                self._on_refused(error)
             elif not self._told and time.monotonic() >= self.quiet_until_s:
                 self.say(f"no pool answers at {self._where} ({error}); trying again")
                 self._told = "no answer"
+
+    def _on_refused(self, error: AccessRefused) -> None:
+        """Use the token that the file has now. If the token is the same, tell the user once why the node waits."""
+        token, plan = self.settings.token, "trying again, in case its pool returns"
+        if isinstance(error, TokenRefused):
+            token, advice = read_again(self.settings.token_file, token)
+            plan += f"; {advice}"
+        if token != self.settings.token:
+            self.say(f"using the new token in {self.settings.token_file}")
+            self.settings, self._told = msgspec.structs.replace(self.settings, token=token), ""
+            for slot in self.slots:  # their tasks have the old token, and their results may be for another pool
+                if slot.alive:
+                    slot.kill(failures.LOST, "the pool's token has changed")
+        elif plan not in self._told:
+            self.say(f"{self._where} now refuses this worker ({error}); {plan}")
+            self._told += plan
 
     def _say_joined(self) -> None:
         """Tell the user that the node has joined the pool. If its connections keep breaking, print one warning instead."""
