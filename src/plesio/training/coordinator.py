@@ -119,6 +119,7 @@ class RunCoordinator:
         self.events.open(batches, self.journal.seq, self.gather)
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)
+        self.board.begin(await asyncio.to_thread(self.events.history))
         effects = core.recover(self.state, self.clock.now_s())
         commit, ends = journal_copies.pending(self.run_dir, self.state.durable)
         if self.journal.store.shared:
@@ -187,8 +188,7 @@ class RunCoordinator:
                     self._send(to, self.synchronizer_at)
 
     def _send(self, name: str, message: msgspec.Struct) -> None:
-        channel = self.peers.get(name)
-        if channel is not None:
+        if (channel := self.peers.get(name)) is not None:
             self._send_to(channel, message)
 
     def _status(self) -> m.Status:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import threading
 import time
 from pathlib import Path
@@ -13,6 +14,7 @@ from unittest import mock
 import pytest
 
 from plesio.clock import SystemClock
+from plesio.journal.journal import Compaction
 from plesio.records import Version
 from plesio.training import probe
 from plesio.training import protocol as m
@@ -22,6 +24,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch.waits import WaitReporter
 from plesio.training.reports.events import read_events
+from plesio.training.reports.follow import RunFolder
 from plesio.training.reports.history import fold
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
@@ -129,3 +132,21 @@ def test_an_unknown_learner_joins_a_restored_run_again_but_not_a_new_run(tmp_pat
     coordinator._on_message(channel, m.encode(s.ReportBase("guest", 1, Version(1, 9), "x")), None)
     assert type(m.decode("from", channel.send.call_args.args[0])) is answer and not coordinator.peers
     asyncio.run(coordinator.journal.store.close())
+
+
+def test_the_live_number_of_faults_equals_the_summary_after_restarts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The journal forgets old facts at once, and events.jsonl is thinned after the second start."""
+    monkeypatch.setattr("plesio.training.coordinator.COMPACTION", Compaction(batches=1))
+    for faults, by_user in ((0, True), (1, False), (2, False), (3, False), (3, True), (4, False)):
+        spec = RunSpec(run="r", learners=1, schedule=parse("sync"))
+        coordinator = RunCoordinator(tmp_path, spec, "t", SystemClock(), gather=by_user)
+        if faults == 1:
+            coordinator.events.thin_at_bytes = 0
+        coordinator.stopping.set()
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            asyncio.run(asyncio.wait_for(coordinator.run(listener, "secret"), 60))
+        assert coordinator.board.faults == fold(read_events(tmp_path)).fault_count == faults
+        if faults < 3:
+            assert (followed := RunFolder(tmp_path).status(0.0)) is not None and followed.faults == faults

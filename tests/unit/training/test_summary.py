@@ -58,3 +58,16 @@ def test_a_resume_is_a_fault_only_after_a_crash_and_its_pause_does_not_count(rea
     ]
     summary = summarise(fold(events), [])
     assert (summary["faults"], summary["wall_s"]) == (faults, 2.5)
+
+
+@pytest.mark.parametrize(("by_user", "recovery_s"), [(True, []), (False, [1120.0])])
+def test_a_learner_that_comes_back_only_with_a_resume_has_no_recovery_time(by_user: bool, recovery_s: list[float]) -> None:
+    lost = {"type": "MemberEnded", "unix_s": 2.0, "name": "a", "generation": 1, "reason": "silent"}
+    events = [
+        joined(1, "x"),
+        {**lost, "returned": [], "partial": []},
+        {"type": "CoordinatorStarted", "unix_s": 1120.0, "by_user": by_user},
+        {**joined(2, "y"), "unix_s": 1122.0},
+    ]
+    summary = summarise(fold(events), [])
+    assert (summary["faults"], summary["recovery_s"]) == (1, recovery_s)

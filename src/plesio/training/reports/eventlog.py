@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from plesio.core.shared_facts import Fact
+from plesio.errors import PlesioError
 from plesio.journal.journal import Batch
 from plesio.training.core.state import DurableRun
 from plesio.training.reports.events import event_line, last_seq, pack, parse
@@ -88,6 +89,12 @@ class EventLog:
                     return
                 self.written = seq
         self.trouble = ""
+
+    def history(self) -> RunHistory | None:
+        """Return the history of all events; None if the file is incomplete or damaged, which must not stop the run."""
+        with contextlib.suppress(OSError, PlesioError, LookupError, TypeError, ValueError), self.path.open("rb") as rows:
+            return None if self.trouble else fold(filter(None, map(parse, rows)))
+        return None
 
     def is_large(self) -> bool:
         return self.size_bytes > self.thin_at_bytes and not self.trouble

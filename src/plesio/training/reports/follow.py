@@ -79,9 +79,8 @@ class RunFolder:
             self.skip -= 1
             return
         if event["type"] == "Thinned":  # this line replaces all earlier events
-            history = unpack(event["story"], RunHistory)
             self.state.durable, self.skip = unpack(event["state"], DurableRun), event["lines"]
-            self.board.restore(history.fault_count, [(e.number, e.loss) for e in history.evaluations])
+            self.board.restore(unpack(event["story"], RunHistory))
             return
         fact = fact_of(event)
         if fact is not None:

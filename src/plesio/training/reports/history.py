@@ -39,6 +39,7 @@ class ObservedFault(msgspec.Struct):
     what: str
     learner: str = ""  # the run has recovered when this learner joins again; '': when the next version is merged
     recovered_s: float | None = None
+    resumed: bool = False  # whether `plesio resume` came before a recovery; the fault then has no recovery time
 
 
 class HeldOutLoss(msgspec.Struct, frozen=True):
@@ -151,6 +152,8 @@ def _run_started(history: RunHistory, event: Event) -> None:
 
 def _coordinator_started(history: RunHistory, event: Event) -> None:
     history.coordinator_starts += 1
+    for fault in history.faults if event.get("by_user") else ():
+        fault.resumed = fault.recovered_s is None
     history.resuming = history.coordinator_starts > 1 and event.get("by_user", False) and not history.live
     if history.coordinator_starts > 1 and not history.resuming:
         _add_fault(history, ObservedFault(event["unix_s"], "coordinator", "was started again"))
@@ -300,7 +303,7 @@ def _add_fault(history: RunHistory, fault: ObservedFault) -> None:
 
 def _recover(history: RunHistory, learner: str, unix_s: float) -> None:
     for fault in history.faults:
-        if fault.recovered_s is None and fault.learner == learner:
+        if fault.recovered_s is None and not fault.resumed and fault.learner == learner:
             fault.recovered_s = unix_s - fault.unix_s
 
 

@@ -7,7 +7,6 @@ import math
 import re
 import time
 from collections import deque
-from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -19,12 +18,12 @@ from plesio.training.core import facts as f
 from plesio.training.core.commits import why_over
 from plesio.training.core.transaction import RunState, RunTransaction
 from plesio.training.reports.events import event_of
-from plesio.training.reports.history import FAULTY_ENDS
+from plesio.training.reports.history import FAULTY_ENDS, RunHistory
 from plesio.training.reports.log import data_warnings, incident, setback
 
 
 class StatusBoard:
-    """The newest figures of each process. A restarted coordinator counts only facts since the journal's last snapshot."""
+    """The newest figures of each process, and the totals of the run."""
 
     def __init__(self) -> None:
         self.latest: dict[str, m.Metrics] = {}
@@ -80,11 +79,17 @@ class StatusBoard:
                 self._resuming = self._left
                 self.faults += self.elections > 1 and not self._resuming
 
-    def restore(self, faults: int, losses: Iterable[tuple[int, float]]) -> None:
-        """Set the number of faults and the held-out losses. The first line of a thinned events.jsonl contains both."""
-        self.faults = faults
+    def restore(self, history: RunHistory) -> None:
+        """Take the number of faults and the held-out losses from the run's history."""
+        self.faults, self.elections, self._resuming = history.fault_count, history.coordinator_starts, history.resuming
         self.losses.clear()
-        self.losses.extend(losses)
+        self.losses.extend((x.number, x.loss) for x in history.evaluations)
+
+    def begin(self, history: RunHistory | None) -> None:
+        """Restore the totals in a new coordinator, whose journal lacks old facts. `history` already contains this start."""
+        if history is not None:
+            self.restore(history)
+            self.elections, self._left = 0, history.resuming  # so the coming election does not count again
 
     @property
     def step_s(self) -> float:

@@ -70,7 +70,7 @@ def newest_losses(history: RunHistory, summary: Summary) -> tuple[str, str]:
 def _tiles(run: WatchedRun, status: Status, summary: Summary) -> Html:
     done, total = (status.merged_tokens, status.target) if status.target else status.units
     progress = tag("progress", value=done, max=total, aria_label="progress of the run") if total else "committed"
-    running, unrecovered = run.state == "running", sum(fault.recovered_s is None for fault in run.history.faults)
+    running, unrecovered = run.state == "running", sum(x.recovered_s is None and not x.resumed for x in run.history.faults)
     speed = sum(x.tokens_per_s for x in status.learners) if running else summary["tokens_per_s"]
     recovery = f"{unrecovered} not recovered" if unrecovered else "all recovered"
     training, held_out = newest_losses(run.history, summary)
@@ -197,7 +197,8 @@ def _faults(history: RunHistory) -> Html:
     rows = [
         [
             duration(sections.since(history, fault.unix_s)), f"{fault.process} {fault.what}",
-            "not recovered" if fault.recovered_s is None else f"recovered after {duration(fault.recovered_s)}",
+            f"recovered after {duration(fault.recovered_s)}" if fault.recovered_s is not None
+            else "the run was resumed" if fault.resumed else "not recovered",
         ]
         for fault in reversed(history.faults[-MAX_FAULTS:])
     ]  # fmt: skip
