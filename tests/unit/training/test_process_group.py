@@ -18,9 +18,10 @@ from plesio.records import Version
 from plesio.runs.storage import PROGRESS
 from plesio.runs.supervisor import PoolSupervisor
 from plesio.training import protocol as m
+from plesio.training.core import hangs
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch import faults
-from plesio.training.launch.process_group import ManagedProcess, ProcessGroup
+from plesio.training.launch.process_group import HUNG_S, ManagedProcess, ProcessGroup
 from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
@@ -216,3 +217,42 @@ def test_a_stop_commits_the_work_of_a_learner_that_has_joined_after_the_last_sta
 
     asyncio.run(scenario())
     assert len(said) == 1 and said[0].startswith("committing finished work")
+
+
+def test_a_stopped_learner_is_named_and_ended_after_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The learner `saves` pauses, for which the command waits without a limit, but only until that script ends."""
+    monkeypatch.setattr("plesio.training.launch.process_group.STOPPED_CHECKS", 2, raising=False)
+    monkeypatch.setitem(HUNG_S, hangs.HANGS, 0.0)
+    said: list[str] = []
+
+    def say(text: str) -> None:
+        said.append(text)
+        group.children["saves"].done |= "waits for guest, saves" in text
+
+    group = FakeGroup(tmp_path, ["guest", "saves"], "token", say)
+    row = m.LearnerStatus("saves", hangs.PAUSES, 1, 0, 0, 0, 0, 0, 0, 0)
+    group.status = msgspec.structs.replace(STATUS, learners=(row,))
+
+    async def scenario() -> None:
+        child = group.children["guest"]
+        child.id = await group.launcher.start(ProcessSpec(name=child.name, target="signal:pause", fresh=True))
+        try:
+            group.launcher.signal(child.id, signal.SIGSTOP)
+            await asyncio.wait_for(group.wait_for_scripts(), 30)
+            assert [ended.name for ended in group.launcher.poll()] == ["guest"]
+        finally:
+            await group.close()
+
+    asyncio.run(scenario())
+    assert said[0].startswith("guest is stopped") and "plesio ends guest in" in said[-1]
+
+
+@pytest.mark.parametrize(("signum", "later_s", "counts"), [("SIGTERM", 0.1, 0), ("SIGTERM", 2, 1), ("SIGINT", 0.1, 1)])
+def test_the_two_signals_of_timeout_count_as_one(tmp_path: Path, signum: str, later_s: float, counts: int) -> None:
+    plan = Plan(spec=RunSpec(run="r", learners=1, schedule=Schedule.of(Sync())), run_dir=tmp_path, token="t")
+    group = Supervisor(plan, print, print)
+    for now_s, requested in ((0.0, True), (later_s, bool(counts))):
+        with mock.patch("time.monotonic", return_value=now_s):
+            group.on_signal(signal.Signals[signum])
+        assert group.stop_requested.is_set() is requested
+        group.stop_requested.clear()

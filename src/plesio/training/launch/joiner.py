@@ -66,7 +66,7 @@ class Joiner(ProcessGroup):
     async def run(self) -> None:
         """Start the learners and wait for their end. Raises UserError if the run cannot be reached or refuses them."""
         for signum in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(signum, self.stop_requested.set)
+            asyncio.get_running_loop().add_signal_handler(signum, self.on_signal, signum)
         permissions.check(self.run_dir)  # before the command waits for the run
         try:
             self.spawn(self.stay_connected(*self.joining.coordinator, self.token, self._on_failed))

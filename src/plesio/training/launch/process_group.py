@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import secrets
-import shutil
+import signal
 import socket
 import time
 from collections.abc import Callable, Iterable
@@ -24,6 +24,7 @@ from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError, WireError
 from plesio.journal.urls import JournalWatch
 from plesio.processes import logs
+from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.launcher import SEED_VARIABLE, Exit, ProcessSpec
 from plesio.processes.local import LocalLauncher
 from plesio.processes.restarts import RestartPolicy, describe_exit
@@ -35,7 +36,7 @@ from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.groups.messages import RESTART
 from plesio.training.launch import gpus
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
-from plesio.training.launch.recorded_errors import recorded_error
+from plesio.training.launch.recorded_errors import ENDED_LATE, recorded_error, unrecorded_error
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
@@ -44,19 +45,13 @@ from plesio.wire.tls import Tls
 
 # The launcher imports these modules before it forks the learners: torch's optimizers need torch._dynamo, which takes
 # seconds to load. With a GPU, it imports none of them: an import may start CUDA, which then fails in forked processes.
-SCRIPT_MODULES = (
-    "torch._dynamo", "plesio.training.learner.loop", "plesio.training.prepared.objects"
-)  # fmt: skip
+SCRIPT_MODULES = ("torch._dynamo", "plesio.training.learner.loop", "plesio.training.prepared.objects")
 WAITS_S = 1.0  # seconds between two checks for learners that keep the run waiting
 AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for the end of the scripts
 # state of a hung script -> how many seconds to wait for the script's end after the run is finished
 HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}
+STOPPED_CHECKS = 50  # after the run, a script hangs if this many checks in a row, ten a second, find its process stopped
 REGIONAL = "regional-synchronizer"  # the name of its process
-ENDED_LATE = (
-    "{} ended ({}) after the training, and is not restarted. Files that its script saves, as under `if run.first:`, may be "
-    "missing; use model.safetensors in the run's folder instead"
-)
-FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
 
 
 class ManagedProcess(msgspec.Struct):
@@ -106,6 +101,7 @@ class ProcessGroup:
         self.status_s = 0.0  # when `status` arrived
         self.finished = asyncio.Event()
         self.stop_requested = asyncio.Event()
+        self._signal_s = -math.inf  # when the last signal arrived
         self.error: PlesioError | None = None
         self.ending = False  # true once this group stops its processes: then it restarts none
         self.tasks: set[asyncio.Task[None]] = set()
@@ -161,15 +157,20 @@ class ProcessGroup:
         return list(dict.fromkeys(c.member for c in self.learners if not c.done))
 
     async def wait_for_scripts(self) -> None:
-        """After the run is finished, wait until the scripts have ended. Kill scripts that hang; see HUNG_S."""
-        until_s, hung = time.monotonic() + AFTER_RUN_S, False
+        """After the run is finished, wait until the scripts have ended. Kill hung or stopped scripts; see HUNG_S."""
+        until_s, hung, watches = time.monotonic() + AFTER_RUN_S, "", [(c, FreezeWatch()) for c in self.learners]
         while (left := self.unfinished()) and not self.stop_requested.is_set():
-            was_hung, hung = hung, all(state in HUNG_S for state in left.values())
+            for child, watch in watches:
+                if watch.check(self.launcher.pid(child.id)) == STOPPED and watch.checks >= STOPPED_CHECKS:
+                    left[child.member] = hangs.HANGS
+                    if watch.checks == STOPPED_CHECKS:
+                        self.say(f"{child.name} is stopped; `kill -CONT {self.launcher.pid(child.id)}` continues its script")
+            was_hung, hung = hung, ", ".join(left) if all(state in HUNG_S for state in left.values()) else ""
             if hung != was_hung:
-                wait_s, names = max(HUNG_S.get(state, AFTER_RUN_S) for state in left.values()), ", ".join(left)
+                wait_s = max(HUNG_S.get(state, AFTER_RUN_S) for state in left.values())
                 until_s = time.monotonic() + wait_s
                 if hung:
-                    plan = f"ends {names} in {wait_s:.0f} s" if wait_s < math.inf else f"waits for {names}"
+                    plan = f"ends {hung} in {wait_s:.0f} s" if wait_s < math.inf else f"waits for {hung}"
                     self.say(f"the model is saved; plesio {plan}; press Ctrl-C to end the script now")
             if time.monotonic() > until_s:
                 await self.stop(self.learners if hung else [], 0.0)
@@ -259,6 +260,12 @@ class ProcessGroup:
         found = [next((x for x in child.warnings if x.startswith(m.ENDED_IN_REPLAY)), "") for child in self.learners]
         return min(found, default="")
 
+    def on_signal(self, signum: int) -> None:
+        """Request a stop. Ignore a SIGTERM right after another signal: `timeout` sends one to the command and its group."""
+        if signum != signal.SIGTERM or time.monotonic() - self._signal_s > 0.5:
+            self.stop_requested.set()
+        self._signal_s = time.monotonic()
+
     def give_up(self, error: PlesioError) -> None:
         """End the command with this error."""
         self.error = self.error or error
@@ -339,14 +346,7 @@ class ProcessGroup:
         if self.journal_watch.is_lost() or not self.run_dir.is_dir():
             return self._deleted()
         if not (path.exists() and path.read_bytes().endswith(b"\n")):
-            tail = printable_lines(logs.last_line(log))
-            last = f" ({tail})" if tail else ""
-            if shutil.disk_usage(self.run_dir).free < FULL_BYTES:  # a full disk explains why `path` is missing or incomplete
-                advice = f"free some space, then {self.how_to_continue()}"
-                return PlesioError(f"{child.name} ended with an error{last}: the disk of {self.run_dir} is full; {advice}")
-            if child.learner:
-                return UserError(f"{child.name}: the script ended with an error{last}; see {log}")
-            return PlesioError(tail or f"{child.name} ended with an error; see {log}")
+            return unrecorded_error(child.name, child.learner, log, self.run_dir, self.how_to_continue())
         return recorded_error(child.name, child.learner, log)
 
     # -- the coordinator

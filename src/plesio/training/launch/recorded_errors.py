@@ -3,12 +3,31 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError
+from plesio.processes import logs
 
 USER_ERRORS = ("UserError", "ModelMismatch", "TokenRefused", "TlsRefused", "ProtocolRefused", "UnknownName")
+FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
+ENDED_LATE = (
+    "{} ended ({}) after the training, and is not restarted. Files that its script saves, as under `if run.first:`, may be "
+    "missing; use model.safetensors in the run's folder instead"
+)
+
+
+def unrecorded_error(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_continue: str) -> PlesioError:
+    """Return the error of a process whose `<log>.error` is missing or incomplete, for example because the disk is full."""
+    tail = printable_lines(logs.last_line(log))
+    last = f" ({tail})" if tail else ""
+    if shutil.disk_usage(run_dir).free < FULL_BYTES:
+        advice = f"free some space, then {how_to_continue}"
+        return PlesioError(f"{name} ended with an error{last}: the disk of {run_dir} is full; {advice}")
+    if is_learner:
+        return UserError(f"{name}: the script ended with an error{last}; see {log}")
+    return PlesioError(tail or f"{name} ended with an error; see {log}")
 
 
 def recorded_error(name: str, is_learner: bool, log: Path) -> PlesioError:

@@ -81,9 +81,6 @@ class Supervisor(ProcessGroup):
         found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
         return list(dict.fromkeys(map(printable_lines, found)))
 
-    def on_signal(self, signum: int) -> None:
-        self.stop_requested.set()
-
     async def connect(self) -> None:
         """Stay connected to the coordinator until cancelled."""
         await self.stay_connected(*self._coordinator(), self.secret)
