@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from cryptography import x509
@@ -20,7 +21,12 @@ from chaos.waiting import free_port, wait_printed
 from plesio.cli import cert, doctor
 from plesio.errors import TlsRefused, UserError
 from plesio.pool.standby import candidate_at
+from plesio.training import protocol as m
+from plesio.training.core.spec import RunSpec
 from plesio.training.launch.joiner import Joiner, Joining
+from plesio.training.launch.standby import FailoverSupervisor
+from plesio.training.launch.supervisor import Plan
+from plesio.training.strategies.text import parse
 from plesio.web.main import configure
 from plesio.wire import blocking, tls
 from plesio.wire.channel import connect
@@ -224,3 +230,27 @@ def test_a_standby_does_not_ask_for_the_lease_until_its_expired_certificate_is_r
     assert "a.pem expired" in candidate.obstacle()
     cert.renew_all(tmp_path, 90)
     assert not candidate.obstacle()
+
+
+def test_the_leader_of_a_run_says_that_a_standby_with_an_expired_certificate_cannot_take_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, said = tls.load(files(made(tmp_path, 80), "a"), serves=True), list[str]()
+    plan = Plan(spec=RunSpec(run="r", learners=1, schedule=parse("sync")), run_dir=tmp_path, token=TOKEN, tls=own)
+    leader, standby = (FailoverSupervisor(plan, ignore, said.append, None) for _ in range(2))
+    standby.lease_file.create()
+    standby.sockets["coordinator"] = mock.Mock(getsockname=lambda: ("b", 1))
+    monkeypatch.setattr(standby, "send", lambda offer: leader.on_standbys(mock.Mock(), m.Standbys.of([offer])))
+    monkeypatch.setattr(tls, "time", SimpleNamespace(time=lambda: time.time() + 20 * DAY_S))
+
+    async def main() -> None:
+        waiting = asyncio.create_task(standby._wait_to_lead())
+        while len(said) < 2:
+            await asyncio.sleep(0.01)
+        assert "a.pem expired" in said[0] and "b:1 (cannot take over" in said[1] and "certificate" in said[1]
+        cert.renew_all(tmp_path, 90)
+        while said[-1] != "standbys of this run: b:1":
+            await asyncio.sleep(0.01)
+        waiting.cancel()
+
+    asyncio.run(asyncio.wait_for(main(), 30))

@@ -75,20 +75,20 @@ class StandbyListening(WireMessage, frozen=True):
 
     host: Annotated[str, msgspec.Meta(pattern=r"\A[\w.:%-]{1,255}\Z")]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
-    full: bool = False  # whether the standby's disk is too full for a take-over
+    blocked: bool = False  # whether a full disk or an expired certificate keeps the standby from taking over
 
 
 class Standbys(WireMessage, frozen=True):
     """Coordinator to all but the synchronizer: the addresses of the standbys that are connected now."""
 
     addresses: tuple[tuple[str, int], ...]
-    full: tuple[tuple[str, int], ...] = ()  # the addresses of those that cannot take over; see StandbyListening
+    blocked: tuple[tuple[str, int], ...] = ()  # the addresses of those that cannot take over; see StandbyListening
     ticket: Ticket | None = None  # for the receiver's connections to all coordinators of this run
 
     @classmethod
     def of(cls, offers: Iterable[StandbyListening]) -> Standbys:
-        full = {(x.host, x.port): x.full for x in offers}
-        return cls(tuple(full), tuple(address for address in full if full[address]))
+        blocked = {(x.host, x.port): x.blocked for x in offers}
+        return cls(tuple(blocked), tuple(address for address in blocked if blocked[address]))
 
 
 class Committed(WireMessage, frozen=True):

@@ -36,9 +36,9 @@ from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
 from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, split, stop_listening
 from plesio.wire.handshake import Ticket
+from plesio.wire.tls import expired
 
 CHECK_S = 0.1
-FULL = " (cannot take over until its disk has room)"
 TAKEN_OVER = "another machine has taken over the run; to train here again, use `plesio run --standby`"
 
 
@@ -56,7 +56,7 @@ class FailoverSupervisor(Supervisor):
         self.lease_file = LeaseFile(plan.run_dir)
         self.store = store_of(plan.run_dir)
         self.standbys: tuple[HostPort, ...] = ()
-        self.full: tuple[HostPort, ...] = ()  # the standbys that cannot take over
+        self.blocked: tuple[HostPort, ...] = ()  # the standbys that cannot take over
         self.room_bytes = 0  # see ROOM_VARIABLE
         self.displaced = False
         self.reports = False
@@ -164,15 +164,15 @@ class FailoverSupervisor(Supervisor):
                 self.launcher.signal(child.id, signal.SIGKILL)
 
     async def _wait_to_lead(self) -> None:
-        lack, blocks = "", False
+        obstacle, blocks = "", False
         while not self.leads():
             await asyncio.sleep(CHECK_S)
-            if lack != (lack := lack_of_room(self.plan.run_dir, self.room_bytes)):
-                self.say(f"warning: {lack}; free some space" if lack else "this standby has room to take over again")
+            if obstacle != (obstacle := self._obstacle()):
+                self.say(f"warning: {obstacle}" if obstacle else "this standby can take over again")
                 self._offer()
             silent = self.status is not None and time.monotonic() - self.status_s > IDLE_S
-            if blocks != (blocks := bool(lack) and silent) and blocks:
-                self.say(f"the leader does not answer, but {lack}; free some space")
+            if blocks != (blocks := bool(obstacle) and silent) and blocks:
+                self.say(f"the leader does not answer, but {obstacle}")
             if self.status is not None and self.status.stopping and not self.ending and not self.finished.is_set():
                 self.say("the leader is stopping the run; after `plesio resume`, start this standby again")
                 self.ending = True
@@ -180,11 +180,17 @@ class FailoverSupervisor(Supervisor):
                     self.give_up(PlesioError("the run has ended with an error; see the leader's output"))
                 self.stop_requested.set()
 
+    def _obstacle(self) -> str:
+        """Return why this standby cannot take over now, and what the user must do; '' if it can."""
+        if lack := lack_of_room(self.plan.run_dir, self.room_bytes):
+            return f"{lack}; free some space"
+        return f"this standby cannot take over: {why}" if (why := expired(self.tls)) else ""
+
     def _offer(self) -> None:
         """Tell the leader where this standby would listen, and whether it can take over."""
         host, port = self.sockets["coordinator"].getsockname()[:2]
         if not self.leads() and not self.ending:
-            self.send(m.StandbyListening(host, port, bool(lack_of_room(self.plan.run_dir, self.room_bytes))))
+            self.send(m.StandbyListening(host, port, bool(self._obstacle())))
 
     def _on_connected(self, channel: wire.Channel) -> None:
         super()._on_connected(channel)
@@ -204,9 +210,10 @@ class FailoverSupervisor(Supervisor):
     def on_standbys(self, channel: wire.Channel, message: m.Standbys) -> None:
         if channel.role == "standby":
             super().on_standbys(channel, message)
-        elif m.Standbys(self.standbys, self.full) != message and not self.ending and not self.finished.is_set():
-            self.standbys, self.full = message.addresses, message.full
-            names = ("{}:{}".format(*x) + FULL * (x in self.full) for x in self.standbys)
+        elif m.Standbys(self.standbys, self.blocked) != message and not self.ending and not self.finished.is_set():
+            self.standbys, self.blocked = message.addresses, message.blocked
+            note = f" (cannot take over until its disk has room{' and its certificate is valid' if self.tls else ''})"
+            names = ("{}:{}".format(*x) + note * (x in self.blocked) for x in self.standbys)
             self.say(f"standbys of this run: {', '.join(names) or 'none'}")
 
     async def _conclude(self) -> None:
@@ -280,8 +287,8 @@ class FailoverSupervisor(Supervisor):
     async def _hand_over(self) -> None:
         """Commit the work of this machine's learners. Then release the lease, so that a standby continues the run."""
         self.say("committing finished work, then handing the run over to a standby")
-        if self.full == self.standbys:
-            self.say("warning: no standby can take over yet; free space on its disk, or continue with `plesio resume`")
+        if self.blocked == self.standbys:
+            self.say("warning: no standby can take over yet; do what its output says, or continue with `plesio resume`")
         await self.leave(GRACE_S)
         before, goal, until_s = self.status, None, time.monotonic() + DRAIN_S
         while time.monotonic() < until_s and not self.stop_requested.is_set() and not self.finished.is_set():
