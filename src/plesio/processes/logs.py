@@ -104,7 +104,7 @@ def take_warnings(log: Path) -> list[str]:
     with contextlib.suppress(OSError):
         lines = path.read_text(errors="replace").splitlines()
         path.unlink()
-    return lines
+    return list(dict.fromkeys(lines))  # forked processes can repeat a warning
 
 
 def last_line(log: Path) -> str:

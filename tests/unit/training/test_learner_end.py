@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -12,6 +14,7 @@ import torch
 
 from plesio.codecs import parse
 from plesio.errors import CodecError, UserError
+from plesio.processes import logs
 from plesio.records import Dataset, Span, Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
@@ -206,3 +209,14 @@ def test_a_learner_does_not_take_a_late_answer_for_the_end_of_its_data(
     monkeypatch.setattr(learner.engine.participant, "handle_until", lambda *args: (answer_late(), handle_until(*args)))
     assert learner.engine.has_next(Dataset(8, 1, 1), 0) is bool(spans)
     assert waits >= 3
+
+
+def test_logging_in_a_forked_process_warns(learner: Learner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(logs.LOG_VARIABLE, str(log := tmp_path / "a.log"))
+    learner.engine.log({"score": 1.0})
+    assert logs.take_warnings(log) == []
+    for worker in (-1, -1, -2):
+        with mock.patch("os.getpid", return_value=worker):
+            learner.engine.log({"loss": 1.0})
+    (warning,) = logs.take_warnings(log)
+    assert "DataLoader's worker, so its values are lost" in warning

@@ -222,6 +222,7 @@ class LearnerEngine:
 
     def log(self, values: dict[str, Any]) -> None:
         """Keep values for the run's table and report. The value `loss` is the training loss of the next counted step."""
+        self.meter.logged.warn_if_forked()
         for name, value in values.items():
             if name == "loss":
                 self._loss = to_number(name, value)

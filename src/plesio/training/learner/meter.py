@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from plesio.errors import UserError
+from plesio.processes import logs
 from plesio.training.core import hangs
 from plesio.training.protocol import NAME_LENGTH, STACK_LENGTH, VALUES
 
@@ -34,6 +35,16 @@ class LoggedValues:
         self.newest: dict[str, float] = {}
         self._copied_s: dict[str, float] = {}
         self._warned = False
+        self._pid = os.getpid()
+
+    def warn_if_forked(self) -> None:
+        """Warn once in a forked process, because only the learner's own process sends values to the run."""
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            logs.warn(
+                "run.log(...) was called in a forked process, such as a DataLoader's worker, so its values are lost; "
+                "return them with the batch, and log them in the training loop"
+            )
 
     def add(self, name: str, value: Any) -> None:
         """Keep a value: a number, or a tensor with one element. Drop the oldest name if there are more than VALUES."""
