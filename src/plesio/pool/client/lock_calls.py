@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import itertools
 import math
 import os
@@ -11,9 +12,11 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from types import FrameType
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
@@ -38,14 +41,44 @@ ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BU
 
 _numbers = itertools.count(1)
 _this_thread = threading.local()
+_context_number: ContextVar[int] = ContextVar("lock_owner")  # the thread's number, if the thread got it in this context
 _task_numbers: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
 
 
 def this_thread() -> str:
-    """Return the name under which the current thread owns locks. No other thread in any program has this name."""
-    if not has_used_locks():
-        _this_thread.number = next(_numbers)
-    return _owner(threading.current_thread().name, _this_thread.number)
+    """Return the name under which the current thread owns locks. No other thread in any program has this name.
+
+    Each job of a thread pool gets a new name, because another thread may release the locks that an earlier job has left.
+    AnyIO and asyncio run each job in a new context. An event loop does that, too, but all its tasks block together.
+    """
+    thread, job = threading.current_thread(), _executor_job()
+    may_be_job = thread is not threading.main_thread() and asyncio._get_running_loop() is None
+    if not has_used_locks() or (may_be_job and (_context_number.get(0), job) != (_this_thread.number, _this_thread.job)):
+        _this_thread.number, _this_thread.job = next(_numbers), job
+        _context_number.set(_this_thread.number)
+    return _owner(thread.name, _this_thread.number)
+
+
+def _executor_job() -> object:
+    """Return a weak reference to the job of a ThreadPoolExecutor that this thread runs, or None."""
+    for frame in _callers():
+        if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == "concurrent.futures.thread":
+            return ref(frame.f_locals["self"])
+    return None
+
+
+def this_generator() -> FrameType | None:
+    """Return the frame of the innermost generator among the callers. Another thread may run the generator's next step."""
+    return next((frame for frame in _callers() if frame.f_code.co_flags & inspect.CO_GENERATOR), None)
+
+
+def _callers() -> Iterator[FrameType]:
+    """Yield the frames of the current stack that are outside this module, the innermost first."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_globals is not globals():
+            yield frame
+        frame = frame.f_back
 
 
 def has_used_locks() -> bool:

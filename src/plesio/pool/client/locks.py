@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from typing import Literal, NoReturn, overload
 
 from plesio.errors import LeaseLost, UserError
 from plesio.pool.client import forks
-from plesio.pool.client.lock_calls import LockRequests, this_task, this_thread
+from plesio.pool.client.lock_calls import LockRequests, this_generator, this_task, this_thread
 from plesio.pool.core.client_locks import ClientLocks, Outcome
 from plesio.pool.core.effects import GrantLock, SendReply
 from plesio.pool.core.lock_table import CHECK, RWLOCK
@@ -30,19 +31,21 @@ class HeldLock:
     A token needs 64 bits. Tokens also grow after the pool is restored from a backup, unless a clock is wrong.
     """
 
-    def __init__(self, lock: Lock, owner: str, number: int, token: int) -> None:
+    def __init__(self, lock: Lock, owner: str, number: int, token: int, key: object, thread: object) -> None:
         self.token = token
         self.owner = owner
         self.number = number  # the number of the request that acquired the lock
+        self.key = key  # the frame of the generator that acquired the lock, or else `owner`
+        self.thread = thread  # the thread that acquired the lock; None if an asyncio task is the owner
         self._lock = lock
-        self._pid = os.getpid()
+        self.pid = os.getpid()
 
     def __repr__(self) -> str:
         return f"<HeldLock {self._lock.kind} {self._lock.name!r} token {self.token}>"
 
     def own_token(self) -> int:
         # Returns the token. Raises UserError in a fork of the process that acquired the lock.
-        if self._pid != os.getpid():
+        if self.pid != os.getpid():
             raise forks.inherited(repr(self), "use and release a lock in the process that acquired it")
         return self.token
 
@@ -56,11 +59,22 @@ class HeldLock:
     def release(self) -> None:
         """Release the lock and wait for the pool's confirmation. Raises LeaseLost if the program has lost the lock."""
         self._lock.requests.refuse_in_callback()  # before `forget`, so that another thread can still release the lock
-        self._lock.forget(self)
-        self._check_released(self._lock.requests.call(lambda requests: requests.release(self.number)))
+        self._forget()
+        self.send_release()
 
     async def release_async(self) -> None:
-        self._lock.forget(self)
+        self._forget()
+        await self.send_release_async()
+
+    def _forget(self) -> None:
+        self._lock.released_by_call = True
+        if not self._lock.forget(self):
+            raise UserError(f"{self!r} is already released")
+
+    def send_release(self) -> None:
+        self._check_released(self._lock.requests.call(lambda requests: requests.release(self.number)))
+
+    async def send_release_async(self) -> None:
         self._check_released(await self._lock.requests.call_async(lambda requests: requests.release(self.number)))
 
     def _check_released(self, outcome: Outcome) -> None:
@@ -78,6 +92,9 @@ class Lock:
     The owner of a lock is one thread, or one asyncio task, of one program. Owners get the lock in the order of their
     requests. A request raises WouldDeadlock if owners would wait for each other's locks, or if its owner already holds the
     lock. Release a lock before you wait for a task, a message or an event that needs it; see the guide to locks.
+
+    Each job of a thread pool is a separate owner. A generator, such as a FastAPI dependency, may acquire a lock in one
+    thread and release it in another.
     """
 
     def __init__(
@@ -87,9 +104,10 @@ class Lock:
         self._numbers = numbers  # the request numbers of all locks that the Client holds
         self.kind = kind
         self.name = name
+        self.released_by_call = False  # if true, a `with` block may have released its acquisition before its end
         self._shared = shared
         self._limit = limit  # for a shared lock: how many owners may hold it at the same time; 0: any number
-        self._held: dict[str, list[HeldLock]] = {}  # owner -> its acquisitions of this lock, the newest last
+        self._held: dict[object, list[HeldLock]] = {}  # by HeldLock.key: the acquisitions of this lock, the newest last
 
     @overload
     def acquire(self, timeout: float | None = None) -> HeldLock: ...
@@ -102,7 +120,8 @@ class Lock:
         """
         owner, (timeout, blocking) = this_thread(), _read_wait(timeout, blocking)
         with contextlib.nullcontext() if blocking else contextlib.suppress(TimeoutError):
-            return self._hold(owner, self.requests.call(self._acquire(owner, timeout, timeout is None), timeout or None))
+            outcome = self.requests.call(self._acquire(owner, timeout, timeout is None), timeout or None)
+            return self._hold(owner, outcome, this_generator() or owner, threading.current_thread())
         return False
 
     @overload
@@ -112,54 +131,79 @@ class Lock:
     async def acquire_async(self, timeout: float | None = None, *, blocking: bool = True) -> HeldLock | Literal[False]:
         owner, (timeout, blocking) = this_task(), _read_wait(timeout, blocking)
         with contextlib.nullcontext() if blocking else contextlib.suppress(TimeoutError):
-            return self._hold(owner, await self.requests.call_async(self._acquire(owner, timeout), timeout or None))
+            outcome = await self.requests.call_async(self._acquire(owner, timeout), timeout or None)
+            return self._hold(owner, outcome, owner, None)
         return False
 
     def _acquire(self, owner: str, timeout: float | None, blocks: bool = False) -> Callable[[ClientLocks], Acquire]:
         task = self.requests.calling_task(blocks)
         return lambda requests: requests.acquire(self.kind, self.name, owner, self._shared, self._limit, timeout != 0, task)
 
-    def _hold(self, owner: str, outcome: Outcome) -> HeldLock:
+    def _hold(self, owner: str, outcome: Outcome, key: object, thread: object) -> HeldLock:
         assert isinstance(outcome, GrantLock)
-        held = HeldLock(self, owner, outcome.number, outcome.token)
-        self._held.setdefault(owner, []).append(held)
+        held = HeldLock(self, owner, outcome.number, outcome.token, key, thread)
+        self._held.setdefault(key, []).append(held)
         self._numbers.add(held.number)
         return held
 
     def release(self) -> None:
-        """Undo this thread's last `acquire`; see HeldLock.release. Raises UserError if the thread does not hold the lock."""
-        self._newest(this_thread()).release()
+        """Undo the last `acquire` of this generator or thread; see HeldLock.release. Raises UserError if there is none."""
+        self._release(ends_block=False)
 
     async def release_async(self) -> None:
-        await self._newest(this_task()).release_async()
+        await self._take(this_task(), None, None, ends_block=False).send_release_async()
 
-    def _newest(self, owner: str) -> HeldLock:
-        held = self._held.get(owner)
-        if not held:
-            for others in tuple(self._held.values()):
-                for other in others:
-                    other.own_token()
-            advice = "release a lock in the same thread and with the same Lock object that acquired it"
-            raise UserError(f"{owner} does not hold {self.kind} {self.name!r}; {advice}")
-        return held[-1]
+    def _release(self, ends_block: bool) -> None:
+        self.requests.refuse_in_callback()  # before `_take`, so that another thread can still release the lock
+        self._take(this_thread(), this_generator(), threading.current_thread(), ends_block).send_release()
 
-    def forget(self, held: HeldLock) -> None:
-        """Remove `held` from `_held`, because its release begins. Raises UserError if `held` is already released."""
+    def _take(self, owner: str, generator: object, thread: object, ends_block: bool) -> HeldLock:
+        """Forget and return the acquisition that the caller means. Raises UserError if there is none."""
+        for held in self._candidates(owner, generator, thread, ends_block):
+            if self.forget(held):  # another thread may have been faster
+                self.released_by_call |= not ends_block
+                return held
+        for held in self._all_held():
+            held.own_token()
+        advice = (
+            "release a lock in the same thread and with the same Lock object that acquired it; "
+            "in another thread, call `held.release()` on the result of `acquire`"
+        )
+        raise UserError(f"{owner} does not hold {self.kind} {self.name!r}; {advice}")
+
+    def _candidates(self, owner: str, generator: object, thread: object, ends_block: bool) -> Iterator[HeldLock]:
+        """Yield the acquisitions that the caller may release, the likeliest first."""
+        yield from self._held.get(generator or owner, [])[::-1]
+        others = [held for held in self._all_held() if held.pid == os.getpid()]
+        yield from (held for held in reversed(others) if held.owner == owner)
+        yield from (held for held in reversed(others) if thread and held.thread is thread and held.key == held.owner)
+        if ends_block and not self.released_by_call:  # the block surely holds the lock, but began in another thread
+            yield from others
+
+    def _all_held(self) -> list[HeldLock]:
+        return [held for some in tuple(self._held.values()) for held in tuple(some)]
+
+    def forget(self, held: HeldLock) -> bool:
+        """Remove `held` from `_held`, because its release begins. Return False if `held` is already released."""
         held.own_token()
-        mine = self._held.get(held.owner, [])
-        if held not in mine:
-            raise UserError(f"{held!r} is already released")
-        mine.remove(held)
+        key = held.key
+        mine = self._held.get(key, [])
+        try:
+            mine.remove(held)
+        except ValueError:
+            return False
+        held.key = None  # a frame would keep the generator's variables alive
         self._numbers.discard(held.number)
         if not mine:
-            del self._held[held.owner]
+            self._held.pop(key, None)
+        return True
 
     def __enter__(self) -> HeldLock:
         return self.acquire()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            self.release()
+            self._release(ends_block=True)
         except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
@@ -169,7 +213,7 @@ class Lock:
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            await self.release_async()
+            await self._take(this_task(), None, None, ends_block=True).send_release_async()
         except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
