@@ -17,3 +17,13 @@ IN_CALLBACK = (
     "a callback or a signal handler cannot wait for the pool, because it interrupts the thread that receives the pool's "
     "answers; make this call in another thread, for example with ThreadPoolExecutor.submit"
 )
+FULL = "a queue is full; `plesio queue ls` shows which one"
+SILENT = "check that the pool runs at {}, and see its output; the client sends them when the pool answers"
+TOO_MANY = (
+    "a queue is full, and {count} tasks or messages of this client already wait for room; in a coroutine, await each "
+    "Future before you submit many more, or submit them in a thread with asyncio.to_thread"
+)
+BLOCKS_LOOP = (
+    "the queue is full, so put_many would block the event loop; the client still sends these messages when there is "
+    "room; in a coroutine, write `await asyncio.gather(*map(queue.put, values))`"
+)

@@ -55,16 +55,18 @@ class UnreadRefusals:
                     for task in refusal.tasks:
                         del task.refused[id]
 
-    def raise_first(self) -> None:
+    def raise_first(self, others: set[int]) -> None:
         """Raise the first refusal, which then stands for all. A task of the pool gets only its own refusals.
 
-        A refusal that another thread has caused is raised, too. It then stays for that thread, which may be about to ack.
+        A refusal that another thread has caused is raised, too, unless that thread is in `others`. The refusal then stays
+        for that thread, which may be about to ack.
         """
         thread, tasks = threading.get_ident(), submitted.current()
         with self._lock:
             found = {
                 id: x for id, x in self._by_id.items()
-                if (any(task in tasks for task in x.tasks) if x.tasks else x.thread == thread or not x.raised)
+                if (any(task in tasks for task in x.tasks) if x.tasks else
+                    x.thread == thread or not (x.raised or x.thread in others))
             }  # fmt: skip
             for refusal in found.values():
                 refusal.raised = True
@@ -85,6 +87,16 @@ class UnreadRefusals:
         if due:
             text = f"the pool refused {due[0].what}{_more(len(due))}, and the program has not read the error"
             print(f"plesio: {text}: {due[0].error}", file=sys.stderr, flush=True)
+
+
+def independent_threads() -> set[int]:
+    """Return the threads whose submissions do not concern the calling thread, if it has submitted something itself.
+
+    The threads of a web service serve separate requests. But the main thread may flush for its helpers, a helper may flush
+    for the main thread's event loop, and a thread that has ended cannot flush.
+    """
+    main, own = threading.main_thread(), threading.current_thread()
+    return set() if own is main else {x.ident for x in threading.enumerate() if x.ident and x not in (main, own)}
 
 
 def _more(count: int) -> str:

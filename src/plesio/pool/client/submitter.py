@@ -6,21 +6,23 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NoReturn
+from typing import Any
 
 import msgspec
 
 from plesio.deferred import check_ran
 from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import forks, lock_calls, notices
+from plesio.pool.client.error_texts import BLOCKS_LOOP, FULL, SILENT, TOO_MANY
 from plesio.pool.client.future import Future, in_callback, run_callback
 from plesio.pool.client.link import Link
-from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals
+from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals, independent_threads
 from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_submissions import ClientSubmissions, Group, is_message
 from plesio.pool.core.options import Recipe, name_of
+from plesio.pool.core.postponed import TOO_EARLY
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context, submitted
 
@@ -28,16 +30,6 @@ MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's ans
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
 RELEASED_TOGETHER = 500  # when the client no longer needs this many results, it tells the pool so in one message
 NONE = b"\xc0"  # None in encoded form; it is the result of a message's Future
-FULL = "a queue is full; `plesio queue ls` shows which one"
-SILENT = "check that the pool runs at {}, and see its output; the client sends them when the pool answers"
-TOO_MANY = (
-    "a queue is full, and {count} tasks or messages of this client already wait for room; in a coroutine, await each "
-    "Future before you submit many more, or submit them in a thread with asyncio.to_thread"
-)
-BLOCKS_LOOP = (
-    "the queue is full, so put_many would block the event loop; the client still sends these messages when there is "
-    "room; in a coroutine, write `await asyncio.gather(*map(queue.put, values))`"
-)
 
 
 class TaskSubmitter:
@@ -58,6 +50,7 @@ class TaskSubmitter:
         self._lock = threading.RLock()  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
         self._futures: dict[int, Future] = {}  # futures of tasks that have not ended, by task id
         self._on_durable: dict[int, Callable[[], object]] = {}  # task id -> the `on_durable` of Client.submit
+        self._unflushed: set[int] = set()  # the threads that have submitted something since their last `confirm`
         self._in_slot = context.in_slot()
         self._by_task: dict[int, list[submitted.TaskSubmissions]] = {}  # by id of a task's unconfirmed submission
         self._recipes: dict[Recipe, Recipe] = {}
@@ -96,11 +89,12 @@ class TaskSubmitter:
         if not self.submissions.number:
             self._link.ensure_open()
         if self.submissions.unconfirmed > MAX_UNCONFIRMED or self.submissions.has_postponed:
-            self._wait_for_room(block, args)
+            self._wait_for_room(recipe, args, needs, block)
         with self._lock:
             self._link.check()
             id = self.submissions.add(recipe, args, delay_s, key, needs)
             future = self._futures[id] = Future(self, id, recipe.fn)
+            self._unflushed.add(future.thread)
             if inputs:
                 future.inputs = inputs
             if self._in_slot and (tasks := submitted.current()):
@@ -112,58 +106,65 @@ class TaskSubmitter:
         if on_durable is not None or self.confirms_each:
             self._link.flush()
             if self.confirms_each and block and not (context.in_coroutine() or in_callback()):
-                self._wait_unless_full(lambda: not self.submissions.unconfirmed)
+                self._wait(lambda: not self.submissions.any_unconfirmed([id]) or self.submissions.is_postponed(id))
         else:
             self._link.flush_soon()
         return future
 
-    def _wait_for_room(self, block: bool, args: bytes) -> None:
-        """Wait until the client may take one more task. A coroutine waits for room only when it awaits the Future."""
-        waiting = self.submissions
-        if not block:
-            self._refuse(args, "the queue is full; try again in {wait_s:.2f} s, or submit with block=True")
-        if not context.in_coroutine():
-            self._link.flush()
-            self._link.wait_until(lambda: waiting.unconfirmed <= MAX_UNCONFIRMED and not waiting.has_postponed, None)
-        elif not self._wait_unless_full(lambda: waiting.unconfirmed <= MAX_UNCONFIRMED):
-            self._refuse(args, TOO_MANY)
-
-    def _wait_unless_full(self, condition: Callable[[], bool]) -> bool:
-        """Wait until `condition()` is true, or until a queue is full. Return `condition()`."""
-        if not condition():
-            self._link.flush()
-            self._link.wait_until(lambda: condition() or self.submissions.has_postponed, None)
-        return condition()
-
-    def _refuse(self, args: bytes, reason: str) -> NoReturn:
+    def _wait_for_room(self, recipe: Recipe, args: bytes, needs: tuple[int, ...], block: bool) -> None:
+        """Wait until the client may take this task. A coroutine waits for room only when it awaits the Future."""
+        waiting, reason = self.submissions, "the queue is full; try again in {wait_s:.2f} s, or submit with block=True"
+        if block and context.in_coroutine():
+            self._wait(lambda: waiting.unconfirmed <= MAX_UNCONFIRMED or waiting.has_postponed)
+            if waiting.unconfirmed <= MAX_UNCONFIRMED:
+                return
+            reason = TOO_MANY
+        elif self._wait(lambda: waiting.unconfirmed <= MAX_UNCONFIRMED and not waiting.must_wait(recipe, needs), block):
+            return
         self._large.release([args])
-        wait_s = max(0.0, self.submissions.next_retry_s() - time.monotonic())
-        raise QueueFull(reason.format(wait_s=wait_s, count=self.submissions.unconfirmed), wait_s)
+        wait_s = max(0.0, waiting.next_retry_s() - time.monotonic())
+        raise QueueFull(reason.format(wait_s=wait_s, count=waiting.unconfirmed), wait_s)
+
+    def _wait(self, condition: Callable[[], bool], block: bool = True, timeout: float | None = None) -> bool:
+        """Wait until a condition on `submissions` is true, and return whether it is. With block=False, only check it."""
+
+        def is_true() -> bool:
+            with self._lock:
+                return condition()
+
+        if (done := is_true()) or not block:
+            return done
+        self._link.flush()
+        return self._link.wait_until(is_true, timeout)
 
     def wait_stored(self, messages: Sequence[Future]) -> None:
         """Wait until the pool has stored these messages. In a coroutine, raise UserError if they must wait for room."""
         if messages and context.in_coroutine():
             last = messages[-1]
-            self._link.flush()
-            self._link.wait_until(lambda: last.done() or self._is_postponed(last), None)
+            self._wait(lambda: last.done() or self.submissions.is_postponed(last.id))
             if not last.done():
                 raise UserError(BLOCKS_LOOP)
         if errors := [error for future in messages if (error := future.exception()) is not None]:
             raise errors[0]
 
-    def _is_postponed(self, future: Future) -> bool:
-        with self._lock:
-            return self.submissions.is_postponed(future.id)
-
     def confirm(self, timeout: float) -> None:
-        """Wait until the pool has accepted or refused all submitted tasks. See Client.flush."""
+        """Wait until the pool has accepted or refused the tasks for which this thread is responsible. See Client.flush."""
+        waiting, thread = self.submissions, threading.get_ident()
+        with self._lock:
+            others = independent_threads() if thread in self._unflushed else set()
+            ids = [id for id in waiting.unconfirmed_ids() if self._in_slot or self._thread_of(id) not in others]
         self._link.flush()
-        if not self._link.wait_until(lambda: not self.submissions.unconfirmed, timeout):
-            waiting = f"{self.submissions.unconfirmed} tasks or messages"
-            why = FULL if self.submissions.has_postponed else SILENT.format(self._link.address)
-            raise TimeoutError(f"the pool did not accept {waiting} within {timeout:g} s; {why}")
-        with self._lock:  # another thread may still be recording the last refusal
-            self.refusals.raise_first()
+        ids.sort()
+        if not self._wait(lambda: not waiting.any_unconfirmed(ids), timeout=timeout):
+            with self._lock:
+                count = len(set(ids).intersection(waiting.unconfirmed_ids()))
+            why = FULL if waiting.has_postponed else SILENT.format(self._link.address)
+            raise TimeoutError(f"the pool did not accept {count} tasks or messages within {timeout:g} s; {why}")
+        self._unflushed.discard(thread)
+        self.refusals.raise_first(others)
+
+    def _thread_of(self, id: int) -> int:
+        return future.thread if (future := self._futures.get(id)) is not None else 0
 
     def print_refusals(self) -> None:
         """Print the refusals that the program has not learned of."""
@@ -312,7 +313,7 @@ class TaskSubmitter:
                 ended, durable = self._confirmed(message)
             elif isinstance(message, e.DeclineTasks):
                 if message.retry_s > 0 and self._resubmit:
-                    self.submissions.postpone(message.first, time.monotonic() + message.retry_s)
+                    self.submissions.postpone(message.first, time.monotonic() + message.retry_s, message.reason != TOO_EARLY)
                 else:
                     ended, durable = self._confirmed(message)
             elif isinstance(message, e.InviteRetry):

@@ -7,12 +7,14 @@ after each reconnection. If a queue is full, the pool postpones the group: the c
 
 from __future__ import annotations
 
+import bisect
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
 from plesio.pool.core.options import MESSAGE, TOPIC, Recipe, task_id
+from plesio.pool.core.postponed import Destination
 from plesio.pool.core.stimuli import Publish, Submit
 
 GROUP = 512  # the largest number of tasks in one group
@@ -34,6 +36,7 @@ class ClientSubmissions:
         self._sent: dict[int, Group] = {}  # by number of the first task: sent groups that the pool may still accept
         self._postponed: dict[int, float] = {}  # by number of the first task: when to send a group again
         self._due_s = math.inf  # the earliest time in `_postponed`
+        self._full: dict[Destination, set[int]] = {}  # the keys of `_postponed` whose groups wait for room in a queue
 
     def begin(self, number: int, offset: int) -> None:
         """Take the number that the pool has assigned. If it is a new one, go on with the task numbers above `offset`."""
@@ -90,8 +93,14 @@ class ClientSubmissions:
         self.unconfirmed -= len(args)
         return msgspec.structs.replace(group, args=args) if rest else group
 
-    def postpone(self, first: int, until_s: float) -> None:
-        """Note that the group whose first task is `first` must be sent again at `until_s`. The pool had no room for it."""
+    def postpone(self, first: int, until_s: float, is_full: bool = True) -> None:
+        """Note that the group whose first task is `first` must be sent again at `until_s`.
+
+        `is_full`: whether its queue had no room. Otherwise the group only needs other tasks that are postponed.
+        """
+        if is_full and (group := self._sent.get(first)) is not None:
+            to = Destination(group.topic, is_topic=True) if isinstance(group, Publish) else Destination(group.recipe.queue)
+            self._full.setdefault(to, set()).add(first)
         self._postponed[first] = until_s
         self._due_s = min(self._due_s, until_s)
         self.postponements += 1
@@ -108,6 +117,7 @@ class ClientSubmissions:
         due = sorted(first for first, at_s in self._postponed.items() if at_s <= now_s)
         for first in due:
             del self._postponed[first]
+        self._full = {to: left for to, firsts in self._full.items() if (left := firsts & self._postponed.keys())}
         self._due_s = min(self._postponed.values(), default=math.inf)
         return [self._sent[first] for first in due if first in self._sent]
 
@@ -122,13 +132,25 @@ class ClientSubmissions:
         groups = [self._sent.get(first) for first in self._postponed if first <= n]
         return any(group is not None and n < group.first + len(group.args) for group in groups)
 
+    def must_wait(self, recipe: Recipe, needs: tuple[int, ...]) -> bool:
+        """Would the pool postpone a new task, because its queue is full, or because it needs a postponed task?"""
+        return Destination(recipe.queue, recipe.fn == TOPIC) in self._full or any(map(self.is_postponed, needs))
+
+    def any_unconfirmed(self, ids: Sequence[int]) -> bool:
+        """Does the client still wait for the pool's answer to one of these sent tasks? `ids` must be sorted."""
+        zero = task_id(self.number, 0)
+        return any(
+            bisect.bisect_left(ids, zero + first) < bisect.bisect_left(ids, zero + first + len(group.args))
+            for first, group in self._sent.items()
+        )
+
     def next_retry_s(self) -> float:
         """Return the time at which the next postponed group is due, or 0 if no group is postponed."""
         return self._due_s if self._postponed else 0.0
 
     def resend(self) -> list[Group]:
         """Return the sent groups that the pool may still accept, to send them again after a reconnection."""
-        self._postponed, self._due_s = {}, math.inf
+        self._postponed, self._full, self._due_s = {}, {}, math.inf
         return [group for _, group in sorted(self._sent.items())]
 
     def task_ids(self, first: int, count: int) -> list[int]:
@@ -145,7 +167,7 @@ class ClientSubmissions:
     def forget(self) -> None:
         """Drop all groups that were sent, because the pool no longer knows this client."""
         self._sent.clear()
-        self._postponed, self._due_s = {}, math.inf
+        self._postponed, self._full, self._due_s = {}, {}, math.inf
         self.unconfirmed = 0
 
 

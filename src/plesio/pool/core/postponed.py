@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import msgspec
 
+TOO_EARLY = "the task needs other tasks that are postponed"  # clients compare the reason of a postponement with this text
+
 
 class Destination(NamedTuple):
     """The queue or topic to which a client sends a group."""

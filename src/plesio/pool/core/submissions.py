@@ -22,7 +22,7 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, fail_dependent, propagate_end, send_known_outcomes
 from plesio.pool.core.options import CLIENT_SHIFT, MAX_NAME, MAX_PRIORITY, MESSAGE, Recipe, name_of, queue_of, task_id
-from plesio.pool.core.postponed import Destination, PostponedGroup, PostponedGroups
+from plesio.pool.core.postponed import TOO_EARLY, Destination, PostponedGroup, PostponedGroups
 from plesio.pool.core.state import ClientRecord
 from plesio.pool.core.tasks import FAILED, checksum_of
 from plesio.pool.core.transaction import PoolTransaction
@@ -56,7 +56,7 @@ def submit(tx: PoolTransaction, stimulus: s.Submit) -> None:
     if room and not _submit_alias(tx, client, stimulus):
         _accept(tx, client, replace(stimulus, args=stimulus.args[:room]))
     if first + room < stop:
-        reason = "the task needs other tasks that are postponed" if too_early else f"queue {queue!r} is full"
+        reason = TOO_EARLY if too_early else f"queue {queue!r} is full"
         count = stop - first - room
         retry_s = MAX_RETRY_S if behind and not too_early else _retry_s(tx, count)  # see `invite_retries`
         tasks = e.DeclineTasks(client.session, first + room, count, reason, retry_s)
