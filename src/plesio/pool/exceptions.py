@@ -69,15 +69,18 @@ def unpack(kind: str, message: str, data: bytes) -> TaskFailed:
     """Return the error of a failed task. If possible, it is also an instance of the class that the task raised."""
     if kind == failures.CANCELLED:
         return FutureCancelled(kind, message)
-    with contextlib.suppress(Exception):  # the data may be empty or invalid, and a class may forbid subclasses
+    with contextlib.suppress(Exception):  # the data may be empty or invalid
         sent = msgspec.msgpack.decode(data, type=SentException)
-        original = next(filter(None, map(_find_class, sent.classes)))
-        if original is not Exception and not issubclass(original, NOT_KEPT):
-            return _rebuild(original, sent, kind, message)
-        if original is Exception:  # this program has not imported the class
-            error = TaskFailed(kind, message)
-            vars(error).update({x: decode(y) for x, y in sent.attributes.items() if x[:1] != "_" and not hasattr(error, x)})
-            return error
+        for original in filter(None, map(_find_class, sent.classes)):
+            if issubclass(original, NOT_KEPT):
+                break
+            if original is Exception:  # this program has not imported the class
+                error = TaskFailed(kind, message)
+                public = {x: y for x, y in sent.attributes.items() if x[:1] != "_" and not hasattr(error, x)}
+                vars(error).update({x: decode(y) for x, y in public.items()})
+                return error
+            with contextlib.suppress(TypeError):  # a class may forbid subclasses, or need its own constructor
+                return _rebuild(original, sent, kind, message)
     return TaskFailed(kind, message)
 
 

@@ -1,5 +1,5 @@
 # exit: 1
-# prints: ...connects to a pool while a worker imports it; move that code under `if __name__ == "__main__":`
+# prints: ...connects to a pool while a worker imports it; move that code under `if __name__ == "__main__":`, or call...
 import plesio
 
 

@@ -9,6 +9,7 @@ import traceback
 from urllib.error import HTTPError
 
 import msgspec
+import pydantic
 import pytest
 
 from plesio.errors import QueueFull, TaskFailed
@@ -83,3 +84,10 @@ def test_an_exception_keeps_its_attributes_if_the_client_has_not_imported_its_cl
     raised.status_code, raised.kind = 404, "its own"
     error = unpack("raised", "the traceback", pack(raised))
     assert (type(error), error.status_code, error.kind) == (TaskFailed, 404, "raised")
+
+
+def test_an_exception_that_cannot_be_rebuilt_keeps_its_base_class() -> None:
+    with pytest.raises(pydantic.ValidationError) as raised:
+        pydantic.TypeAdapter(int).validate_python("x")
+    error = unpack("raised", "the traceback", pack(raised.value))
+    assert isinstance(error, ValueError) and str(error) == str(raised.value)

@@ -134,7 +134,7 @@ class Functions:
 def refuse_during_import() -> None:
     """Raise NotImportable if this thread imports a task's module. Otherwise each worker would run the whole program."""
     if module := getattr(_importing, "module", ""):
-        advice = GUARD if module.endswith(".py") else f"{IN_MODULE}; in a script, {GUARD}"
+        advice = f"{GUARD}, or {IN_MODULE}" if module.endswith(".py") else f"{IN_MODULE}; in a script, {GUARD}"
         raise NotImportable(f"{module} connects to a pool while a worker imports it; {advice}")
 
 
