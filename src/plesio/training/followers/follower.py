@@ -91,7 +91,7 @@ class Follower:
             return f"{self._run.name} {REPLACED}" if self.replaced else ""
         if self._shared.head(MISSED):
             return "the run ended before its result had arrived; copy model.safetensors from the run's folder"
-        return self._shared.head(TROUBLE).decode(errors="replace")
+        return self._shared.head(TROUBLE).decode(errors="replace") or self._gate.trouble
 
     def update(self, committed: bool | None = None) -> bool:
         """Copy the newest version that has arrived into the models, in place. Return whether there was a new one.
@@ -115,11 +115,12 @@ class Follower:
         _wait_until(lambda: self._has_news(stream) or self.finished, timeout_s, self._reason)
         return self._has_news(stream) and not self._label.final
 
-    @contextlib.contextmanager
-    def pinned(self) -> Iterator[int]:
-        """Keep the models at one version during a `with` block, and yield its number. Other threads' updates wait."""
-        with self._gate.step():
-            yield self.version
+    def pinned(self) -> loading.Pin:
+        """Keep the models at one version during a `with` block, and yield its number. Other threads' updates wait.
+
+        In a coroutine, write `async with`. Otherwise, overlapping blocks of several coroutines can keep every update out.
+        """
+        return loading.Pin(self._gate, lambda: self.version)
 
     def log(self, **values: Any) -> bool:
         """Show numbers that were measured with the current version in the run's report. They never influence the run.
@@ -217,7 +218,7 @@ class Follower:
             loading.copy(pairs)
             self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors
 
-        with self._gate.update():
+        with self._gate.update(SAY_S, _say):
             try:
                 switch()
             except BaseException:  # Ctrl-C or a cancelled task must not leave half a version in the model

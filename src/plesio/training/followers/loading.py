@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 
 import torch
 from torch import Tensor
@@ -15,6 +16,11 @@ from plesio.training.tensors import buffers
 from plesio.training.tensors.models import by_file, in_words, tensors_of
 
 SHOWN = 6  # how many differences an error names
+POLL_S = 0.002  # how often a coroutine looks whether an update has ended
+STILL_PINNED = (
+    "a new version waits until no `with weights.pinned()` block is under way. If such a block contains an `await`, the "
+    "blocks of several coroutines can overlap without end; write `async with weights.pinned()` there"
+)
 
 
 def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> list[tuple[Tensor, Tensor]]:
@@ -62,32 +68,77 @@ def copy(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
 
 
 class StepGate:
-    """Admits either many threads that use a model, or one that updates it. A waiting update goes before new steps."""
+    """Admits either many steps that use a model, or one update. A waiting update goes before new steps."""
 
     def __init__(self) -> None:
-        self._entry = threading.Lock()
         self._left = threading.Condition()
-        self._steps: Counter[int] = Counter()  # thread -> how many nested steps it is in
+        self._steps: dict[object, int] = {}  # a step that is under way -> the thread in which it began
+        self._outer: ContextVar[tuple[object, ...]] = ContextVar("steps")  # the steps around the caller, also ended ones
+        self._closed = False  # whether an update waits or runs
+        self.trouble = ""  # why an update has waited for a long time
+
+    def enter(self, *, wait: bool) -> object | None:
+        """Begin a step, and return it for `leave`. With wait=False, return None if an update goes first.
+
+        A step within another one never waits. Neither does a thread that has a step under way, which could not end then.
+        """
+        thread, step = threading.get_ident(), object()
+        with self._left:
+            if not (outer := [x for x in self._outer.get(()) if x in self._steps]):
+                if self._closed and not wait:
+                    return None
+                self._left.wait_for(lambda: not self._closed or thread in self._steps.values())
+            self._steps[step] = thread
+        self._outer.set((*outer, step))
+        return step
+
+    def leave(self, step: object) -> None:
+        """End a step. Any thread may call this."""
+        with self._left:
+            del self._steps[step]
+            self._left.notify_all()
+
+    def check_outside(self) -> None:
+        with self._left:
+            if threading.get_ident() in self._steps.values():
+                raise UserError("update() was called inside `with weights.pinned()`; call it before or after that block")
 
     @contextlib.contextmanager
-    def step(self) -> Iterator[None]:
-        thread = threading.get_ident()
-        with contextlib.nullcontext() if self._steps[thread] else self._entry, self._left:
-            self._steps[thread] += 1
+    def update(self, say_s: float, say: Callable[[str], None]) -> Iterator[None]:
+        """Wait until no step is under way, and keep steps out. After `say_s`, say why. One thread at a time may call it."""
         try:
+            with self._left:
+                self._closed = True
+                if not self._left.wait_for(lambda: not self._steps, say_s):
+                    self.trouble = STILL_PINNED
+                    say(STILL_PINNED)
+                    self._left.wait_for(lambda: not self._steps)
             yield
         finally:
             with self._left:
-                self._steps -= Counter([thread])
+                self._closed, self.trouble = False, ""
                 self._left.notify_all()
 
-    def check_outside(self) -> None:
-        if self._steps[threading.get_ident()]:
-            raise UserError("update() was called inside `with weights.pinned()`; call it before or after that block")
 
-    @contextlib.contextmanager
-    def update(self) -> Iterator[None]:
-        with self._entry:
-            with self._left:
-                self._left.wait_for(lambda: not self._steps)
-            yield
+class Pin:
+    """One step for `with` or `async with`. It yields `version()`."""
+
+    def __init__(self, gate: StepGate, version: Callable[[], int]) -> None:
+        self._gate, self._version = gate, version
+        self._step: object = None
+
+    def __enter__(self) -> int:
+        self._step = self._gate.enter(wait=True)
+        return self._version()
+
+    def __exit__(self, *error: object) -> None:
+        self._gate.leave(self._step)
+
+    async def __aenter__(self) -> int:
+        while (step := self._gate.enter(wait=False)) is None:
+            await asyncio.sleep(POLL_S)
+        self._step = step
+        return self._version()
+
+    async def __aexit__(self, *error: object) -> None:
+        self._gate.leave(self._step)
