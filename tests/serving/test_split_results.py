@@ -87,3 +87,13 @@ def test_a_stream_is_not_made_of_characters_or_keys() -> None:
         [(ok, message)] = served(SimpleNamespace(stream=lambda _, value=value: value), [1], stream=True)
         assert not ok and "write `yield` for each item" in message
     assert served(SimpleNamespace(stream=lambda x: [x, x]), [1], stream=True) == [(True, "11")]
+
+
+def test_a_new_version_reaches_a_module_that_the_class_has_assigned_after_its_setup() -> None:
+    first, later, new = (torch.nn.Linear(1, 1) for _ in range(3))
+    model = SimpleNamespace(net=first)
+    engine = RecordEngine(model, [first], "1", ReplicaSettings(model="m"))
+    model.net = later
+    engine.update("2", [new])
+    engine.step()
+    assert engine.versions == ("2",) and torch.equal(later.weight, new.weight)

@@ -11,6 +11,7 @@ from zlib import crc32
 import msgspec
 import numpy as np
 
+from plesio import torch_modules
 from plesio.batch import results, work
 from plesio.serving.batching import WaitingRecord, next_batch
 from plesio.serving.engines.base import InvalidRequest
@@ -66,6 +67,7 @@ class RecordEngine:
     def __init__(self, model: Any, modules: Sequence[Any], version: str, settings: ReplicaSettings) -> None:
         self.model = model
         self.modules = modules
+        self._attributes = torch_modules.attributes(model)
         self.version = version
         self.settings = settings
         self._batched = work.BatchedFunction(lambda records: model.batch(records))
@@ -121,13 +123,20 @@ class RecordEngine:
         if self._next is not None and self._can_switch():
             (self.version, new_modules), self._next = self._next, None
             for module, new in zip(self.modules, new_modules, strict=True):
-                module.load_state_dict(new.state_dict())
+                for target in (module, *self._replacements(module)):
+                    target.load_state_dict(new.state_dict())
         outputs = self._run_batch(records) if (records := self._runnable_records()) else []
         return outputs + [output for stream in self._runnable_streams() if (output := self._advance(stream))]
 
     def close(self) -> None:
         for id in list(self._streams):
             self.cancel(id)
+
+    def _replacements(self, module: Any) -> list[Any]:
+        """Return the modules with the same names of weights that the user's object has assigned in place of this one."""
+        now, names = torch_modules.attributes(self.model), module.state_dict().keys()
+        found = (now.get(name, module) for name, first in self._attributes.items() if first is module)
+        return [x for x in found if x is not module and x.state_dict().keys() == names]
 
     def _tokens(self, value: Any, request: ServeRequest, index: int) -> int:
         if not hasattr(self.model, "tokens"):
