@@ -16,6 +16,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.prepared.evaluation import evaluate
+from plesio.training.prepared.objects import sort
 from plesio.training.protocol import NOT_TRAINED
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Learner, learners, numbers, trained, values
 
@@ -113,3 +114,8 @@ def test_an_index_error_after_more_batches_than_the_length_is_explained(
     (tmp_path / "log.error").write_text(json.dumps({"type": error, "message": "", "file": "a.py", "line": 1}))
     learner.script.dealt.at_exit()  # type: ignore[union-attr]
     assert str(recorded_error("learner-0", True, tmp_path / "log")).count("run.step") == hints
+
+
+def test_a_class_of_another_library_with_the_name_of_torchs_is_refused_with_its_module() -> None:
+    with pytest.raises(UserError, match=r"fastai\.data\.DataLoader, because it is no subclass of torch's"):
+        sort([type("DataLoader", (), {"__module__": "fastai.data"})()], first=True)

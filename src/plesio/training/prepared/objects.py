@@ -43,8 +43,14 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
     objects = [unwrap(found) for found in objects]
     for found in objects:
         if not is_loader(found) and not isinstance(found, (torch.nn.Module, Optimizer, LRScheduler)):
+            kind = type(found)
+            if kind.__name__ in ("Optimizer", "OptimWrapper", "DataLoader", "TfmdDL"):  # fastai has classes of its own
+                raise UserError(
+                    f"run.prepare(...) cannot use {kind.__module__}.{kind.__name__}, because it is no subclass of torch's "
+                    "Optimizer or DataLoader; use torch's class, or give it the torch object that this one wraps"
+                )
             raise UserError(
-                f"run.prepare(...) cannot use a {type(found).__name__}; give it models, optimizers, DataLoaders and "
+                f"run.prepare(...) cannot use a {kind.__name__}; give it models, optimizers, DataLoaders and "
                 "learning-rate schedulers, each one as an argument of its own"
             )
     models = [found for found in objects if isinstance(found, torch.nn.Module)]
