@@ -1,7 +1,7 @@
 """Pack the working directory of a run's script into one file, which the learners' machines unpack.
 
-Files that git ignores are left out. In a folder without git, hidden files, virtual environments and the folder `runs` are
-left out. plesio's own folders, tokens and private keys in PEM format are left out everywhere, even if git tracks them.
+Files that git ignores are left out. Outside of a repository, so are hidden files, virtual environments and the folder
+`runs`. plesio's own folders, tokens and private keys in PEM format are left out everywhere, even if git tracks them.
 Each machine unpacks the code once. It refuses an archive with a link, or with a file outside the folder.
 """
 
@@ -33,8 +33,10 @@ OWN_FOLDERS = {
 }  # fmt: skip
 SECRET_NAME = re.compile(r"(.*-)?token|page-key|api-key|store")  # `store` has the URL of a database, with its password
 TOKEN_BYTES = 1 << 14  # no token is longer
-# The first line of a key in PEM format, and the beginning of its content. The key may be indented, or inside a string.
-PRIVATE_KEY = re.compile(rb"PRIVATE KEY-----(?:\\[rn]|\W){1,80}(?:Proc-Type:|(?:[A-Za-z0-9+/](?:\r?\n)?){40})")
+# The first line of a key in PEM format, and the beginning of its content. The key may be indented, in a string, or in XML.
+PRIVATE_KEY = re.compile(
+    rb"PRIVATE KEY-----(?:\\[rn]|b['\"]|&#\w{1,4};|<br ?/?>|\W){1,80}(?:Proc-Type:|(?:[A-Za-z0-9+/](?:\r?\n)?){40})"
+)
 
 
 def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda words: None) -> tuple[str, bytes]:
@@ -86,7 +88,7 @@ def _is_secret(path: Path, token: str) -> bool:
     if is_private and path.name.startswith("journal.db"):
         return True
     content = path.read_bytes().strip() if status.st_size <= MAX_BYTES else b""  # `pack` refuses a larger file
-    if (token and content == token.encode()) or PRIVATE_KEY.search(content):
+    if (token and content == token.encode()) or PRIVATE_KEY.search(content.replace(b"\0", b"")):  # UTF-16 has zeros
         return True
     if SECRET_NAME.fullmatch(path.name) and len(content) <= TOKEN_BYTES:
         return re.fullmatch(rb"\S{16,}", content) is not None
@@ -94,13 +96,40 @@ def _is_secret(path: Path, token: str) -> bool:
 
 
 def _find_files(folder: Path) -> Iterable[Path]:
-    """Return the files that git does not ignore, but of `runs` only tracked ones. Without git, use `_walk`."""
-    command = ["git", "-C", str(folder), "ls-files", "-z", "-t", "--cached", "--others", "--exclude-standard"]
+    """Return the files that git does not ignore, but of `runs` only tracked ones. Raises UserError if git cannot tell."""
+    if any((x / ".git").exists() for x in (folder, *folder.resolve().parents)):
+        names = _git(folder, "ls-files", "-z", "-t", "--cached", "--others", "--exclude-standard")
+        if names is not None:
+            return [folder / name[2:] for name in names if not name.startswith("? runs/")]
+    files = [path.relative_to(folder) for path in _walk(folder)]
+    ignored = None
+    if any((folder / x / ".gitignore").exists() for x in {parent for path in files for parent in path.parents}):
+        with tempfile.TemporaryDirectory() as empty:  # git reads .gitignore only for a repository
+            _git(folder, "init", "--bare", empty)
+            words = ("--git-dir", empty, "--work-tree", ".", "check-ignore", "--no-index", "-z", "--stdin")
+            ignored = _git(folder, *words, given=os.fsencode("".join(f"./{path}\0" for path in files)))
+    return [folder / path for path in set(files) - set(map(Path, ignored or ()))]
+
+
+def _git(folder: Path, *words: str, given: bytes = b"") -> list[str] | None:
+    """Return the names that git prints; None if it finds no repository. Raises UserError if git is missing or fails."""
     try:
-        names = subprocess.run(command, capture_output=True, check=True, timeout=60).stdout
-    except (OSError, subprocess.SubprocessError):
-        return _walk(folder)
-    return [folder / os.fsdecode(line[2:]) for line in names.split(b"\0") if line and not line.startswith(b"? runs/")]
+        done = subprocess.run(
+            ["git", "-C", str(folder), *words], input=given, capture_output=True, timeout=60,
+            env=os.environ | {"LC_ALL": "C"},
+        )  # fmt: skip
+    except (OSError, subprocess.SubprocessError) as error:
+        problem = f"install git, or check that it works ({error})"
+    else:
+        if done.returncode == 0 or (done.returncode == 1 and "check-ignore" in words):  # 1: git ignores none of the files
+            return [os.fsdecode(name) for name in done.stdout.split(b"\0") if name]
+        if b"not a git repository (or any" in done.stderr:
+            return None
+        problem = f"mend what git reports ({' '.join(os.fsdecode(done.stderr).split())})"
+    raise UserError(
+        f"{folder} is not sent to the pool, because git cannot tell which files it ignores, and these may hold secrets; "
+        f"{problem}, or start the run in a folder that has only the code, without .git and .gitignore"
+    )
 
 
 def _walk(folder: Path) -> Iterator[Path]:

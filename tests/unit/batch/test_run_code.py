@@ -71,6 +71,30 @@ def test_files_that_git_ignores_are_left_out(source: Path) -> None:
     assert names(data) == [".gitignore", "train.py"]
 
 
+def test_gitignore_also_holds_without_a_repository(source: Path) -> None:
+    (source / "pkg/.gitignore").write_text("*.yaml\n")
+    assert names(code.pack(source)[1]) == ["pkg/data.bin", "train.py"]
+    for name in ("pkg/secret é.yaml", ":plain.yaml"):
+        (source / name).touch()
+    assert names(code.pack(source)[1]) == [":plain.yaml", "pkg/data.bin", "train.py"]
+
+
+@pytest.mark.parametrize("marker", ["../.git", "pkg/.gitignore"])
+def test_nothing_is_sent_if_git_cannot_tell_what_it_ignores(
+    marker: str, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setenv("PATH", "/missing")
+        assert names(code.pack(source)[1]) == ["pkg/data.bin", "train.py"]
+        (source / marker).touch()
+        with pytest.raises(UserError, match="install git"):
+            code.pack(source)
+    subprocess.run(["git", "init", "-q"], cwd=source, check=True)
+    (source / ".git/config").write_text("[damaged")
+    with pytest.raises(UserError, match="git reports .*bad config"):
+        code.pack(source)
+
+
 @pytest.mark.parametrize("git", [[], ["init"], ["init", "add ."]], ids=["no git", "untracked", "tracked"])
 def test_folders_and_secrets_of_plesio_are_never_packed(git: list[str], source: Path, typed_in: Callable[..., Any]) -> None:
     own = ("out/r/run.json", "out/r/run.lock", "out/r/logs/a.log", "p/lock", "p/journal.db", "s/api-key", "s/logs/a.log")
@@ -102,6 +126,8 @@ def test_the_pools_token_and_private_keys_are_left_out_under_any_name(source: Pa
         "deploy_key": "Bag Attributes\n" + key, "id_prod": "# production\n" + key.replace("\n", "\r\n"),
         "bundle.pem": key + certificate * 100, "chain": certificate * 100 + key, "account.json": json.dumps({"key": key}),
         "values.yaml": "key: |\n" + textwrap.indent(key, "    "),
+        "literal.py": "".join(f"    {line.encode()!r}\n" for line in (begin, *lines)),
+        "utf16": key.encode("utf-16-le").decode(), "key.xml": key.replace("\n", "&#13;\n"),
         "old": "".join([begin, "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n", *lines]),
     }  # fmt: skip
     mentions = f'BEGIN = "{begin.strip()}"\nEND = "{lines[-1].strip()}"\nDIGEST = "{"a" * 64}"\n'
