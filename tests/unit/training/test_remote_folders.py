@@ -193,6 +193,20 @@ def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert found == {"learner-0.log": "[secret] and [secret], 1" + " [secret]" * 6}
 
 
+@pytest.mark.parametrize(
+    "value",
+    [
+        "amqp://u:first@a;amqp://u:second@b", "db://u:first@h/db?user=me@corp db://u:second@h",
+        "Server=h;Password=first;Key=second;Encrypt=yes",
+    ],
+)  # fmt: skip
+def test_each_password_in_a_list_is_removed(value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SERVERS", value)
+    monkeypatch.setenv("UNQUOTED", "db://u:a@b;c@host?password=d;e,f")
+    cleaned = WorkingCopy(shared(tmp_path), tmp_path / "a", print)._without_secrets(b"first second a@b;c d;e,f")
+    assert cleaned.split() == [b"[secret]"] * 4
+
+
 def test_no_secret_that_this_or_an_earlier_command_has_given_to_a_script_is_uploaded(tmp_path: Path) -> None:
     class Printing(Supervisor):
         """Starts one script, which prints its secrets."""
