@@ -136,7 +136,8 @@ def check_local(folder: Path) -> None:
 
 
 def check_folder(folder: Path, kind: str, *files: str) -> None:
-    """Raise UserError if the folder has none of `files`. `kind`: what the folder should be, e.g. "a run's folder"."""
+    """Raise UserError if the folder is planted, or has none of `files`. `kind`: what it should be, e.g. "a run's folder"."""
+    permissions.check(folder)
     if not any((folder / name).exists() for name in files):
         raise UserError(f"{folder} is not {kind} (it has no {files[0]}); list the folders with `ls {folder.parent}`")
 

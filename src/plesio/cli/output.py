@@ -63,7 +63,7 @@ def _cell(value: Any) -> str:
     if value is None:
         return "-"
     if isinstance(value, dict):
-        return " ".join(f"{key}={amount:g}" for key, amount in value.items())
+        return " ".join(f"{key}={x:g}" if isinstance(x, int | float) else f"{key}={_cell(x)}" for key, x in value.items())
     if isinstance(value, list):
         return " ".join(map(str, value))
     if isinstance(value, bool):

@@ -17,6 +17,7 @@ MAX_HEAD_BYTES, MAX_HEADERS = 64 << 10, 100
 LARGE_HEAD = f"a request may have {MAX_HEADERS} headers, with {MAX_HEAD_BYTES >> 10} KiB in all; send fewer or shorter ones"
 MAX_UNREAD_BYTES = 1 << 20  # of requests that a client has sent before it got the answers to earlier ones
 HEAD_END = re.compile(rb"\n\r?\n")
+AMBIGUOUS_LINE = re.compile(rb"(?<!\r)\n(?<!\A\n)|\A\n\Z|\n[ \t]")  # the first LF may follow a CR that was read earlier
 
 
 class LimitedParser(h11.Connection):
@@ -25,9 +26,13 @@ class LimitedParser(h11.Connection):
     reason = ""
 
     def next_event(self) -> Any:
+        unread = self.trailing_data[0]
         if self.their_state is h11.IDLE:
-            self._check_unread(self.trailing_data[0])
+            self._check_unread(unread)
         event = super().next_event()
+        is_lines = isinstance(event, h11.Request | h11.EndOfMessage)  # the head, or the trailers of a chunked body
+        if is_lines and AMBIGUOUS_LINE.search(unread, 0, len(unread) - len(self.trailing_data[0])):
+            self._refuse("each line of a request must end with CR LF, and a header must have only one line")
         if isinstance(event, h11.Request) and {b"content-length", b"transfer-encoding"} <= dict(event.headers).keys():
             self._refuse("a request may have Content-Length or Transfer-Encoding; omit one of them")
         return event

@@ -10,10 +10,10 @@ from typing import Annotated, Optional
 
 import typer
 
-from plesio import permissions
 from plesio.cli.options import AsJson, Tls, check_folder, check_local, watch_tls
 from plesio.cli.output import print_json, say
 from plesio.cli.watching import page
+from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError
 from plesio.web.page import access
 
@@ -42,7 +42,7 @@ def log(
         from plesio.training.remote.commands import log_lines
         from plesio.training.reports.log import lines
 
-        print("\n".join(log_lines(where, say) if remote else lines(folder)))
+        print(printable_lines("\n".join(log_lines(where, say) if remote else lines(folder))))
     else:
         from plesio.pool.history import read_history
 
@@ -55,7 +55,6 @@ def report(folder: Annotated[str, typer.Argument(help="Folder or URL of the run.
     from plesio.training.reports.report import write_results
 
     run_dir = fetch_history(folder, say) if "://" in folder else Path(folder)
-    permissions.check(run_dir)
     check_folder(run_dir, "a run's folder", "journal.db", "events.jsonl")
     _, trouble = write_results(run_dir)
     if trouble:

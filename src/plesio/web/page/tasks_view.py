@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
+from plesio.errors import UserError
 from plesio.pool.queries import MAX_SEARCHED
 from plesio.web.page import markup as m
 from plesio.web.page.markup import Html, card, note, table, tag
@@ -42,7 +44,10 @@ def tasks_view(name: str, pool: WatchedPool, text: str, state: str, page: int) -
 
 def task_view(name: str, pool: WatchedPool, id: str) -> Html:
     """Return all that the pool knows of one task, but not its arguments or its result. Errors: see `tasks_view`."""
-    task = pool.ask("task", id)
+    try:
+        task = pool.ask("task", id)
+    except UserError as error:  # the author of a link must not choose words on the page, such as a phone number
+        raise UserError(re.sub(r"task \d+-\d+", "task of this name", str(error))) from None
     facts = {
         "Function": task["fn"], "Queue": task["queue"], "Priority": task["priority"], "Worker": task["worker"] or "–",
         "Failed attempts": task["attempts"], "Needs": ", ".join(task["needs"][:PAGE_ROWS]) or "–",

@@ -1,0 +1,52 @@
+"""How the commands, the live page and the HTTP parser treat text that others have written."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest import mock
+
+import h11
+import pytest
+
+from plesio.cli.output import show_record
+from plesio.cli.watching.commands import log
+from plesio.errors import UserError
+from plesio.web.head_limits import LimitedParser
+from plesio.web.page.tasks_view import task_view
+
+
+def test_a_record_may_contain_a_table_of_texts(capsys: pytest.CaptureFixture[str]) -> None:
+    show_record({"hangs": {"learner-0": "pauses", "gpu": 1.0, "other": None}}, as_json=False)
+    assert capsys.readouterr().out.split() == ["hangs", "learner-0=pauses", "gpu=1", "other=-"]
+
+
+def test_the_log_of_a_run_has_no_control_characters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "events.jsonl").touch()
+    with mock.patch("plesio.training.reports.log.lines", return_value=["a\x1b[2J", "b"]):
+        log(str(tmp_path))
+    assert capsys.readouterr().out == "a?[2J\nb\n"
+
+
+def test_the_page_does_not_repeat_the_name_of_an_unknown_task() -> None:
+    pool = mock.Mock()
+    pool.ask.side_effect = UserError("no task 1800-5550199 exists")
+    with pytest.raises(UserError, match="^no task of this name exists$"):
+        task_view("pool", pool, "1800-5550199")
+
+
+@pytest.mark.parametrize("step", [1, 2, 3, 1000])
+def test_a_request_with_a_bare_line_feed_or_a_folded_header_is_refused(step: int) -> None:
+    def parse(header: bytes = b"", end: bytes = b"\r\n") -> None:
+        data = b"POST / HTTP/1.1\r\nHost: x\r\n%sTransfer-Encoding: chunked\r\n\r\n3\r\na\n \r\n0\r\n%s" % (header, end)
+        parser = LimitedParser(h11.SERVER)
+        for at in range(0, len(data), step):
+            parser.receive_data(data[at : at + step])
+            while parser.next_event() is not h11.NEED_DATA:
+                pass
+        assert parser.their_state is h11.DONE
+
+    parse()
+    parse(b"A: b\r\n", b"C: d\r\n\r\n")
+    for header, end in ((b"A: b\n", b"\r\n"), (b"A: b\r\n c\r\n", b"\r\n"), (b"", b"\n"), (b"", b"A: b\n\n")):
+        with pytest.raises(h11.RemoteProtocolError, match="CR LF"):
+            parse(header, end)
