@@ -10,6 +10,9 @@ import contextlib
 import os
 import pwd
 import stat
+import sys
+from collections.abc import Sequence
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import BinaryIO
 
@@ -18,6 +21,7 @@ from plesio.errors import UserError
 VARIABLE = "PLESIO_TRUSTED_USERS"  # names or ids of users whose paths are accepted, separated by commas
 UNMAPPED = 65534  # in a user namespace, all users from outside appear with this id
 MAX_LINKS = 40
+SHARED = stat.S_IWOTH | stat.S_ISVTX  # the mode of /tmp
 
 
 def check(path: Path) -> None:
@@ -47,6 +51,45 @@ def check_way(path: Path) -> None:
     """Raise UserError if another user has created a part of this path in a public folder. The path may be missing."""
     with contextlib.suppress(OSError):  # a relative path can also be readable although a parent folder is not
         _check_parts(path)
+
+
+def import_from(folder: str) -> None:
+    """Search this folder first for modules. If it is public, importing another user's file from it raises UserError."""
+    with contextlib.suppress(OSError):
+        if os.stat(folder).st_mode & stat.S_IWOTH:
+            sys.meta_path.insert(sys.meta_path.index(PathFinder), _ImportGuard(folder))
+    sys.path.insert(0, folder)
+
+
+class MetadataGuard:
+    """The base of an import finder that hides the packages' metadata in folders such as /tmp.
+
+    Libraries such as torch call the entry points that they find there, and another user can add these at any time.
+    """
+
+    def find_distributions(self, context: object = None) -> tuple[()]:
+        if context is not None:  # Python passes the same object to the later finders
+            vars(context).setdefault("path", [x for x in sys.path if str(x).endswith("-packages") or not _is_shared(x)])
+        return ()
+
+
+def _is_shared(folder: str) -> bool:
+    with contextlib.suppress(OSError):
+        return os.stat(folder or ".").st_mode & SHARED == SHARED
+    return False
+
+
+class _ImportGuard(MetadataGuard):
+    """Checks a module of a public folder, and its bytecode. It leaves the import to the other finders."""
+
+    def __init__(self, folder: str) -> None:
+        self.folder = folder
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> None:
+        spec = PathFinder.find_spec(name, path)
+        if spec is not None and spec.origin is not None and Path(spec.origin).is_relative_to(self.folder):
+            check_way(Path(spec.origin))
+            check_way(Path(spec.cached or spec.origin))
 
 
 def open_lock(path: Path) -> BinaryIO:

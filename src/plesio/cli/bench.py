@@ -137,7 +137,7 @@ def measure(tasks: int, workers: int, sync: Sync) -> dict[str, Any]:
 
 def _run_client(folder: str, workers: int, sync: Sync, tasks: int) -> dict[str, float]:
     """Run bench_client.py, end its pool, and return its measurements. A running pool would slow down the next one."""
-    words = [sys.executable, "-m", "plesio.cli.bench_client", folder, str(workers), sync, str(tasks)]
+    words = [sys.executable, "-P", "-m", "plesio.cli.bench_client", folder, str(workers), sync, str(tasks)]
     done = subprocess.run(words, stdout=subprocess.PIPE, timeout=CLIENT_S, check=False)
     if done.returncode:
         raise PlesioError(f"the benchmark's client ended with code {done.returncode}; see its error above")

@@ -212,7 +212,7 @@ def ask_torch() -> tuple[str, int, str]:
     """Return torch's (version, threads, error). Another process imports torch, because the import is slow and may crash."""
     try:
         done = subprocess.run(
-            [sys.executable, "-c", ASK_TORCH], capture_output=True, text=True, timeout=TORCH_S, check=False
+            [sys.executable, "-P", "-c", ASK_TORCH], capture_output=True, text=True, timeout=TORCH_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return "", 0, f"cannot be imported: {error}"

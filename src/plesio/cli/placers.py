@@ -111,6 +111,10 @@ class PlacerOptions:
             permissions.check(Path(os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp", "ray"))
         except UserError as error:
             raise UserError(f"{error}; RAY_TMPDIR chooses Ray's folder") from None
+        try:
+            permissions.check(Path.cwd())
+        except UserError as error:
+            raise UserError(f"{error}; Ray imports from the current folder, so start the pool elsewhere") from None
         extras.require("--ray", "ray", "ray")
         return RayPlacer(count, gpus)
 

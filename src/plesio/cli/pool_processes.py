@@ -7,7 +7,6 @@ import os
 import re
 import secrets
 import socket
-import sys
 import time
 from pathlib import Path
 from typing import Literal
@@ -35,7 +34,7 @@ from plesio.pool.address import (
 )
 from plesio.pool.host import PoolHost
 from plesio.pool.standby import derived, prepare, wait_for_database
-from plesio.pool.worker.modules import record_imports
+from plesio.pool.worker.modules import use_current_folder
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
 from plesio.wire.tls import load
@@ -96,7 +95,6 @@ def serve(
             )  # fmt: skip
             local = None if url else bind_socket(folder)
             announce(folder, record)
-    _add_current_folder()
     settings = HostSettings(
         folder=str(folder), token=token, listener=listener.detach(), slots=slots,
         local=-1 if local is None else local.detach(), sync=sync, tls=files, tags=amounts,
@@ -189,8 +187,7 @@ def join(
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,60}", name) or name == "here":
         raise UserError(f"--name {name!r} is not allowed: use letters, digits, dots and dashes, but not 'here'")
     token, files = tokens.read(token_file), load(tls) if tls else None
-    _add_current_folder()
-    record_imports()
+    use_current_folder()
     for module in modules:
         _import(module)
     folder = runs / f"joined-{name}" / "logs"
@@ -203,12 +200,6 @@ def join(
     say(f"worker {name} starts; logs in {folder}; Ctrl-C makes it leave the pool")
     WorkerNode(settings, files, say=say).run()
     say("the worker has left the pool")
-
-
-def _add_current_folder() -> None:
-    """Let tasks import modules from the current folder. Python does this for `python -m`, but not for `plesio`."""
-    if os.getcwd() not in sys.path and "" not in sys.path:
-        sys.path.insert(0, os.getcwd())
 
 
 def _import(module: str) -> None:

@@ -21,7 +21,7 @@ from plesio.cli.options import (
 )
 from plesio.cli.output import print_json, say
 from plesio.errors import UserError
-from plesio.serving.sources import check_exists, is_code, is_run
+from plesio.serving.sources import check_exists, check_owners, is_code, is_run
 from plesio.wire.addresses import is_loopback
 
 if TYPE_CHECKING:
@@ -79,6 +79,7 @@ def serve(
     Requests are batched, and survive the death of a replica.
     Example: plesio serve ./model-dir --replicas 2 --follow runs/tuning
     """
+    check_owners(model, tokenizer, follow)
     check_exists(model)
     extras.require("plesio serve", "serve", "fastapi", "uvicorn", "httptools", "prometheus_client")
     import asyncio

@@ -47,7 +47,7 @@ def measure_script(words: Sequence[str], learners: int, say: Callable[[str], Non
         options = f"run --name probe --learners {learners} --strategy localsgd(every=1) --codec int8 --runs".split()
         with output.open("w") as file:
             command = subprocess.Popen(
-                [sys.executable, "-m", "plesio", *options, folder, *words], stdout=file, stderr=file,
+                [sys.executable, "-P", "-m", "plesio", *options, folder, *words], stdout=file, stderr=file,
                 stdin=subprocess.DEVNULL, env={name: x for name, x in os.environ.items() if name != "PLESIO_STORE"},
             )  # fmt: skip
         try:

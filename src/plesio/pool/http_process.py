@@ -32,4 +32,4 @@ def become_web_server(settings: WebSettings) -> None:
     os.close(writer)
     os.dup2(reader, 0)
     os.set_inheritable(settings.listener, True)
-    os.execv(sys.executable, [sys.executable, "-m", MODULE])
+    os.execv(sys.executable, [sys.executable, "-P", "-m", MODULE])

@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from plesio import permissions
 from plesio.processes import logs
 from plesio.processes.launcher import MODULE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec, succeeded
 
@@ -91,10 +92,11 @@ def run(job: ProcessJob) -> None:
         if job.spec.setup:
             _call(job.spec.setup)
         if script.startswith(MODULE):
-            sys.path.insert(0, os.getcwd())
+            if not script.startswith(f"{MODULE}plesio."):  # such as the demo, which needs no module of the user
+                permissions.import_from(os.getcwd())
             runpy.run_module(script.removeprefix(MODULE), run_name="__main__", alter_sys=True)
         elif script:
-            sys.path.insert(0, os.path.dirname(os.path.abspath(script)))
+            permissions.import_from(os.path.dirname(os.path.abspath(script)))
             runpy.run_path(os.path.abspath(script), run_name="__main__")
         else:
             ignore_sigterm()

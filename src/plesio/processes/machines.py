@@ -50,7 +50,7 @@ class Machines:
                 shell("ip", "-n", name, "link", "set", device, "up")
         if self._taps:  # a round trip passes four links
             pairs = map("{},{}".format, self._taps[::2], self._taps[1::2])
-            words = [sys.executable, "-m", delay.__name__, str(self.round_trip_s / 4), *pairs]
+            words = [sys.executable, "-P", "-m", delay.__name__, str(self.round_trip_s / 4), *pairs]
             self._delay = subprocess.Popen(words, stdin=subprocess.PIPE, pass_fds=self._taps)
 
     def _wire(self, letter: str) -> None:

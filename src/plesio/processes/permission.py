@@ -35,7 +35,7 @@ def find_prefix(sudo: bool = False) -> list[str]:
     root = ["sudo", "-n", "env", f"PATH={os.environ['PATH']}", "PYTHONDONTWRITEBYTECODE=1"]
     problems = []
     for prefix in ([], IN_USER_NAMESPACE, *([root] if sudo else [])):
-        command = [*prefix, sys.executable, "-m", __spec__.name, PROBE]
+        command = [*prefix, sys.executable, "-P", "-m", __spec__.name, PROBE]
         try:
             done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         except OSError as error:

@@ -63,7 +63,7 @@ def learner(membership: dict[str, object]) -> str:
     local = running_pool(Path(slot.pool)) if slot.pool else None  # then `slot.host` may be the path of a Unix socket
     host = local.host if local is not None else reachable_host(slot.host)
     command = [
-        sys.executable, "-m", "plesio", "join", f"{host}:{member.port}", "--token-file", str(token_file),
+        sys.executable, "-P", "-m", "plesio", "join", f"{host}:{member.port}", "--token-file", str(token_file),
         "--name", member.name, "--runs", str(folder), *(["--tls", tls.text] if tls is not None else []),
         *(["-m"] if member.script.startswith(MODULE) else []), member.script.removeprefix(MODULE), *member.argv,
     ]  # fmt: skip

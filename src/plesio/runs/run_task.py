@@ -79,7 +79,7 @@ async def _supervise(folder: Path) -> int:
     logs.rotate(folder / "logs" / LOG)
     with (folder / "logs" / LOG).open("ab") as log:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "plesio.runs.supervisor", str(folder), str(os.getpid()),
+            sys.executable, "-P", "-m", "plesio.runs.supervisor", str(folder), str(os.getpid()),
             stdin=asyncio.subprocess.PIPE, stdout=log, stderr=log,
         )  # fmt: skip
     assert process.stdin is not None

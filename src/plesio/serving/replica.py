@@ -17,9 +17,10 @@ from typing import Any
 
 import msgspec
 
+from plesio import permissions
 from plesio.batch import work
 from plesio.errors import ModelMismatch, PlesioError, WireError
-from plesio.serving import contents, loading, shrinking, stage_loading
+from plesio.serving import contents, loading, shrinking, sources, stage_loading
 from plesio.serving import messages as m
 from plesio.serving.engines.base import Engine, InvalidRequest
 from plesio.serving.placement import TOKEN_VARIABLE
@@ -117,6 +118,7 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
 
         try:
             settings = m.decode("down", bodies[0])
+            sources.check_owners(settings.model, settings.tokenizer, settings.follow)  # this may be another machine
             if settings.stages > 1:
                 engine, versions = stage_loading.load(settings, send, say), None
                 send(m.ReplicaContents({contents.WEIGHTS: engine.versions[-1]}))
@@ -204,5 +206,5 @@ def main() -> None:
     """Run a replica that `placement` has started. The arguments are the router's host and port, and the replica's name."""
     host, port, name = sys.argv[1:]
     del sys.argv[1:]
-    sys.path.insert(0, os.getcwd())
+    permissions.import_from(os.getcwd())
     serve(host, int(port), os.environ.pop(TOKEN_VARIABLE), from_environment(), name)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
+from plesio import permissions
 from plesio.errors import UserError
 
 
@@ -16,6 +18,12 @@ def is_code(model: str) -> bool:
 def is_run(model: str) -> bool:
     """Return whether `model` is the folder or the HOST:PORT of a run."""
     return Path(model, "run.json").exists() or (bool(re.fullmatch(r".+:\d+", model)) and not Path(model).exists())
+
+
+def check_owners(*sources: str) -> None:
+    """Raise UserError if another user has planted one of these folders. A source may also be empty, or no path."""
+    for source in filter(os.path.exists, sources):
+        permissions.check(Path(source))
 
 
 def check_exists(model: str) -> None:

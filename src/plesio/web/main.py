@@ -16,6 +16,7 @@ from plesio.errors import PlesioError, WireError
 from plesio.pool.client.client import Client
 from plesio.pool.client.embedded import attach
 from plesio.pool.http_process import WebSettings
+from plesio.pool.worker.modules import use_current_folder
 from plesio.web.app import build
 from plesio.web.guard import Guard
 from plesio.web.head_limits import LimitedProtocol
@@ -59,6 +60,7 @@ def serve(settings: WebSettings) -> None:
     """Serve the pool over HTTP until SIGTERM. Raises UserError if no pool runs in the folder."""
     listener = HttpListener(settings.listener)
     app = build(_wait_for_pool(settings.folder), settings.token, Path(settings.folder))
+    use_current_folder()  # a task names this folder, so that workers find the user's modules there
     limits = {"limit_concurrency": MAX_CONNECTIONS, "timeout_graceful_shutdown": SHUTDOWN_S}
     uvicorn.Server(configure(app, listener, settings.tls, http=LimitedProtocol, **limits)).run(sockets=[listener])
 

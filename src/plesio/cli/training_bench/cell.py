@@ -185,7 +185,7 @@ class Training:
 
     def _start(self, letter: str, words: list[str], env: dict[str, str] | None = None) -> None:
         """Start Python on a machine, with its output in a log file."""
-        command = [sys.executable, *words]
+        command = [sys.executable, "-P", *words]
         with (self.folder / f"{letter}.log").open("wb") as log:
             process = subprocess.Popen(
                 self.machines.command(letter, command) if self.machines else command,

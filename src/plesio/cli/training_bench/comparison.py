@@ -118,4 +118,4 @@ def restart_with_permission() -> None:
     except UserError as error:
         raise UserError(f"{error}; or measure without slow links: --mbps 0") from error
     if prefix:
-        os.execvp(prefix[0], [*prefix, sys.executable, "-m", "plesio", *sys.argv[1:]])
+        os.execvp(prefix[0], [*prefix, sys.executable, "-P", "-m", "plesio", *sys.argv[1:]])

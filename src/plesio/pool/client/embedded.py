@@ -208,7 +208,7 @@ class EmbeddedPool:
             local=-1 if local is None else local.fileno(), sync=self.sync, embedded=True,
         )  # fmt: skip
         process = _HostProcess(
-            [sys.executable, "-m", "plesio.pool.host"],
+            [sys.executable, "-P", "-m", "plesio.pool.host"],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             pass_fds=[x.fileno() for x in (listener, local) if x is not None],

@@ -66,7 +66,7 @@ class _RecordingLoader(SourceFileLoader):
         return self.source_to_code(source, self.path)
 
 
-class _RecordingFinder:
+class _RecordingFinder(permissions.MetadataGuard):
     """Finds modules as Python does, and gives the user's modules to a _RecordingLoader. Refuses another user's file."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
@@ -84,6 +84,14 @@ def record_imports() -> None:
     global _own_folders
     _own_folders = user_folders()
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _RecordingFinder())
+
+
+def use_current_folder() -> None:
+    """Let this process import the user's modules from the current folder, and call `record_imports`, which checks them."""
+    with contextlib.suppress(FileNotFoundError):  # the folder was deleted
+        if os.getcwd() not in sys.path and "" not in sys.path:
+            sys.path.insert(0, os.getcwd())
+    record_imports()
 
 
 def is_installed(path: str) -> bool:

@@ -107,7 +107,7 @@ class WorkerSlot:
 
     def serve(self) -> None:
         """Run tasks until the process must end, as after SIGTERM. Raises AccessRefused if the pool refuses the slot."""
-        modules.record_imports()
+        modules.use_current_folder()
         context.on_progress = self._add_progress
         leftovers.watch_folder(lambda: self.current != 0)
         signal.signal(signal.SIGTERM, self._on_term)
