@@ -20,7 +20,8 @@ import plesio
 from plesio.cli.training_bench import task
 
 task.WIDTH = 64  # small, so that two cores are enough for twelve learners
-BATCH, CHECKPOINT_STEPS = 8, 20
+BATCH = 8
+CHECKPOINT_STEPS = 1  # the best for DDP, because this model's checkpoint costs almost nothing
 BATCH_TOKENS = BATCH * (task.CONTEXT + 1)
 
 
