@@ -26,6 +26,9 @@ ALIAS_PAUSES = 100  # an address at which the present leader answers is tried ag
 
 HostPort = tuple[str, int]
 
+# The epoch of each address whose last probe succeeded. It outlives a connection, so all searches of a process share it.
+_epochs: dict[HostPort, int] = {}
+
 
 def is_list(host: str) -> bool:
     """Return whether `host` is the first part of a list of addresses, or names a LeaderFile."""
@@ -91,27 +94,36 @@ class LeaderSearch:
         self._probe = probe
 
     def find(self) -> HostPort:
-        """Return the address that answers first. Raises AccessRefused or WireError when each address has failed once."""
-        answers: queue.SimpleQueue[tuple[HostPort, Exception | None]] = queue.SimpleQueue()
+        """Return the leader's address. Raises AccessRefused or WireError when each address has failed once.
+
+        A former leader can still answer, and sooner than its busy successor. So the first answer wins only if no
+        outstanding address had a higher epoch the last time.
+        """
+        answers: queue.SimpleQueue[tuple[HostPort, int | Exception]] = queue.SimpleQueue()
+        outstanding = {address: _epochs.get(address, 0) for address in self._addresses}
         done = threading.Event()
 
         def ask(address: HostPort) -> None:
             while not done.is_set():
                 try:
-                    self._probe(address)
-                    answers.put((address, None))
+                    answers.put((address, self._epoch_at(address)))
                 except (OSError, ValueError, PlesioError) as error:
                     answers.put((address, error))
                 done.wait(PROBE_S)
 
         _in_threads(ask, self._addresses)
         errors: dict[HostPort, Exception] = {}
+        found: dict[HostPort, int] = {}
         try:
-            while len(errors) < len(self._addresses):
-                address, error = answers.get()
-                if error is None:
-                    return address
-                errors[address] = error
+            while outstanding:
+                address, answer = answers.get()
+                outstanding.pop(address, None)
+                if isinstance(answer, Exception):
+                    errors[address] = answer
+                else:
+                    found[address] = answer
+                if found and max(found.values()) >= max(outstanding.values(), default=0):
+                    return max(found, key=found.__getitem__)
         finally:
             done.set()
         reasons = "; ".join(f"{host}:{port}: {errors[host, port]}" for host, port in self._addresses)
@@ -127,13 +139,21 @@ class LeaderSearch:
             while _wait_open(closed, pauses):
                 pauses = 1
                 with contextlib.suppress(OSError, ValueError, PlesioError):
-                    if (found := self._probe(address)) > epoch and not closed():
+                    if (found := self._epoch_at(address)) > epoch and not closed():
                         leave()
                         return
                     if found == epoch:  # the leader under another name; each attempt costs it a handshake
                         pauses = ALIAS_PAUSES
 
         _in_threads(ask, [address for address in self._addresses if address != leader])
+
+    def _epoch_at(self, address: HostPort) -> int:
+        try:
+            epoch = _epochs[address] = self._probe(address)
+        except (OSError, ValueError, PlesioError):
+            _epochs.pop(address, None)
+            raise
+        return epoch
 
 
 class LeaderFile:

@@ -221,3 +221,54 @@ def test_a_name_that_means_loopback_on_its_own_machine_is_refused_for_listening(
         read_address("trainer:7710", "--listen")
     for host, option in (("spare", "--listen"), ("localhost", "--listen"), ("127.0.1.1", "--listen"), ("trainer", "--join")):
         assert read_address(f"{host}:1", option) == (host, 1)
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+def test_a_peer_does_not_return_to_the_leader_that_it_has_left_although_that_one_answers_first(blocks: bool) -> None:
+    async def scenario() -> None:
+        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
+        host, _, port = ",".join(f"127.0.0.1:{s.getsockname()[1]}" for s in listeners).rpartition(":")
+        addresses.stop_listening(listeners[1])
+
+        async def connect() -> channel.Channel | blocking.BlockingChannel:
+            if blocks:
+                return await asyncio.to_thread(blocking.connect, host, int(port), TOKEN, "client")
+            return await channel.connect(host, int(port), TOKEN, "client", "control", ignore, ignore)
+
+        old = await lead(listeners[0], 1)  # it is cut off from its database, so it does not learn of its successor
+        first = await connect()
+        new = await lead(listeners[1], 2)
+        await (first.wait_closed() if isinstance(first, channel.Channel) else asyncio.to_thread(first.ready, 60))
+        first.close()
+        probes: asyncio.Queue[object] = asyncio.Queue()
+        held = list[Callable[[], None]]()
+        old_proof, new_proof = old._on_proof, new._on_proof
+        old._on_proof = lambda *proof: probes.put_nowait(old_proof(*proof))  # type: ignore[method-assign]
+        new._on_proof = lambda *proof: held.append(lambda: new_proof(*proof))  # type: ignore[method-assign]
+        connecting = asyncio.create_task(connect())
+        for _ in range(2):  # the successor is busy until the old leader has answered twice
+            await probes.get()
+        new._on_proof = new_proof  # type: ignore[method-assign]
+        for answer in held:
+            answer()
+        with contextlib.closing(await connecting) as second:
+            assert second.epoch == 2
+        await old.close()
+        await new.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), 120))
+
+
+@pytest.mark.parametrize("later", [1, OSError("refused")])
+def test_a_peer_accepts_a_lower_epoch_when_the_higher_one_is_gone(later: int | OSError) -> None:
+    first, second = ("restored", 1), ("lost", 1)
+    answers: dict[addresses.HostPort, int | OSError] = {first: OSError("refused"), second: 7}
+
+    def probe(address: addresses.HostPort) -> int:
+        if isinstance(answer := answers[address], OSError):
+            raise answer
+        return answer
+
+    assert addresses.LeaderSearch([second], probe).find() == second
+    answers.update({first: 3, second: later})  # as after the database was restored from a backup
+    assert addresses.LeaderSearch([first, second], probe).find() == first
