@@ -154,6 +154,7 @@ class LearnerStatus(msgspec.Struct, frozen=True, array_like=True):
     values: dict[str, float] = {}  # what the script has logged with `run.log`
     pause_s: float = 0.0  # this field and the next one: see Metrics
     stack: str = ""
+    removed: bool = False  # whether a fault has ended this generation
 
 
 class SynchronizerStatus(msgspec.Struct, frozen=True, array_like=True):

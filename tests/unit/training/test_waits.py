@@ -9,7 +9,11 @@ import pytest
 
 from plesio.records import Version
 from plesio.training import protocol as m
+from plesio.training.core.facts import MemberEnded
+from plesio.training.core.state import Member
+from plesio.training.core.transaction import RunState
 from plesio.training.launch.waits import WaitReporter
+from plesio.training.reports.status import StatusBoard
 
 BOTH = ("learner-0", "learner-1")
 
@@ -115,6 +119,19 @@ def test_learners_that_have_left_are_not_said_to_be_unprepared() -> None:
     assert [line for _, line in Waiting().printed(10.0, *gone, prepared=BOTH[:1])] == [
         "learner-0 has left the run; waiting for the end of the script", "learner-1 has not called `run.prepare` yet"
     ]  # fmt: skip
+
+
+def test_a_learner_that_the_run_has_removed_is_not_said_to_have_left() -> None:
+    state, board = RunState(), StatusBoard()
+    state.durable.members = {name: Member(name, 1, "", live=False) for name in BOTH}
+    board.add_facts([MemberEnded(BOTH[0], 1, "silent", (), ()), MemberEnded(BOTH[1], 1, "left", (), ())], 0.0)
+    rows = [board._learner(state, name, 0.0) for name in BOTH]
+    assert [line for _, line in Waiting().printed(10.0, *rows, prepared=BOTH)] == [
+        "the run has removed learner-0 after a fault; waiting for the script to join again or to end",
+        "learner-1 has left the run; waiting for the end of the script",
+    ]
+    state.durable.members[BOTH[0]].generation = 2  # it has joined again, and then left
+    assert not board._learner(state, BOTH[0], 0.0).removed
 
 
 def test_a_hung_coordinator_is_named_instead_of_the_learners_in_its_last_status() -> None:

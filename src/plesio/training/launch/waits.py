@@ -16,7 +16,7 @@ from plesio.training.core import hangs
 
 AGAIN = 4.0  # print a line again when the wait is this many times as long as when it was last printed
 FORGET_S = 300.0  # a fault that was last seen this long ago is printed again as early as the first time
-FAULTS = ("silent", "coordinator", "merge", "left out")  # kinds of Reason
+FAULTS = ("silent", "coordinator", "merge", "left out", "removed")  # kinds of Reason
 SLOW = 5.0  # report a step when it takes this many times as long as usual
 STALE_S = 2.0  # the coordinator sends two statuses a second, so an older status says nothing about the present
 HUNG = (hangs.HANGS, hangs.STALLS, hangs.PAUSES)
@@ -26,6 +26,8 @@ STATES = {  # state in which a learner takes no steps -> (what to print, after h
     "evaluating": ("{names} {are} measuring the held-out loss", 10.0),
     "between epochs": ("{names} {have} ended an epoch, and not begun the next one for {for_s:.0f} s", 10.0),
 }
+LEFT = "{names} {have} left the run; waiting for the end of the script"
+REMOVED = "the run has removed {names} after a fault; waiting for the script to join again or to end"
 LEFT_OUT = (
     "{names} {have} delivered nothing for over {for_s:.0f} s, and the run goes on; "
     "check the link to the synchronizer with `plesio doctor` on the learner's machine"
@@ -146,7 +148,8 @@ def _find(
         if name not in prepared:
             yield Reason(name, "not prepared", "{names} {have} not called `run.prepare` yet")
         elif status is not None and not status.saving:
-            yield Reason(name, "left", "{names} {have} left the run; waiting for the end of the script")
+            removed = any(x.removed for x in status.learners if x.name == name)
+            yield Reason(name, "removed", REMOVED) if removed else Reason(name, "left", LEFT)
     idle = [x.epoch for x in rows if x.state == "idle"]
     for x in rows:
         if x.state in STATES:

@@ -28,6 +28,7 @@ class StatusBoard:
     def __init__(self) -> None:
         self.latest: dict[str, m.Metrics] = {}
         self.pushed_unix_s: dict[str, float] = {}
+        self.removed: dict[str, int] = {}  # learner -> its newest generation that a fault has ended
         self.effective = 0
         self.losses: deque[tuple[int, float]] = deque(maxlen=500)
         self.faults = 0
@@ -72,7 +73,9 @@ class StatusBoard:
                 self.faults += not (fact.planned or self._resuming)
                 self._resuming = False
             elif isinstance(fact, f.MemberEnded):
-                self.faults += fact.reason in FAULTY_ENDS
+                if fact.reason in FAULTY_ENDS:
+                    self.faults += 1
+                    self.removed[fact.name] = fact.generation
                 self._left = fact.reason == "left"
             elif isinstance(fact, LeaderElected):
                 self.elections += 1
@@ -150,6 +153,7 @@ class StatusBoard:
             name, status, member.generation, tokens_per_s, shown.tokens, shown.loss, max(0, behind), last_push_s,
             shown.up_bytes, shown.down_bytes, shown.steps, shown.step_s, shown.backwards, shown.epoch,
             shown.values, shown.pause_s, "" if status == "gone" else shown.stack,
+            self.removed.get(name) == member.generation,
         )  # fmt: skip
 
     def metrics_line(self, state: RunState, control_bytes: int) -> str:
@@ -157,6 +161,7 @@ class StatusBoard:
         known = {"synchronizer", *state.durable.members}
         self.latest = {name: x for name, x in self.latest.items() if name in known}
         self.pushed_unix_s = {name: at for name, at in self.pushed_unix_s.items() if name in known}
+        self.removed = {name: generation for name, generation in self.removed.items() if name in known}
         if not self.latest:
             return ""
         server = self.latest.get("synchronizer", m.Metrics("synchronizer", 0))
