@@ -16,8 +16,8 @@ TOO_LATE = (
 )
 NOT_SAVED = (
     "the script of the first learner (`run.first`) ended before the training did, so its files and results lack this "
-    "learner's last {} steps; use model.safetensors in the run's folder instead. If the script stops at a number of steps "
-    "that it counts itself, remove this limit, or compare it with `run.step`"
+    "learner's last {} steps; model.safetensors in the run's folder has them. If the script counts its steps itself, this "
+    "learner's counter and schedule began anew, which can make that model worse; compare both, and count with `run.step`"
 )
 
 
