@@ -54,6 +54,10 @@ COMPACTION = Compaction(history=3)  # keeps old facts for `plesio log` until 3 m
 SWEEP_S = 60.0  # seconds between two searches for segments that nothing needs
 BATCH_BYTES = 16 << 20  # while the database is busy, a new batch begins after messages of this size
 IDLE_S = 1.0  # an embedded pool ends this long after its last client has disconnected
+NO_LISTS = (
+    "this pool has no database, so any other address in the client's list is another pool; start this host with "
+    "--store or PLESIO_STORE in an empty folder, or give the client only this address"
+)
 
 
 class PoolCoordinator:
@@ -96,6 +100,7 @@ class PoolCoordinator:
         self.muted: set[wire.Channel] = set()  # new channels; they must not get what the core decided for older ones
         self.inbox_bytes = 0
         self.must_tick = False
+        self.listed = False  # whether a client was refused with NO_LISTS
         self.arrived = asyncio.Event()
         self.outbox = Outbox(self._on_too_large)
         self.failure: Exception | None = None
@@ -117,6 +122,7 @@ class PoolCoordinator:
             server = await serving.serve(
                 listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
                 on_close=self._on_close, on_refused=self._on_refused, tls=self.tls, epoch=self.journal.epoch,
+                no_lists="" if self.shared else NO_LISTS,
             )  # fmt: skip
             if local is not None:
                 await server.listen_also(local)
@@ -363,4 +369,7 @@ class PoolCoordinator:
             self._receive(s.ClientLost(name) if channel.role == "client" else s.NodeLost(name))
 
     def _on_refused(self, peer: str, reason: str) -> None:
+        if reason == NO_LISTS and not self.listed:
+            self.listed = True
+            self.say(f"warning: a client on {peer} was refused: {reason}")
         self._receive(s.refused(str(peer), reason))

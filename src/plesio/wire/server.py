@@ -45,6 +45,7 @@ class Server:
         self.role_tokens: dict[str, str] = {}
         self.ticket_secret = ""
         self.epoch = 0
+        self.no_lists = ""
         self.on_channel = on_channel
         self.on_message = on_message
         self.on_close = on_close
@@ -108,6 +109,8 @@ class Server:
         elif not proved:
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
+        elif greeting.kind == PROBE and self.no_lists:
+            self._refuse(channel, self.no_lists)
         elif greeting.kind == PROBE:
             channel.on_message = lambda channel, *_: self._refuse(channel, "a probe must not send messages")
             channel.send(own)
@@ -207,6 +210,7 @@ async def serve(
     role_tokens: dict[str, str] | None = None,
     epoch: int = 0,
     ticket_secret: str = "",
+    no_lists: str = "",
 ) -> Server:
     """Start a server on `where`: a bound socket, or (host, port). Port 0 means any free port, see `Server.address`.
 
@@ -216,11 +220,13 @@ async def serve(
     `role_tokens`: role -> the token that this role needs instead of `token`.
     `epoch`: the epoch of a coordinator. Peers leave a coordinator with a lower epoch for this one.
     `ticket_secret`: the secret of the tickets that this server accepts; see `Ticket`.
+    `no_lists`: if given, clients that search a list of addresses are refused with this reason, and go on searching.
 
     Raises PortInUse when the port is in use, and UserError for other problems with the address.
     """
     server = Server(token, on_channel, on_message, on_close, on_refused, max_connections, auth_deadline_s)
     server.role_tokens, server.epoch, server.ticket_secret = role_tokens or {}, epoch, ticket_secret
+    server.no_lists = no_lists
     loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
         start_listening(where)

@@ -10,13 +10,16 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from chaos.processes import children
 from chaos.waiting import free_port
 from plesio.cli.options import read_address
+from plesio.clock import SystemClock
 from plesio.errors import PortInUse, TokenRefused, UserError, WireError
+from plesio.pool.coordinator import PoolCoordinator
 from plesio.wire import addresses, blocking, channel
 from plesio.wire.reconnect import connect_and_serve, keep_connected
 from plesio.wire.server import Server, serve
@@ -272,3 +275,28 @@ def test_a_peer_accepts_a_lower_epoch_when_the_higher_one_is_gone(later: int | O
     assert addresses.LeaderSearch([second], probe).find() == second
     answers.update({first: 3, second: later})  # as after the database was restored from a backup
     assert addresses.LeaderSearch([first, second], probe).find() == first
+
+
+def test_a_pool_without_a_database_gets_no_client_of_a_list_although_it_has_the_token(tmp_path: Path) -> None:
+    async def scenario(own: socket.socket, other: socket.socket) -> None:
+        host, port = f"127.0.0.1:{own.getsockname()[1]},127.0.0.1", other.getsockname()[1]
+        stray, said = PoolCoordinator(tmp_path, TOKEN, SystemClock(), None, "normal", embedded=False), list[str]()
+        stray.say = said.append
+        serving = asyncio.create_task(stray.run(own))
+        try:
+            (await asyncio.to_thread(blocking.connect, *own.getsockname(), TOKEN, "client", None, 60.0)).close()
+            addresses.stop_listening(other)  # the real pool's coordinator restarts
+            with pytest.raises(WireError, match=r"this pool has no database.*PLESIO_STORE"):
+                await channel.connect(host, port, TOKEN, "client", "control", ignore, ignore)
+            real = await lead(other, 9)
+            with contextlib.closing(await channel.connect(host, port, TOKEN, "client", "control", ignore, ignore)) as made:
+                assert made.epoch == 9
+            await real.close()
+            assert len([line for line in said if "this pool has no database" in line]) == 1
+        finally:
+            stray.stopping.set()
+            await serving
+
+    own, other = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
+    with own, other, mock.patch("plesio.pool.coordinator.gc"):
+        asyncio.run(asyncio.wait_for(scenario(own, other), 120))
