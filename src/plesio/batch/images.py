@@ -44,7 +44,7 @@ def _to_rgb(image: Image.Image) -> Any:
 
     upright = ImageOps.exif_transpose(image)
     if upright.mode in NO_WHITE:
-        raise ValueError(f"its pixel mode {upright.mode} does not define a value for white; convert the image to RGB")
+        raise ValueError(f"the image's mode {upright.mode!r} does not define a value for white; convert the image to RGB")
     if upright.mode.startswith("I;16"):  # Pillow's own conversion would turn every value above 255 into white.
         upright = Image.fromarray((numpy.asarray(upright) >> 8).astype(numpy.uint8))
     upright.info.pop("transparency", None)

@@ -12,7 +12,7 @@ from plesio.sim.world import World
 class SimQueue:
     """First in, first out, for messages and for waiting consumers. Each message goes to one consumer.
 
-    `taken`: how many messages consumers have got. `waited_s`: how long these have waited in total.
+    `taken`: how many messages consumers have taken. `waited_s`: the total time that these messages spent in the queue.
     """
 
     def __init__(self, world: World) -> None:

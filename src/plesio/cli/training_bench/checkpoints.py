@@ -36,7 +36,7 @@ class RunCheckpoints:
 
 
 class PeerCheckpoints:
-    """Reads the checkpoints that peers.py lists in CHECKPOINTS, and deletes them."""
+    """Reads and then deletes each checkpoint that peers.py has saved. The file named by CHECKPOINTS lists them."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

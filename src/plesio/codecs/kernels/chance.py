@@ -150,9 +150,9 @@ def draw(rows, twist, bits, levels, codes):
 
 
 def code_of_zero(levels, codes, bits):
-    """Return the code of level 0 if levels are successive whole numbers with successive codes, else None.
+    """Return the number z for which each level's code is (level + z) mod 2^bits, or None if there is no such number.
 
-    If the lowest level has two codes, the first of them is ignored.
+    Also None unless the levels are consecutive integers. If the lowest level occurs twice, its first code is ignored.
     """
     gaps = np.diff(levels)
     if gaps[0] == 0:

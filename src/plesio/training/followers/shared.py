@@ -37,7 +37,7 @@ _locks: weakref.WeakSet[BinaryIO] = weakref.WeakSet()
 
 
 def _close_inherited_locks() -> None:
-    """Close the locks in a forked process, such as a DataLoader's worker, so that they end with their owner."""
+    """Close the lock files that a forked child has inherited. Otherwise it would hold the locks after its parent ends."""
     for file in list(_locks):
         file.close()
 

@@ -148,7 +148,10 @@ class GroupEngine(LearnerEngine):
                 logs.warn(OTHER_BATCHES)
 
     def leave(self) -> None:
-        """If the script has failed, the other ranks cannot follow. The group's unsent work is then dealt again."""
+        """Push the unsent work and leave the run, but only if the script has succeeded.
+
+        A push needs all ranks. So after a failure, this does nothing, and the coordinator leases the unsent units again.
+        """
         if succeeded.is_set():
             self.ranks.end_script()
             super().leave()

@@ -1,6 +1,6 @@
-"""Keeps the processes of a group small. State files stay on the disk, and travel in chunks.
+"""Saves memory in the processes of a group: state files stay on the disk, and are sent in chunks.
 
-With Adam, a state file is three times as large as its fragment.
+With Adam, a state file is three times as large as the parameters in it, because Adam keeps two values for each.
 """
 
 from __future__ import annotations

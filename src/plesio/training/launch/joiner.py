@@ -153,7 +153,10 @@ class Joiner(ProcessGroup):
         self._show(status)
 
     def _read_secret(self) -> str:
-        """Return the secret of this command's names. Create it at the first join from this folder."""
+        """Return the secret that proves that this command owns its learners' names.
+
+        The first join from this folder creates it. If the command runs only chosen ranks, the secret is the run's token.
+        """
         try:
             permissions.make_folder(self.run_dir)
         except OSError as error:

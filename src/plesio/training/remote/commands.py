@@ -43,7 +43,9 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
     other = origin.url != url if origin is not None else any(x.name != "run.lock" for x in run_dir.glob("*"))
     if other or (url.startswith("file://") and Path(url.removeprefix("file://")).resolve() == run_dir.resolve()):
         raise UserError(
-            f"{run_dir} is in use, and cannot be the working copy of {url}; choose another folder with --runs"
+            f"cannot keep a working copy of {url} in {run_dir}, because that folder "
+            f"{'belongs to another run or holds other files' if other else 'is the original'}; "
+            "choose another folder with --runs"
         )
     return run_dir, url
 
