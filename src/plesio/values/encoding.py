@@ -10,6 +10,7 @@ the name of its time zone.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
@@ -165,21 +166,16 @@ def _assemble(body: bytes, extras: _Extras, shares: SegmentStore | None) -> byte
     )
 
 
-# The functions below find out which part of a value cannot be sent. They are slow, because they encode parts again.
+# The functions below find out which part of a value cannot be sent. They visit each part once, because a stranger may
+# have chosen the value.
 
 
 def _explain(value: Any, path: str, error: Exception) -> str:
     """Return the text of the error: the path of the part that cannot be sent, and the reason."""
-    if isinstance(error, RecursionError):
-        return f"{path} cannot be sent: it is nested too deeply, or contains itself"
-    for step, part in _steps(value):
-        try:
-            _pack(_plain(part, ([], [])))
-        except _UNFIT as cause:
-            return _explain(part, path + step, cause)
-    if isinstance(error, OverflowError):
-        return f"{path}: an int of {value.bit_length()} bits cannot be sent, because 64 is the maximum; send str(value)"
-    return f"{path}: {error}"
+    if not isinstance(error, RecursionError):
+        with contextlib.suppress(RecursionError):
+            return path + (_first_unfit(value) or f": {error}")
+    return f"{path} cannot be sent: it is nested too deeply, or contains itself"
 
 
 def _explain_call(args: Sequence[Any], kwargs: Mapping[str, Any], error: Exception) -> str:
@@ -191,15 +187,25 @@ def _explain_call(args: Sequence[Any], kwargs: Mapping[str, Any], error: Excepti
     return f"the call cannot be sent: {error}"
 
 
-def _steps(value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield (place, part) for each part of a container. `place`: the text for error messages, such as `[3]`."""
-    if type(value) is dict:
-        yield from ((f"'s key {key!r}", key) for key in value)
-        yield from ((f"[{key!r}]", part) for key, part in value.items())
-    elif type(value) in (list, tuple):
-        yield from ((f"[{number}]", part) for number, part in enumerate(value))
-    elif type(value) in (set, frozenset):
-        yield from (("'s element", part) for part in value)
+def _first_unfit(value: Any) -> str:
+    """Return the place of the first part that cannot be sent and the reason, such as `[3]: a Model ...`; or ''."""
+    kind = type(value)
+    if kind is dict:
+        for key in value:
+            if found := _first_unfit(key):
+                return f"'s key {key!r}{found}"
+    if kind in (dict, list, tuple, set, frozenset):
+        for key, part in value.items() if kind is dict else enumerate(value):
+            if found := _first_unfit(part):
+                return ("'s element" if kind in (set, frozenset) else f"[{key!r}]") + found
+        return ""
+    try:
+        _pack(_plain(value, ([], [])))
+    except OverflowError:
+        return f": an int of {value.bit_length()} bits cannot be sent, because 64 is the maximum; send str(value)"
+    except (CannotSend, UnicodeEncodeError, msgspec.EncodeError) as error:
+        return f": {error}"
+    return ""
 
 
 def _refusal(value: Any) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import binascii
 import math
+import re
 from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any
@@ -21,6 +22,7 @@ from plesio.values import arrays
 MAX_JSON_BYTES = 16 << 20  # the maximum size of one value: its text, binary data and arrays together
 BYTES, ARRAY, FLOAT = "$bytes", "$array", "$float"
 KINDS = frozenset("biufc")  # numpy's codes for the kinds of numbers that an array may contain
+_PLAIN_DTYPE = re.compile(r"[<>=|]?[A-Za-z0-9_?]{1,16}")  # other texts, such as M8[s/0], can crash numpy
 _ITEM_BYTES = 8  # estimated size in JSON of a number, or of the quotes and commas around another value
 
 
@@ -124,9 +126,9 @@ def _array(fields: Any) -> Any:
     import numpy as np
 
     try:
-        dtype, shape = np.dtype(str(fields["dtype"])), tuple(int(size) for size in fields["shape"])
-        if dtype.kind not in KINDS:
-            raise ValueError(f"dtype must be a type of number such as float32, not {dtype}")
+        name, shape = str(fields["dtype"]), tuple(int(size) for size in fields["shape"])
+        if not _PLAIN_DTYPE.fullmatch(name) or (dtype := np.dtype(name)).kind not in KINDS:
+            raise ValueError(f"dtype must be a type of number such as float32, not {name[:40]!r}")
         return np.frombuffer(bytearray(_bytes(fields["data"])), dtype).reshape(shape)
     except (TypeError, ValueError, LookupError, OverflowError, SyntaxError) as error:
         raise UserError(f"{ARRAY} needs dtype, shape, and data as base64: {error}") from error

@@ -24,7 +24,7 @@ import pytest
 import torch
 
 from plesio.errors import CannotSend, ValueRefused
-from plesio.values import Ref, decode, decode_call, encode, encode_call, refs, segments
+from plesio.values import Ref, decode, decode_call, encode, encode_call, encoding, refs, segments
 from plesio.values.encoding import INLINE_BYTES
 
 HOUR_AHEAD = timezone(timedelta(hours=1))
@@ -322,3 +322,30 @@ def test_billions_of_entries_are_refused_at_once() -> None:
             decode(start)
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
         tracemalloc.stop()
+
+
+def test_the_search_for_the_part_that_cannot_be_sent_does_not_encode_each_level_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    value: list[Any] = [*([] for _ in range(1000)), 2**70]
+    for _ in range(100):
+        value = [value]
+    calls, plain = [], encoding._plain
+    monkeypatch.setattr(encoding, "_plain", lambda *args: calls.append(0) or plain(*args))
+    with pytest.raises(CannotSend, match=r"^args(\[0\]){101}\[1000\]: an int of 71 bits"):
+        encode_call([value], {})
+    assert len(calls) < 5 * 1100
+
+
+def test_a_dtype_in_json_cannot_crash_its_reader() -> None:
+    script = """
+from plesio.errors import UserError
+from plesio.values.json_values import from_json
+for dtype in ("M8[s/0]", "i4,m8[D/0]", "(2,)M8[s/0]", "M8", "O"):
+    try:
+        from_json({"$array": {"dtype": dtype, "shape": [0], "data": ""}})
+    except UserError as error:
+        print(error)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
+    assert done.stdout.count("dtype must be a type of number") == 5
