@@ -43,14 +43,20 @@ def make_folder(folder: Path) -> None:
 
 def read(path: Path) -> bytes:
     """Return the content of a file. Raises UserError as `check` does, and OSError."""
-    check_way(path)
+    check_way(path, must_exist=True)
     return path.read_bytes()
 
 
-def check_way(path: Path) -> None:
-    """Raise UserError if another user has created a part of this path in a public folder. The path may be missing."""
-    with contextlib.suppress(OSError):  # a relative path can also be readable although a parent folder is not
+def check_way(path: Path, *, must_exist: bool = False) -> None:
+    """Raise UserError if another user has created a part of this path in a public folder.
+
+    With `must_exist`, a missing path raises FileNotFoundError, because another user could create it right after the check.
+    """
+    try:
         _check_parts(path)
+    except OSError as error:  # a relative path can also be readable although a parent folder is not
+        if must_exist and isinstance(error, FileNotFoundError):
+            raise
 
 
 def import_from(folder: str) -> None:

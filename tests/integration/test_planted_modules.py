@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 import plesio
+from plesio import permissions
 from plesio.cli.placers import PlacerOptions
 from plesio.errors import UserError
+from plesio.pool.placers.placed_worker import PlacedWorker, WorkerOrder
 from plesio.processes import child
 from plesio.processes.launcher import ProcessSpec
 
@@ -110,3 +112,27 @@ def test_ray_does_not_start_beside_a_planted_module(public: Path, monkeypatch: p
     monkeypatch.chdir(public)
     with pytest.raises(UserError, match="bait.py belongs to the user.*Ray imports from the current folder"):
         PlacerOptions(ray=1).placer(None, False)
+
+
+@as_root
+@pytest.mark.parametrize("trusts_users", [True, False])
+@pytest.mark.parametrize("way", ["public/link", "own_link"])
+def test_a_placed_worker_follows_no_planted_link(
+    public: Path, way: str, trusts_users: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (public.parent / "theirs").mkdir(mode=0o755)
+    (public / "link").symlink_to(public.parent / "theirs")
+    os.lchown(public / "link", STRANGER, STRANGER)
+    (public.parent / "own_link").symlink_to(public / "link")
+    monkeypatch.chdir(public.parent)
+    order = WorkerOrder(host="", port=0, hostname="", token="", folder=str(public.parent / way))
+    lines, _ = PlacedWorker(order, trusts_users).poll(leave=True)
+    assert Path.cwd() == public.parent and str(public / "link") in lines[0]
+
+
+@as_root
+def test_a_file_that_is_planted_right_after_its_check_is_not_read(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_bytes = Path.read_bytes
+    monkeypatch.setattr(Path, "read_bytes", lambda path: plant(path) or read_bytes(path))
+    with pytest.raises(FileNotFoundError):
+        permissions.read(public / "token")

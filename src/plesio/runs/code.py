@@ -102,13 +102,20 @@ def _find_files(folder: Path) -> Iterable[Path]:
         if names is not None:
             return [folder / name[2:] for name in names if not name.startswith("? runs/")]
     files = [path.relative_to(folder) for path in _walk(folder)]
-    ignored = None
-    if any((folder / x / ".gitignore").exists() for x in {parent for path in files for parent in path.parents}):
+    parents, ignored = {parent for path in files for parent in path.parents}, set[Path]()
+    if any((folder / x / ".gitignore").exists() for x in parents):
         with tempfile.TemporaryDirectory() as empty:  # git reads .gitignore only for a repository
             _git(folder, "init", "--bare", empty)
-            words = ("--git-dir", empty, "--work-tree", ".", "check-ignore", "--no-index", "-z", "--stdin")
-            ignored = _git(folder, *words, given=os.fsencode("".join(f"./{path}\0" for path in files)))
-    return [folder / path for path in set(files) - set(map(Path, ignored or ()))]
+            ignored.update(_ignored(folder, files, "--git-dir", empty, "--work-tree", "."))
+    for inner in (x for x in parents if x.name and (folder / x / ".git").exists()):  # a repository has further rules
+        inside = [path.relative_to(inner) for path in files if path.is_relative_to(inner)]
+        ignored.update(inner / path for path in _ignored(folder / inner, inside))
+    return [folder / path for path in set(files) - ignored]
+
+
+def _ignored(folder: Path, files: list[Path], *options: str) -> Iterable[Path]:
+    given = os.fsencode("".join(f"./{path}\0" for path in files))
+    return map(Path, _git(folder, *options, "check-ignore", "--no-index", "-z", "--stdin", given=given) or ())
 
 
 def _git(folder: Path, *words: str, given: bytes = b"") -> list[str] | None:

@@ -79,6 +79,15 @@ def test_gitignore_also_holds_without_a_repository(source: Path) -> None:
     assert names(code.pack(source)[1]) == [":plain.yaml", "pkg/data.bin", "train.py"]
 
 
+def test_a_repository_inside_of_the_folder_decides_which_of_its_files_are_ignored(source: Path) -> None:
+    subprocess.run(["git", "init", "-q"], cwd=source / "pkg", check=True)
+    (source / "pkg/.git/info").mkdir(exist_ok=True)
+    (source / "pkg/.git/info/exclude").write_text("secret.yaml\n")
+    for name in ("pkg/secret.yaml", "secret.yaml"):
+        (source / name).touch()
+    assert names(code.pack(source)[1]) == ["pkg/data.bin", "secret.yaml", "train.py"]
+
+
 @pytest.mark.parametrize("marker", ["../.git", "pkg/.gitignore"])
 def test_nothing_is_sent_if_git_cannot_tell_what_it_ignores(
     marker: str, source: Path, monkeypatch: pytest.MonkeyPatch

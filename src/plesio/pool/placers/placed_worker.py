@@ -15,6 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from plesio import permissions
+from plesio.errors import UserError
 from plesio.processes.child import die_with_parent
 from plesio.processes.restarts import RestartPolicy, describe_exit
 
@@ -100,7 +102,7 @@ def risk_of(folder: Path) -> str:
 class PlacedWorker:
     """Owns the process of one `plesio worker`. It runs on the worker's machine, in an SSH session or as a Ray actor.
 
-    `trusts_users`: whether the worker may import code that other users of its machine have written.
+    `trusts_users`: whether the worker may start in a folder that every user of its machine can write to.
     """
 
     def __init__(self, order: WorkerOrder, trusts_users: bool = True) -> None:
@@ -126,7 +128,10 @@ class PlacedWorker:
             if not self.trusts_users and (risk := risk_of(Path(self.order.folder))):
                 mend = "start the pool in a folder that only the SSH user can write to"
                 return [f"{risk}, so tasks import your code from {os.getcwd()} instead; {mend}"]
+            permissions.check_way(Path(self.order.folder), must_exist=True)  # afterwards, the worker sees no links
             os.chdir(self.order.folder)
+        except UserError as error:
+            return [f"tasks import your code from {os.getcwd()}, because {error}"]
         except OSError:
             return [
                 f"{socket.gethostname()} has no folder {self.order.folder}; tasks import your code from {os.getcwd()}"
