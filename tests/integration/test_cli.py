@@ -53,6 +53,7 @@ def plesio(*words: str, cwd: Path, code: int, env: dict[str, str] | None = None)
         (["run", "--slow", "learner-1=fast", str(GOOD)], "e.g. learner-1=3"),
         (["run", "--slow", "learner-7=2", str(GOOD)], "learner-0 to learner-1"),
         (["run", "--listen", "nowhere", str(GOOD)], "HOST:PORT"),
+        (["join", "host:1", "--token-file", "token", "--name", "synchronizer", str(GOOD)], "choose another name"),
         (["resume", "runs/none"], "not a run's folder"),
         (["log", "runs/none"], "not a run's folder"),
         (["run", "--name", "../up", str(GOOD)], "plain folder name"),

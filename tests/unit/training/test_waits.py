@@ -103,6 +103,11 @@ def test_a_merge_that_takes_long_and_a_script_that_goes_on_are_named() -> None:
     assert [line for _, line in over] == ["the run is over, but learner-0 still has work to do after the training loop"]
 
 
+def test_a_long_wait_for_the_first_merge_names_the_compilation_of_the_codec() -> None:
+    lines = Waiting().printed(12.0, learner(0, "waiting"), learner(1, "waiting"), round=0)
+    assert ["compiles its codec" in line for _, line in lines] == [True]
+
+
 @pytest.mark.parametrize(("rounds", "pushes", "named"), [(9, False, True), (9, True, False), (1, False, False)])
 def test_a_learner_that_waits_while_the_run_merges_without_it_is_named(rounds: int, pushes: bool, named: bool) -> None:
     run, lines = Waiting(), []

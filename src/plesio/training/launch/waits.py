@@ -28,6 +28,7 @@ STATES = {  # state in which a learner takes no steps -> (what to print, after h
 }
 LEFT = "{names} {have} left the run; waiting for the end of the script"
 REMOVED = "the run has removed {names} after a fault; waiting for the script to join again or to end"
+COMPILES = "the first run after an installation can need this long, because it compiles its codec"
 LEFT_OUT = (
     "{names} {have} delivered nothing for over {for_s:.0f} s, and the run goes on; "
     "check the link to the synchronizer with `plesio doctor` on the learner's machine"
@@ -161,7 +162,8 @@ def _find(
                 yield Reason(x.name, "epoch", f"waiting for {{names}} to finish {work}", progress=max(idle))
     if status is not None and {x.state for x in rows} - {"silent", *HUNG} == {"waiting"}:
         number = status.version.number if status.version is not None else 0
-        yield Reason("", "merge", "all learners have been waiting for the next version for {for_s:.0f} s", 10.0, number)
+        text = "all learners have been waiting for the next version for {for_s:.0f} s"
+        yield Reason("", "merge", text if number else f"{text}; {COMPILES}", 10.0, number)
 
 
 def _busy_synchronizer(x: m.SynchronizerStatus) -> Reason:
