@@ -5,15 +5,15 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 import plesio
-from plesio.errors import TaskFailed
-from plesio.pool.client import Client
+from plesio.errors import TaskFailed, UserError
+from plesio.pool.client import Client, reloads
 
 WAIT_S = 150.0
 WORK = """
@@ -75,3 +75,102 @@ def test_the_same_content_and_an_edit_of_an_unused_module_refuse_nothing(
     (tmp_path / "rated_unused.py").write_text("RATE = 22")
     assert client.submit(os._exit, 1).exception(WAIT_S) is not None
     assert client.submit(work.early).result(WAIT_S) == 1
+
+
+def test_tasks_run_the_new_code_after_a_reload_of_a_helper(client: Client, work: ModuleType, tmp_path: Path) -> None:
+    assert client.submit(work.early).result(WAIT_S) == 1
+    (tmp_path / "rated/middle.py").write_text("RATE = 22")
+    importlib.reload(work.middle)
+    assert client.submit(work.early).result(WAIT_S) == work.early() == 22
+    assert client.submit(work.early, retries=1).result(WAIT_S) == 22
+
+
+def test_tasks_run_the_new_code_after_autoreload_has_replaced_it_in_place(
+    client: Client, work: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events: dict[str, Callable[[object], None]] = {}
+    shell = SimpleNamespace(events=SimpleNamespace(register=events.__setitem__))
+    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    monkeypatch.setattr(reloads, "watch", reloads.watch.__wrapped__)
+    old = work.early
+    assert client.submit(old).result(WAIT_S) == 1
+    (tmp_path / "rated/middle.py").write_text("RATE = 22")
+    events["pre_run_cell"](None)
+    assert client.submit(old).result(WAIT_S) == 1  # without autoreload, the notebook has the old code, too
+    monkeypatch.setitem(sys.modules, "IPython.extensions.autoreload", ModuleType("autoreload"))
+    events["pre_run_cell"](None)
+    assert client.submit(old).result(WAIT_S) == 22
+    importlib.reload(work)
+    with pytest.raises(UserError, match="import the function again"):
+        client.submit(old)
+    old.__code__, old.__dict__ = work.early.__code__, work.early.__dict__  # as autoreload does
+    assert client.submit(old).result(WAIT_S) == 22
+
+
+PARSE = "parser = argparse.ArgumentParser(); parser.add_argument('--rate', default=1)"
+
+
+@pytest.mark.parametrize(("file", "text", "name"), [
+    ("rated/early.py", f"import argparse; {PARSE}; RATE = parser.parse_args().rate", "early"),
+    ("rated/early.py", "import sys; RATE = int(sys.argv[2]) if len(sys.argv) > 2 else 1", "early"),
+    ("rated_late.py", "import sys; RATE = 5 if '--rate' in sys.argv else 1", "late"),
+    ("rated_work.py", f"import argparse; {PARSE}\ndef late(): return parser.parse_args().rate", "late"),
+    ("rated_work.py", "import sys\nasync def late(): return len(sys.argv)", "late"),
+    ("rated_work.py", "import plesio, sys\n@plesio.task(run='thread')\ndef late(): return len(sys.argv)", "late"),
+])  # fmt: skip
+def test_code_that_reads_the_command_line_is_refused_only_for_a_program_with_arguments(
+    client: Client, work: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, text: str, name: str
+) -> None:
+    (tmp_path / file).write_text(text)
+    client.submit(exec, "import sys; sys.argv = sys.argv[:1]", {}).result(WAIT_S)
+    for arguments in (["--rate", "5"], [], ["--rate", "5"]):
+        monkeypatch.setattr(sys, "argv", ["program.py", *arguments])
+        future = client.submit(getattr(importlib.reload(work), name))
+        if arguments:
+            with pytest.raises(TaskFailed, match=rf"{file}, line \d, reads the command line.*pass the values"):
+                future.result(WAIT_S)
+            assert client.submit(abs, -1).result(WAIT_S) == 1
+        else:
+            assert future.result(WAIT_S) == 1
+
+
+def test_a_retry_and_the_function_of_a_map_do_not_use_the_defaults_either(
+    client: Client, work: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "rated/early.py").write_text("import sys; RATE = len(sys.argv)")
+    monkeypatch.setattr(sys, "argv", ["program.py", "5"])
+    assert client.submit("rated_work:early").result(WAIT_S) == 1
+    future = client.submit(work.early)
+    assert "reads the command line" in str(future.exception(WAIT_S))
+    client.retry([future.name])
+    assert "reads the command line" in str(client.follow([future.name])[0].exception(WAIT_S))
+    check = ("plesio.batch.work:check", "rated_work:early", False, "jsonl")
+    assert "reads the command line" in str(client.submit(*check, retries=0).exception(WAIT_S))
+    monkeypatch.setattr(sys, "argv", ["/bin/plesio", "map", "rated_work:early"])
+    assert client.submit(*check, retries=0).result(WAIT_S)[0] == ""
+
+
+def test_the_name_of_the_program_and_the_settings_of_django_may_be_read(
+    client: Client, work: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "rated/early.py").write_text(
+        "import argparse, pickle, sys; argparse.ArgumentParser()\n"
+        "assert type(pickle.loads(pickle.dumps(sys.argv))) is list\n"
+        "exec('import rated_unused', {'__name__': 'django.conf'}); RATE = 1"
+    )
+    (tmp_path / "rated_unused.py").write_text("import sys; TESTING = 'test' in sys.argv")
+    monkeypatch.setattr(sys, "argv", ["manage.py", "shell"])
+    assert client.submit(work.early).result(WAIT_S) == 1
+
+
+@pytest.mark.parametrize(("text", "mend"), [
+    ("class AppRegistryNotReady(Exception): ...\nraise AppRegistryNotReady", r"django\.setup\(\)"),
+    ("import sys; sys.argv[1]", "reads the command line"),
+])  # fmt: skip
+def test_a_known_error_of_an_import_comes_with_its_mend(
+    client: Client, work: ModuleType, tmp_path: Path, text: str, mend: str
+) -> None:
+    (tmp_path / "rated/early.py").write_text(text)
+    with pytest.raises(TaskFailed, match=mend):
+        client.submit(work.early).result(WAIT_S)

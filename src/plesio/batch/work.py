@@ -59,7 +59,7 @@ modules.on_unload.append(_prepared.clear)
 
 def instantiate(fn: str) -> Any:
     """Import a function, or create the instance of a class. Raises NotImportable, UserError, or what `setup` raises."""
-    found: Any = _functions.get(fn)
+    found: Any = _functions.get_for_task(fn)
     if isinstance(found, type):
         found = found()
         if hasattr(found, "setup"):

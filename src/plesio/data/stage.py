@@ -30,4 +30,4 @@ def _open_source(name: str, format: str, stamp: str) -> Source:
 def prepare_unit(name: str, format: str, prepare: str, samples: Iterable[int], seed: int, stamp: str = "") -> Any:
     """Call the function `prepare` with `seed` and the records whose numbers are in `samples`. Return its result."""
     source = _open_source(name, format, _own_stamp(name, format, stamp))
-    return _functions.get(prepare)(source.__getitems__(samples), seed)
+    return _functions.get_for_task(prepare)(source.__getitems__(samples), seed)

@@ -9,7 +9,8 @@ import functools
 import sys
 from typing import Any, Self
 
-from plesio.pool.client import forks
+from plesio.errors import UserError
+from plesio.pool.client import forks, reloads
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.map_results import MappedTasks
 from plesio.pool.client.periodic import PeriodicTask
@@ -22,6 +23,8 @@ class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
     """The base class of Client. `async with` does what `with` does, but the event loop goes on while the client closes."""
 
     def __init__(self, connection: PoolConnection) -> None:
+        if not isinstance(connection, PoolConnection):
+            raise UserError("a Client is not created directly; write plesio.connect(), or plesio.connect('HOST:PORT', ...)")
         self._connection = connection
         self._recipes: dict[Any, Recipe] = {}  # by function: its name and its default options
         self._unread: dict[MappedTasks, None] = {}  # maps with unsubmitted items, whose results were never read
@@ -33,6 +36,7 @@ class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
             self._held = leftovers.TakenItems(functools.partial(_release_locks, connection))
             self._unsettled = leftovers.TakenItems(functools.partial(_requeue_messages, connection))
         forks.reset_in_child(self, AsyncExecutor._leave_to_parent)
+        reloads.on_reload(self, self._recipes.clear)
 
     def _leave_to_parent(self) -> None:
         for work in (self._unread, self._schedules, self._held, self._unsettled):

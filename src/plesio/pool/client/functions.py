@@ -13,10 +13,11 @@ from typing import Any, Literal, TypeVar, overload
 from msgspec.structs import replace
 
 from plesio.errors import UserError
+from plesio.pool.client import reloads
 from plesio.pool.client.arguments import refuse_task_option
 from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe, check_type
 from plesio.pool.exceptions import class_names
-from plesio.pool.worker import modules
+from plesio.pool.worker import command_line, modules
 
 ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
 F = TypeVar("F", bound=Callable[..., Any])
@@ -154,18 +155,26 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     name = modules.import_name(module)
     if not name:
         raise UserError(f"workers cannot import {path} from an interactive session; define it in a file")
-    if _find(module, path) != function:
+    if (found := _find(module, path)) != function and not _is_updated(function, found):
         raise UserError(
             f"workers would import another function under the name {path}, which was wrapped or replaced; "
-            "apply decorators with @ where the function is defined, or submit a function of your own that calls it"
+            "apply decorators with @ where the function is defined, or submit a function of your own that calls it; "
+            "if you have reloaded its module, import the function again"
         )
     file = getattr(sys.modules[module], "__file__", None) or ""
     if not file.endswith(".py") or modules.is_installed(file):
         return f"{name}:{path}", "", b""
+    reloads.watch()
     return f"{name}:{path}", modules.digest_of(sys.modules[module]), modules.helpers_of(sys.modules[module])
 
 
 modules.on_unload.append(_identify.cache_clear)
+reloads.on_reload(_identify, _identify.cache_clear)
+
+
+def _is_updated(old: Any, new: Any) -> bool:
+    """Has IPython's autoreload given an old function the code and the attributes of the new one?"""
+    return type(old) is type(new) is FunctionType and old.__code__ is new.__code__ and old.__dict__ is new.__dict__
 
 
 def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Recipe:
@@ -182,7 +191,8 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
     if not any(tag.startswith(RESERVED) for tag, _ in recipe.requires):  # a reserved slot runs only plesio's code
         digest, helpers = ("", b"") if isinstance(function, str) else _identify(function)[1:]
         given = tuple(changes) if isinstance(function, str) and not function.startswith("plesio.") else None
-        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest, given, helpers))
+        has_arguments = given is None and command_line.has_arguments()  # a name means the worker's own code
+        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest, given, helpers, has_arguments))
     return _checked(recipe)
 
 

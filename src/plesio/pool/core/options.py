@@ -30,12 +30,14 @@ class CodeOrigin(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     `given`: for a function that was submitted by name, the options that the submitter has set. The first slot that gets
     the task reads the other options from the function; see `with_defaults`. None: the recipe's options are complete.
     `helpers`: the versions of the user's modules that the function's file imports; see worker/modules.py.
+    `has_arguments`: whether the submitting program has arguments on its command line; see worker/command_line.py.
     """
 
     folders: tuple[str, ...] = ()
     digest: str = ""
     given: tuple[str, ...] | None = None
     helpers: bytes = b""
+    has_arguments: bool = False
 
 
 class Recipe(msgspec.Struct, frozen=True, array_like=True):

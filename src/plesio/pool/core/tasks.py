@@ -14,7 +14,7 @@ from collections import defaultdict, deque
 import msgspec
 
 from plesio.core.task_states import TaskState, check_move
-from plesio.pool.core.options import LARGE_VALUE, MESSAGE, CodeOrigin, QueueSettings, Recipe
+from plesio.pool.core.options import LARGE_VALUE, MESSAGE, QueueSettings, Recipe
 
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
 ReadyKey = tuple[str, int, tuple[tuple[str, float], ...], int]  # (queue, priority, requirements, depth)
@@ -201,7 +201,7 @@ class TaskTable:
 
     def revive(self, task: TaskRecord) -> None:
         """Requeue a task that failed for good, as if it were new. It runs the newest code, which may fix the failure."""
-        origin = CodeOrigin(task.recipe.origin.folders, given=task.recipe.origin.given)
+        origin = msgspec.structs.replace(task.recipe.origin, digest="", helpers=b"")
         task.recipe = self.intern(msgspec.structs.replace(task.recipe, origin=origin))
         task.failures = task.crashes = task.losses = 0
         task.attempt += 1

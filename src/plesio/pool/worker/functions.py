@@ -19,7 +19,7 @@ from typing import Any
 from plesio import permissions
 from plesio.errors import Stopped, UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS, CodeOrigin, Recipe, client_of
-from plesio.pool.worker import modules
+from plesio.pool.worker import command_line, modules
 from plesio.pool.worker.settings import QueuedTask
 
 CHECK_S = 0.1  # for a function that was submitted by name, a slot checks this often whether files were edited
@@ -28,6 +28,11 @@ GUARD = 'move that code under `if __name__ == "__main__":`'
 IN_MODULE = "call plesio.connect() inside a function, or in a module without tasks"
 INSTALL = (
     "install the function's package on the worker's machine, or start the worker in the folder that contains the module"
+)
+DJANGO = (
+    "a worker does not set up Django; before the task's module imports models, let it call "
+    "os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'YOUR_SITE.settings'), and then "
+    "`import django.apps` and `if not django.apps.apps.apps_ready: django.setup()`"
 )
 # A reserved slot calls only these functions. A prefix would not do, because a name can be a path of attributes.
 _STORAGE = ("add", "set_task", "has_code", "save_code", "load_code", "rows", "show", "files", "read_chunk")
@@ -63,9 +68,12 @@ class Functions:
         if item.origin is not self._last_origin or item.id != self._last_id + 1 or item.fn not in self._known:
             self._last_id = 0
             modules.task_helpers.set(b"")  # a module might catch a refused import, and then serve other programs
+            command_line.begin_task(False)  # the import serves all programs
             self._select(item)  # only once for the tasks of one client in one batch
             self.get(item.fn)
             self._check_helpers(item)
+            command_line.begin_task(item.origin.has_arguments)
+            self._check_command_line(item.fn)
         modules.task_helpers.set(item.origin.helpers)
         self._last_origin, self._last_id = item.origin, item.id
 
@@ -112,6 +120,20 @@ class Functions:
         if known is None:
             known = self._known[name] = _load(name)
         return known
+
+    def get_for_task(self, name: str) -> Callable[..., Any]:
+        """Do what `get` does, for a function that the running task calls on behalf of its submitter."""
+        function = self.get(name)
+        self._check_command_line(name)
+        return function
+
+    def _check_command_line(self, name: str) -> None:
+        if command_line.readers and command_line.task_has_arguments.get():
+            module = name.rpartition(":")[0]
+            if module.endswith(".py"):  # without this path, the worker has imported its own copy of the script
+                module = self.module_name(name) if os.path.exists(module) else self.get(name).__module__
+            if place := command_line.find_reader(module):
+                raise NotImportable(command_line.READS.format(place))
 
     def module_name(self, name: str) -> str:
         """Return the name under which this process has imported a function's module."""
@@ -167,11 +189,20 @@ def _load(name: str, digest: str = "") -> Callable[..., Any]:
         raise
     except BaseException as error:  # an imported module can raise anything
         missing = isinstance(error, ImportError) or (module_name.endswith(".py") and not os.path.isfile(module_name))
-        advice = INSTALL if missing else "correct this error, which the module's own code causes"
+        advice = INSTALL if missing else _advice(error)
         raise NotImportable(f"this worker cannot import {name!r} ({type(error).__name__}: {error}); {advice}") from error
     if not callable(found):
         raise NotImportable(f"{name!r} is of type {type(found).__name__}, but a task needs a function")
     return found  # type: ignore[no-any-return]
+
+
+def _advice(error: BaseException) -> str:
+    """Return what to do about an error that a module has raised during its import."""
+    if type(error).__name__ == "AppRegistryNotReady" or "DJANGO_SETTINGS_MODULE" in str(error):
+        return DJANGO
+    if isinstance(error, IndexError) and command_line.readers:
+        return f"if the module reads the command line, which workers do not get, {GUARD}"
+    return "correct this error, which the module's own code causes"
 
 
 def find_in(module: ModuleType, path: str) -> Any:

@@ -178,7 +178,13 @@ def differing_helper(helpers: bytes) -> str:
 
 def versions(names: Iterable[str]) -> dict[str, str]:
     """Return name -> digest for these modules and for all that they have imported. Installed modules are left out."""
-    found: dict[str, str] = {}
+    files = with_imports(names).items()
+    return {os.path.basename(file.path) if name.startswith(SCRIPT) else name: file.digest for name, file in files}
+
+
+def with_imports(names: Iterable[str]) -> dict[str, LoadedFile]:
+    """Return the files of these modules and of all that they have imported, by name. Installed modules are left out."""
+    found: dict[str, LoadedFile] = {}
     pending, seen = list(names), {""}
     while pending:
         if (name := pending.pop()) in seen:
@@ -186,7 +192,7 @@ def versions(names: Iterable[str]) -> dict[str, str]:
         seen.add(name)
         pending.append(parent := name.rpartition(".")[0])
         if (file := _loaded.get(name)) is not None:
-            found[os.path.basename(file.path) if name.startswith(SCRIPT) else name] = file.digest
+            found[name] = file
             pending += _imported_names(file.source, name if file.path.endswith("__init__.py") else parent)
     return found
 

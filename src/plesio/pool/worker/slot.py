@@ -27,7 +27,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import RESERVED
 from plesio.pool.segments import shares_in
 from plesio.pool.transfers.remote import RemoteShares
-from plesio.pool.worker import context, leftovers, modules, submitted
+from plesio.pool.worker import command_line, context, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
@@ -108,6 +108,7 @@ class WorkerSlot:
     def serve(self) -> None:
         """Run tasks until the process must end, as after SIGTERM. Raises AccessRefused if the pool refuses the slot."""
         modules.use_current_folder()
+        command_line.watch()
         context.on_progress = self._add_progress
         leftovers.watch_folder(lambda: self.current != 0)
         signal.signal(signal.SIGTERM, self._on_term)
