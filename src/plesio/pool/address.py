@@ -63,6 +63,7 @@ class RunningPool(msgspec.Struct, frozen=True, kw_only=True):
     same `pid`, but it has a different start time.
     `embedded`: whether the pool ends after its last client has disconnected.
     `token_file`, `tls`: the paths of the token and of the certificates that a client on this machine needs.
+    `workers`: how many workers an embedded pool has; 0 for other pools.
     """
 
     host: str
@@ -73,6 +74,7 @@ class RunningPool(msgspec.Struct, frozen=True, kw_only=True):
     token_file: str
     tls: str = ""
     listens: str = "127.0.0.1"
+    workers: int = 0
     shared: bool = False  # whether the journal is in a database; then clients connect to `leader_host`
 
 

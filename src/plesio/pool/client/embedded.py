@@ -91,6 +91,12 @@ def connect(
         return _open(Address(name.strip("[]"), int(number), token, load(tls) if tls else None, token_file=path))
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
+    if workers and pool_address.workers not in (0, workers):
+        print(
+            f"plesio: workers={workers} has no effect, because a pool with workers={pool_address.workers} already runs in "
+            f"{folder}; close all of its clients first, or pass another folder=",
+            file=sys.stderr, flush=True,
+        )  # fmt: skip
     if pool_address.embedded and folder == FOLDER:
         _warn_of_pool_above()
     try:
@@ -223,7 +229,7 @@ class EmbeddedPool:
             local.close()
         pool = RunningPool(
             host=host, port=port, pid=process.pid, started=start_ticks(process.pid), embedded=True,
-            token_file=str(token_file),
+            token_file=str(token_file), workers=self.workers,
         )  # fmt: skip
         announce(self.folder, pool)
         self.host = process

@@ -55,6 +55,13 @@ class ReceivedMessage:
     def __getitem__(self, key: object) -> NoReturn:
         raise UserError(f"a message is not its value; write message.value[{key!r}], or `with message as value:`")
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str | bytes | int | float | list | tuple | dict):
+            raise UserError("a message is not its value; compare message.value, or write `with message as value:`")
+        return self is other
+
+    __hash__ = object.__hash__
+
     def _load(self, shares: SegmentStore) -> None:
         """Read a large value now, because an ack deletes its segment."""
         try:

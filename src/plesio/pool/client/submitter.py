@@ -200,7 +200,10 @@ class TaskSubmitter:
         if timeout is None and lock_calls.has_used_locks():
             lock_calls.wait_for_task(self._link, self.submissions.number, future)
         elif not self._link.wait_until(future.done, timeout):
-            raise TimeoutError(f"task {name_of(future.id)} has not ended within {timeout:g} s; it goes on")
+            name, within = name_of(future.id), f"within {timeout:g} s"
+            if future.submitted_by is None and self._wait(lambda: self.submissions.any_unconfirmed([future.id]), False):
+                raise TimeoutError(f"the pool has not stored message {name} {within}; the client keeps sending it")
+            raise TimeoutError(f"task {name} has not ended {within}; it goes on")
 
     def wait_any(self, futures: Iterable[Future], timeout: float | None) -> None:
         """Wait until the task of at least one of these futures has ended. Raises TimeoutError after `timeout` seconds."""

@@ -1,0 +1,57 @@
+"""A client explains small slips, and does not ignore them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import plesio
+from plesio.errors import UserError
+from plesio.pool.client import Client
+
+WAIT_S = 150.0
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("pool")
+
+
+@pytest.fixture(scope="module")
+def client(folder: Path) -> Iterator[Client]:
+    with plesio.connect(folder=folder, workers=1) as client:
+        yield client
+
+
+def test_another_number_of_workers_is_reported(client: Client, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for workers in (0, 1, 2):
+        plesio.connect(folder=folder, workers=workers).close()
+        assert ("has no effect, because a pool with workers=1" in capsys.readouterr().err) == (workers == 2)
+
+
+def test_a_message_is_not_compared_with_a_value(client: Client) -> None:
+    client.queue("stop").put("STOP")
+    message = client.queue("stop").get(WAIT_S)
+    assert message is not None and message in {message} and message in [None, message]
+    message.ack()
+    with pytest.raises(UserError, match=r"compare message\.value"):
+        _ = message == "STOP"
+
+
+def test_a_client_is_not_made_from_an_address() -> None:
+    with pytest.raises(UserError, match=r"plesio\.connect"):
+        Client("127.0.0.1:7710")  # type: ignore[arg-type]
+
+
+def test_the_timeout_of_a_message_does_not_speak_of_a_task(client: Client) -> None:
+    queue = client.queue("full", capacity=1)
+    queue.put(1).result(WAIT_S)
+    future = queue.put(2)
+    try:
+        with pytest.raises(TimeoutError, match=r"the pool has not stored message \d+-\d+ within 0\.1 s"):
+            future.result(0.1)
+    finally:
+        queue.drain()
+    future.result(WAIT_S)
