@@ -137,6 +137,7 @@ def test_the_client_of_openai_gets_the_texts_of_a_language_model(tmp_path: Path)
             ({"model": "gpt-4"}, openai.NotFoundError, "'tiny'"), ({"n": 2}, openai.BadRequestError, "'n'"),
             ({"max_tokens": 600, "stream": True}, openai.BadRequestError, "lower max_tokens"),
             ({"extra_body": {"cache_salt": ""}}, openai.BadRequestError, "cache_salt"),
+            ({"extra_body": {"prompt_cache_key": ""}}, openai.BadRequestError, "prompt_cache_key"),
             ({"extra_body": {"max_new_tokens": 5}}, openai.BadRequestError, "write 'max_tokens'"),
         ):  # fmt: skip
             with pytest.raises(error, match=hint):

@@ -21,6 +21,7 @@ from plesio.cli.options import (
 )
 from plesio.cli.output import print_json, say
 from plesio.errors import UserError
+from plesio.pool.core.options import MAX_PRIORITY
 from plesio.serving.sources import check_exists, check_owners, is_code, is_run
 from plesio.wire.addresses import is_loopback
 
@@ -34,6 +35,7 @@ UPDATE_HELP = "What a running generation does when a new version arrives. A stre
 TOKENIZER_HELP = "The tokenizer's folder or name, if MODEL has none. A run has none."
 SAMPLES_HELP = "A JSONL file of typical records, on which --int8 and --prune are measured. Only for FILE.py:NAME."
 ON_HELP = "HOST:PORT of a pool whose workers run the replicas. They must see MODEL under the same name."
+PRIORITY_HELP = "With --on: tasks and runs with a higher priority take the slots of the replicas. By default none can."
 TLS_HELP = "CERT,KEY,CA: serve HTTPS; with --on, also encrypt the connections to the pool and the replicas."
 STAGES_HELP = "Cut a language model into this many processes, if one machine or GPU cannot hold it."
 MAX_SAMPLES = 16
@@ -68,6 +70,7 @@ def serve(
     to: Annotated[Optional[str], typer.Option("--on", help=ON_HELP)] = None,
     token_file: Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
     require: Requires = None,
+    priority: Annotated[int, typer.Option(help=PRIORITY_HELP, min=-MAX_PRIORITY, max=MAX_PRIORITY)] = MAX_PRIORITY,
     tls: Annotated[Optional[str], typer.Option(help=TLS_HELP, callback=watch_tls)] = None,
     folder: Annotated[Path, typer.Option("--dir", help="Folder for the logs and the file api-key.")] = Path(
         "runs/serve"
@@ -103,7 +106,8 @@ def serve(
     with writing_to(folder, "choose another --dir"):
         permissions.make_folder(folder)
         key, lock = tokens.read_or_create(key_file), _lock(folder)
-    placement = _placement(settings, replicas * stages, folder, to, token_file, tls, read_amounts(require, "--require"))
+    requires = read_amounts(require, "--require")
+    placement = _placement(settings, replicas * stages, folder, to, token_file, tls, requires, priority)
     name = name or (model.rpartition(":")[2] if is_code(model) else Path(model).absolute().name)
     url = url_of_listener(listener, bool(tls))
 
@@ -195,18 +199,18 @@ def _check_stages(settings: ReplicaSettings) -> None:
 
 def _placement(
     settings: ReplicaSettings, replicas: int, folder: Path, to: str | None, token_file: Path | None, tls: str | None,
-    requires: dict[str, float],
+    requires: dict[str, float], priority: int,
 ) -> ReplicaPlacement:  # fmt: skip
     from plesio.pool.address import usable_cores
     from plesio.serving.placement import LocalReplicas, PoolReplicas
     from plesio.wire import token_file as tokens
 
     if to is None:
-        if token_file is not None or requires:
-            raise UserError("--token-file and --require are for a pool; name it with --on HOST:PORT")
+        if token_file is not None or requires or priority != MAX_PRIORITY:
+            raise UserError("--token-file, --require and --priority are for a pool; name it with --on HOST:PORT")
         modules = ["plesio.serving.replica", *["transformers.modeling_utils"] * (not is_code(settings.model))]
         return LocalReplicas(folder / "logs", max(1, usable_cores() // replicas), modules)
     address = read_address(to, "--on")
     client = client_maker(to, token_file, tls, "--on", NotImplemented)()
     assert token_file is not None
-    return PoolReplicas(client, address, tokens.read(token_file), requires)
+    return PoolReplicas(client, address, tokens.read(token_file), requires, priority)

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import secrets
 import socket
+import time
 from collections.abc import Sequence
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
-from plesio.errors import PlesioError
+import msgspec
+
+from plesio.errors import PlesioError, Stopped
 from plesio.pool.address import reachable_host, running_pool
-from plesio.pool.client import Client
+from plesio.pool.client import Client, Future
 from plesio.pool.standby import derived
 from plesio.pool.worker import context
 from plesio.processes.launcher import ProcessSpec
@@ -27,7 +31,16 @@ TARGET = "plesio.serving.replica:main"
 TOKEN_VARIABLE = "PLESIO_REPLICA_TOKEN"
 THREADS = "OMP_NUM_THREADS"
 CHECK_S = 0.05
-YIELDS_S = 5.0  # a task with a higher priority can take a replica's slot; its requests continue on the other replicas
+YIELDS_S = 5.0  # how long a replica may take to leave its slot
+QUEUE = "replicas"  # a queue of their own, because the user's queues may be full or paused
+POLL_S = 0.25  # seconds between two questions to the pool whether a replica's process has ended
+ANSWER_S = 2.0
+HOLD_S = 15.0  # an ended replica's task keeps its slot for this long; more than the longest pause before a restart
+STARTS = "imports torch"
+NO_SLOT = (
+    "waits for a free slot of the pool, and running tasks keep theirs; if these tasks wait for this model, "
+    "add a slot with `plesio worker`"
+)
 
 
 class ReplicaPlacement(Protocol):
@@ -35,10 +48,12 @@ class ReplicaPlacement(Protocol):
 
     host: str
     token: str
-    waits_for: str  # what a replica does before it connects, for the user
 
     async def run(self, index: int, name: str, port: int) -> str:
-        """Run one replica until it ends, and describe its end. Cancelling the call ends the replica."""
+        """Run one replica until it ends, and describe its end. After a cancellation, it ends by the next call."""
+
+    async def waits_for(self, name: str) -> str:
+        """Tell the user what a replica does that has not connected yet."""
 
     def log_of(self, name: str) -> str:
         """Tell the user where a replica's output is."""
@@ -48,8 +63,6 @@ class ReplicaPlacement(Protocol):
 
 class LocalReplicas:
     """Replicas on this machine, which share its cores and GPUs. `modules`: imported once, so that restarts are fast."""
-
-    waits_for = "imports torch"
 
     def __init__(self, logs: Path, threads: int, modules: Sequence[str], tls: str = "") -> None:
         self.host, self.token = "127.0.0.1", secrets.token_hex(16)
@@ -73,6 +86,9 @@ class LocalReplicas:
         finally:
             await self._launcher.stop(id, 0.0)
 
+    async def waits_for(self, name: str) -> str:
+        return f"{STARTS}; see {self.log_of(name)}"
+
     def log_of(self, name: str) -> str:
         return str(self._logs / f"{name}.log")
 
@@ -81,38 +97,67 @@ class LocalReplicas:
 
 
 class PoolReplicas:
-    """Replicas as tasks of a pool. Their token is derived from the pool's, because the journal keeps a task's arguments."""
+    """Replicas as tasks of a pool. Their token is derived from the pool's, because the journal keeps a task's arguments.
 
-    waits_for = "waits for a free slot of the pool, or imports torch"
+    A replica's task is cancelled only when the pool has its replacement. Otherwise the backlog would get the slot between.
+    """
 
-    def __init__(self, client: Client, address: tuple[str, int], pool_token: str, requires: dict[str, float]) -> None:
+    def __init__(
+        self, client: Client, address: tuple[str, int], pool_token: str, requires: dict[str, float], priority: int
+    ) -> None:
         self._client = client
-        self._requires = requires
+        self._options: dict[str, Any] = {"queue": QUEUE, "priority": priority, "requires": requires, "yields_s": YIELDS_S}
+        self._tasks: dict[str, list[Future]] = {}  # by replica: its tasks that may not have ended, the newest last
+        self._asking = asyncio.Lock()  # a pool that does not answer blocks only one thread
         self._purpose = f"serve {secrets.token_hex(8)}"
         self._own_host = _own_host(*split(*address)[0])
         self.host, self.token = "::" if ":" in self._own_host else "0.0.0.0", derived(pool_token, self._purpose)
 
     async def run(self, index: int, name: str, port: int) -> str:
-        future = await asyncio.to_thread(
-            self._client.submit, f"{__name__}:replica_task", self._own_host, port, name, self._purpose,
-            requires=self._requires, yields_s=YIELDS_S,
+        future = await asyncio.to_thread(self._replace, name, port)
+        while not future.done():
+            await asyncio.wait([future], timeout=POLL_S)  # type: ignore[type-var]
+            if (progress := await self._ask("progress", future)) and (end := msgspec.json.decode(progress[1])):
+                return str(end)
+        return str(future.exception() or future.result())
+
+    def _replace(self, name: str, port: int) -> Future:
+        earlier = [task for task in self._tasks.get(name, ()) if not task.done()]
+        future = self._client.submit(
+            f"{__name__}:replica_task", self._own_host, port, name, self._purpose,
+            on_durable=lambda: [task.cancel() for task in earlier], **self._options,
         )  # fmt: skip
-        try:
-            return str(await future)
-        except PlesioError as error:
-            return str(error)
-        finally:
-            await asyncio.to_thread(future.cancel)
+        self._tasks[name] = [*earlier, future]
+        return future
+
+    async def _ask(self, what: str, task: Future) -> Any:
+        """Return the pool's answer to a query about a task; None if the pool gives none."""
+        async with self._asking:
+            with contextlib.suppress(PlesioError, TimeoutError):
+                return await asyncio.to_thread(self._client.ask, what, task.name, ANSWER_S)
+
+    async def waits_for(self, name: str) -> str:
+        row = await self._ask("task", self._tasks[name][-1]) if name in self._tasks else None
+        if row is None:
+            return "waits for an answer of the pool"
+        if row["worker"]:
+            return f"{STARTS} on {row['worker']}; see {self.log_of(name)}"
+        return f"waits for a worker: {row['message']}" if row["message"] else NO_SLOT
 
     def log_of(self, name: str) -> str:
         return f"{name}.log among the logs of its worker"
 
     async def close(self) -> None:
+        for task in [task for tasks in self._tasks.values() for task in tasks]:
+            await asyncio.to_thread(task.cancel)
         await asyncio.to_thread(self._client.close)
 
 
 def replica_task(host: str, port: int, name: str, purpose: str) -> str:
-    """Run a replica in a process of its own, and describe its end. `host`: the router's; '' for the pool's machine."""
+    """Run a replica in a process of its own, and describe its end. `host`: the router's; '' for the pool's machine.
+
+    When the process has ended, the task reports that as its progress, and keeps the slot for the replacement.
+    """
     slot, tls = context.slot(), context.tls()
     local = running_pool(Path(slot.pool)) if slot.pool else None  # then `slot.host` may be the path of a Unix socket
     replicas = LocalReplicas(Path(slot.logs), 1, (), tls.text if tls is not None else "")
@@ -125,7 +170,16 @@ def replica_task(host: str, port: int, name: str, purpose: str) -> str:
         finally:
             await replicas.close()
 
-    return asyncio.run(run())
+    end = ""
+    try:
+        end = asyncio.run(run())
+        for _ in range(int(HOLD_S / POLL_S)):
+            context.progress(end)  # repeated, because a restart of the pool forgets it
+            time.sleep(POLL_S)
+    except Stopped:
+        evicted = "the pool gave its slot to a task or run of a higher priority; raise --priority to prevent that"
+        return end or (evicted if context.asked_to_stop() else f"its worker {slot.node} was stopped")
+    return end
 
 
 def _own_host(pool_host: str, port: int) -> str:

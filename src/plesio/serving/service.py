@@ -81,7 +81,7 @@ class ModelService:
             on_channel=lambda channel: channel.accept_frames(LIMITS), on_close=lambda channel, _: self._drop(channel),
         )  # fmt: skip
         keepers = (self._keep(index, x, listener.address[1]) for index, x in enumerate(self.replicas.values()))
-        tasks = list(map(asyncio.ensure_future, (stop.wait(), self._tick(), self._explain_start(), *keepers)))
+        tasks = list(map(asyncio.ensure_future, (stop.wait(), self._tick(), *keepers)))
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
@@ -252,14 +252,15 @@ class ModelService:
             replica.state, replica.trouble, replica.lost, began_s = "starting", "", asyncio.Event(), time.monotonic()
             process = asyncio.ensure_future(self.placement.run(index, replica.name, port))
             lost = asyncio.ensure_future(replica.lost.wait())
+            explains = asyncio.ensure_future(self._explain_start(replica))
             try:
                 await asyncio.wait((process, lost), return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.wait((process, lost), timeout=EXIT_S)
                 end = process.result() if process.done() else "its connection was lost"
             finally:
-                process.cancel()
-                lost.cancel()
-                await asyncio.wait((process, lost))
+                for task in (process, lost, explains):
+                    task.cancel()
+                await asyncio.wait((process, lost, explains))
             self._drop(replica.channel)
             why = f"{replica.trouble or end} (see {self.placement.log_of(replica.name)})"
             pause_s = restarts.pause_s(time.monotonic() - began_s)
@@ -269,12 +270,12 @@ class ModelService:
             replica.state, replica.restarts = "restarting", replica.restarts + 1
             await asyncio.sleep(pause_s)
 
-    async def _explain_start(self) -> None:
+    async def _explain_start(self, replica: ReplicaProcess) -> None:
         run = self.settings.follow
         loads = f"loads the model, or waits for a committed version of {run}" if run else "loads the model"
-        waits = {"loading": loads, "starting": self.placement.waits_for}
         for turn in itertools.count():
             await asyncio.sleep(SAY_S * 4**turn)
-            for replica in self.replicas.values():
-                if replica.state in waits and not replica.restarts:
-                    self.say(f"{replica.name} still {waits[replica.state]}; see {self.placement.log_of(replica.name)}")
+            if replica.state == "starting":
+                self.say(f"{replica.name} still {await self.placement.waits_for(replica.name)}")
+            elif replica.state == "loading":
+                self.say(f"{replica.name} still {loads}; see {self.placement.log_of(replica.name)}")

@@ -13,6 +13,7 @@ import pytest
 from chaos.waiting import wait_for
 from plesio.pool.core import coordinator as core
 from plesio.pool.core import effects as e
+from plesio.pool.core import facts as f
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, task_id
@@ -104,6 +105,16 @@ def test_a_slot_that_stays_stopped_is_killed(tmp_path: Path) -> None:
         finally:
             process.kill()
     assert next(seconds) >= 60 and slot.ended(-9)[0] == failures.LOST
+
+
+@pytest.mark.parametrize("exit_first", [False, True])
+def test_an_idle_slot_that_ends_in_order_has_not_crashed(tmp_path: Path, exit_first: bool) -> None:
+    bench, slot = Bench("a+"), SlotProcess("a+", (), 0, tmp_path / "log", lambda _: None)
+    stimuli = [s.SlotLost("a+", "1"), s.SlotExited("a+", "1", 0, *slot.ended(0))]
+    bench.handle(*(reversed(stimuli) if exit_first else stimuli))
+    assert bench.journal[-1] == f.SlotEnded("a+", "1", "left")
+    slot.status.begin(task_id(1, 1))
+    assert slot.ended(0)[0] == failures.CRASHED, "the task has called os._exit(0)"
 
 
 def test_a_task_that_always_hangs_blocks_only_one_slot_and_is_named() -> None:

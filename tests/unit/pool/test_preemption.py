@@ -8,8 +8,10 @@ from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import task_id
+from plesio.pool.core.options import MAX_PRIORITY, task_id
 from plesio.pool.core.preemption import ASK_AGAIN_S, MIN_RUN_S, MIN_WAIT_S
+from plesio.pool.core.transaction import Policies
+from plesio.pool.policies.fifo import Fifo
 from tests.pool_by_hand import Bench, results, runs
 
 LONG = {"fn": "m:learner", "yields_s": 30.0}
@@ -122,6 +124,27 @@ def test_the_end_of_its_slot_is_never_a_failure_of_a_long_task(kind: str) -> Non
         bench.handle(s.SlotExited("s0", str(life), task_id(1, 1), kind, "killed"))
         assert runs(bench.slot_up("s0", incarnation=str(life + 1))) == {"s0": [1]}
     assert results(bench.finish("s0", 1, incarnation="30")) == [1]
+
+
+@pytest.mark.parametrize("kind", [failures.CANCELLED, failures.CRASHED, failures.LOST])
+def test_a_long_task_whose_slot_ends_stays_ahead_of_later_tasks(kind: str) -> None:
+    bench = pool_of_long_tasks(1)
+    bench.submit(2, 3, queue="backlog")
+    bench.now_s += 1.0
+    bench.handle(s.SlotExited("s0", "1", task_id(1, 1), kind, "killed"))
+    bench.restart()
+    assert runs(bench.slot_up("s1")) == {"s1": [1]}
+
+
+@pytest.mark.parametrize("policies", [Policies(), Policies(order=Fifo())])
+def test_a_long_task_of_the_highest_priority_starts_before_any_backlog(policies: Policies) -> None:
+    bench = Bench()
+    bench.state.policies = policies
+    bench.submit(1, 3)
+    bench.submit(4, priority=MAX_PRIORITY)
+    bench.now_s += 1e6
+    bench.submit(5, queue="replicas", priority=MAX_PRIORITY, **LONG)
+    assert runs(bench.slot_up("s0")) == {"s0": [5]}
 
 
 def test_an_exception_is_a_failure_of_a_long_task() -> None:

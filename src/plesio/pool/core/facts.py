@@ -99,7 +99,10 @@ class TasksReturned(Fact, frozen=True):
 
 
 class TaskYielded(Fact, frozen=True):
-    """A task that can leave its slot early (`yields_s`) was requeued: the pool asked it to leave, or its slot ended."""
+    """A task that can leave its slot early (`yields_s`) was requeued: the pool asked it to leave, or its slot ended.
+
+    The task is ranked as if it was submitted at `at_s`. It keeps its earlier time, unless the pool asked it to leave.
+    """
 
     id: int
     slot: str

@@ -12,6 +12,7 @@ UNSENDABLE = "unsendable"  # the result cannot be encoded
 CANCELLED = "cancelled"
 NEEDED = "needed"  # this task needs the result of another task, which has failed
 FORGOTTEN = "forgotten"  # the pool has deleted the task after its end, or the task never existed
+LEFT = "left"  # no failure: the process of an idle slot ended in order
 
 KINDS = frozenset({RAISED, TIMED_OUT, CRASHED, MEMORY, LOST, NOT_FOUND, UNSENDABLE, CANCELLED, NEEDED, FORGOTTEN})
 BY_RETRIES = frozenset({RAISED, TIMED_OUT})  # after these failures, a task is retried as often as its recipe allows

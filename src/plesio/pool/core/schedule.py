@@ -7,11 +7,13 @@ behind another task. A plain task never joins coroutines in a slot: it would pau
 
 from __future__ import annotations
 
+import math
+
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import resources, spares
-from plesio.pool.core.options import Recipe
+from plesio.pool.core.options import MAX_PRIORITY, Recipe
 from plesio.pool.core.tasks import ReadyQueue, TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, TokenBucket
 
@@ -87,9 +89,14 @@ def _allowed(tx: PoolTransaction, queue: str, rate_per_s: float) -> int:
 
 
 def rank(tx: PoolTransaction, ready: ReadyQueue) -> Rank:
-    """Return the rank of the next task of a ready queue, which must not be empty."""
+    """Return the rank of the next task of a ready queue, which must not be empty.
+
+    A long task of the highest priority, such as a replica, starts first under every policy. The backlog may wait for it.
+    """
     head = ready.head()
     assert head is not None
+    if ready.priority == MAX_PRIORITY and head.recipe.yields_s > 0:
+        return -math.inf, head.order
     return tx.policies.order.rank(ready.priority, head.queued_s), head.order
 
 

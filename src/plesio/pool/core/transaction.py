@@ -59,7 +59,7 @@ class SlotSchedule:
         self.asked: set[str] = set()  # the functions about which the pool has asked this slot; see hangs.py
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
-        self.exited = False  # whether the slot's process has ended, although its connection is still open
+        self.exited = ""  # how the slot's process has ended, although its connection is still open; see failures.py
         self.progress_s = now_s  # when the slot last finished a task, or received one while it was idle
 
     def offers(self, requires: tuple[tuple[str, float], ...]) -> bool:

@@ -104,7 +104,9 @@ def slot_lost(tx: PoolTransaction, stimulus: s.SlotLost) -> None:
     if record is None:
         return
     slot = tx.volatile.slots.pop(record.name, None)
-    if record.node not in tx.volatile.node_heartbeats or (slot is not None and slot.exited):
+    if slot is not None and slot.exited:
+        end_slot(tx, record, failures.LEFT if slot.exited == failures.LEFT else "lost")
+    elif record.node not in tx.volatile.node_heartbeats:
         end_slot(tx, record, "lost")
 
 
@@ -118,7 +120,7 @@ def slot_exited(tx: PoolTransaction, stimulus: s.SlotExited) -> None:
         return
     slot = tx.volatile.slots.get(record.name)
     if slot is not None and not stimulus.running:
-        slot.exited = slot.leaving = True
+        slot.exited, slot.leaving = stimulus.kind or failures.CRASHED, True
         return
     task = tx.tasks.leases.get(record.name, {}).get(stimulus.running)
     if task is not None:
@@ -263,7 +265,8 @@ def fail(
     """Handle a failed attempt of a leased task: requeue the task, or end it as a dead letter."""
     kind = kind if kind in failures.KINDS else failures.RAISED
     if task.recipe.yields_s > 0 and kind in PREEMPTED:
-        tx.emit(f.TaskYielded(task.id, slot, tx.now_s))
+        asked, _ = tx.volatile.yield_requests.pop(slot, (0, 0.0))
+        tx.emit(f.TaskYielded(task.id, slot, tx.now_s if asked == task.id else task.queued_s))
     elif kind == failures.NOT_FOUND:
         _try_other_nodes(tx, task, slot, message)
     elif kind in failures.BY_RETRIES and _may_retry(task, TIMEOUT_CLASSES if kind == failures.TIMED_OUT else classes):

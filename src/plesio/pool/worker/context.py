@@ -117,6 +117,11 @@ def progress(value: Any) -> None:
         on_progress(concurrent_task.get(plain_task)[0], data)
 
 
+def asked_to_stop() -> bool:
+    """Has the pool asked the calling plain task to stop? If not, `Stopped` means that its worker ends."""
+    return _status is not None and _status.to_stop() == plain_task[0]
+
+
 def note_waiting() -> None:
     """Tell the node that a task waits for the pool, so that a spare slot works meanwhile. Repeat it while waiting."""
     assert _status is not None

@@ -66,6 +66,8 @@ class SlotProcess:
         self.process.ended()
         if self._killed[0]:
             return self._killed
+        if code == 0 and not self.running:
+            return failures.LEFT, ""
         return failures.CRASHED, f"its process ended with {describe_exit(code)} while the task ran"
 
     def stop_task(self, id: int, grace_s: float) -> None:

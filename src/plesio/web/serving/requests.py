@@ -36,7 +36,7 @@ class GenerationBody(OpenAiBody, kw_only=True):
     stream: bool = False
     stream_options: dict[str, bool] = {}
     cache_salt: Annotated[str, Meta(min_length=1)] | None = None  # an empty salt would protect nothing
-    prompt_cache_key: str | None = None
+    prompt_cache_key: Annotated[str, Meta(min_length=1)] | None = None
 
     def salt(self) -> str:
         """Return a digest of vLLM's and OpenAI's names for a separate cache of prompts; '' if the request has neither."""

@@ -1,0 +1,84 @@
+"""Replicas share the slots of a pool with ordinary tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import plesio
+from chaos.waiting import free_port, wait_for
+from plesio.serving import service
+from plesio.serving.messages import ReplicaSettings
+from plesio.serving.placement import PoolReplicas
+from tests import background
+from tests.pages import WAIT_S
+from tests.serving.servers import Served, serve
+
+
+@contextlib.contextmanager
+def served_on_one_slot(folder: Path, options: str = "") -> Iterator[tuple[Served, plesio.Client]]:
+    """Serve a model that answers with the id of its process."""
+    address = f"127.0.0.1:{free_port()}"
+    (folder / "model.py").write_text("import os\ndef pid(record): return os.getpid()\n")
+    with (
+        background.plesio(folder, f"up --workers 1 --listen {address} --token-file token", "listens on"),
+        serve(folder, f"model.py:pid --on {address} --token-file token {options}") as served,
+        contextlib.closing(plesio.connect(address, token_file=str(folder / "token"))) as client,
+    ):
+        yield served, client
+
+
+@pytest.mark.slow
+def test_a_dead_replica_is_replaced_although_endless_tasks_wait_for_its_slot(tmp_path: Path) -> None:
+    with served_on_one_slot(tmp_path) as (served, client):
+        backlog = [client.submit("time:sleep", 3600, priority=priority) for priority in (0, 1, 1000)]
+        client.flush()
+        os.kill(served.ask("/predict", 1)[1]["result"], signal.SIGKILL)
+        served.wait_until_ready(restarts=1)
+        assert served.ask("/predict", 1)[0] == 200 and not any(task.running() for task in backlog)
+        client.cancel([task.name for task in backlog])
+
+
+@pytest.mark.slow
+def test_a_replica_of_a_low_priority_leaves_its_slot_and_the_command_says_why(tmp_path: Path) -> None:
+    with served_on_one_slot(tmp_path, "--priority 0") as (served, client):
+        client.submit("os:getpid", priority=1).result(WAIT_S)
+        wait_for(lambda: "higher priority" in served.terminal.text(), "the command names the cause", WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("row", "words"),
+    [
+        ({"worker": "", "message": ""}, "waits for a free slot"), ({"worker": "w.0", "message": ""}, "imports torch on w.0"),
+        ({"worker": "", "message": "no worker has gpu=1"}, "waits for a worker: no worker has gpu=1"),
+        (None, "waits for an answer of the pool"),
+    ],
+)  # fmt: skip
+def test_the_command_says_what_a_replacement_waits_for(monkeypatch: pytest.MonkeyPatch, row: Any, words: str) -> None:
+    monkeypatch.setattr(service, "SAY_S", 0.01)
+
+    async def run() -> None:
+        stop, tasks = asyncio.Event(), [asyncio.Future[str]() for _ in range(2)]
+        for task in tasks:
+            task.name = "1-1"  # type: ignore[attr-defined]
+        tasks[0].set_result("signal SIGKILL")
+        client: Any = SimpleNamespace(
+            submit=lambda *_, **__: tasks.pop(0), ask=lambda what, *_: row if what == "task" else None, close=lambda: None
+        )
+
+        def say(text: str) -> None:
+            if not tasks and text.startswith(f"replica-0 still {words}"):
+                stop.set()
+
+        placement = PoolReplicas(client, ("127.0.0.1", 1), "token", {}, 0)
+        await asyncio.wait_for(service.ModelService(ReplicaSettings(model="m"), 1, placement, say).run(stop, None), WAIT_S)
+
+    asyncio.run(run())
