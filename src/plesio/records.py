@@ -58,6 +58,7 @@ class Contribution(msgspec.Struct, frozen=True, array_like=True):
     last: bool = False  # The learner has no more work until it gets new units, so no round waits for it.
     loss: float | None = None  # the mean training loss of the steps; None: the script has reported none
     seen: int = 0  # how many steps of all learners the base contains
+    momentum: float = 0.0  # with a delta: the highest momentum of the learner's optimizers
 
     @property
     def id(self) -> PushId:

@@ -65,6 +65,7 @@ def write(folder: Path, facts: list[Fact]) -> None:
 def test_every_fact_is_restored_from_its_line() -> None:
     worse = V1, 3.0, 0, 2.0, "file"
     facts = [*FACTS, f.MomentumRemoved(V1, "training", 2.0, 3.0), f.WentBack(*worse), f.BestChosen(*worse)]
+    facts += [f.HighMomentum("a", 0.99, True)]
     facts += [f.PushRejected("a", "why"), f.ClaimReduced("a", 9, 1, 2), f.SnapshotLost("s1", "s0"), f.ClockJumped(60.0)]
     facts += [f.RegionsChanged(("eu", "us"), "ring"), f.SharedWritten("best", 2, b"\x00\xff", "a", "process", 7)]
     assert {type(fact) for fact in facts} == set(get_args(f.AnyFact))

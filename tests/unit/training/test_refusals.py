@@ -156,6 +156,7 @@ def test_invalid_names_are_refused(name: str) -> None:
 
 WRONG: list[dict[str, Any]] = [
     {"bases": ()}, {"bases": (Version(1, 0), Version(1, 0))}, {"seq": 0}, {"tokens": -1}, {"steps": 1 << 60},
+    {"momentum": math.nan}, {"momentum": math.inf}, {"momentum": -1.0},
     {"step_s": math.nan}, {"step_s": math.inf}, {"step_s": -1.0}, {"ended": (Span(0, 3, 3),)}, {"begun": (Span(-1, 0, 1),)},
 ]  # fmt: skip
 

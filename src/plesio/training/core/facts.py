@@ -225,7 +225,18 @@ class SnapshotLost(Fact, frozen=True):
     units: int = 0  # how many applied units `used` lacks
 
 
-Incident = PushRejected | ClaimReduced | SnapshotLost
+class HighMomentum(Fact, frozen=True):
+    """An optimizer of the learner `name` has such a high momentum that an outer momentum can make the training unstable.
+
+    `averaging`: whether plain averaging replaces the outer optimizer from now on. It replaces only an adaptive one.
+    """
+
+    name: str
+    momentum: float
+    averaging: bool
+
+
+Incident = PushRejected | ClaimReduced | SnapshotLost | HighMomentum
 
 
 class ClockJumped(Fact, frozen=True):

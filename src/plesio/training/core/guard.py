@@ -6,6 +6,7 @@ goes back to its best version. docs/decisions/0017 has the reasons.
 
 from __future__ import annotations
 
+from plesio.records import Contribution
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import recovery
@@ -16,6 +17,7 @@ from plesio.training.core.transaction import RunTransaction
 # A run counts as getting worse after this many high training losses, or this many high held-out losses, in a row.
 HIGH_TRAINING, HIGH_HELD_OUT = 4, 2
 MOST_RETURNS = 2  # how often a run may go back to its best version; further attempts would probably fail, too
+MOST_MOMENTUM = 0.96  # if the learners' optimizers have more momentum, an outer momentum makes the training unstable
 MEASURE_WAIT_S = 10.0  # a run waits at least this long for the held-out loss of its last version
 
 
@@ -38,6 +40,21 @@ def react(tx: RunTransaction) -> bool:
             return True
         _go_back(tx)
     return False
+
+
+def check_momentum(tx: RunTransaction, pushes: list[Contribution]) -> bool:
+    """Warn once if the learners' own momentum is high. Return whether the round of these pushes must be a plain average.
+
+    Such a momentum makes successive deltas similar, even if they point the wrong way. The adaptive outer step would take
+    this for agreement, and add its full momentum. A fixed outer momentum is the user's choice, so it stays.
+    """
+    outer, known = tx.strategy().outer, tx.durable.high_momentum
+    if tx.strategy().sends != "delta" or not outer.momentum:
+        return False
+    high = next((push for push in pushes if push.momentum > MOST_MOMENTUM), None)
+    if high is not None and (known is None or known.averaging != outer.adaptive):
+        tx.emit(f.HighMomentum(high.contributor, high.momentum, outer.adaptive))
+    return outer.adaptive and tx.durable.high_momentum is not None
 
 
 def is_alert(durable: DurableRun) -> bool:

@@ -174,6 +174,8 @@ def malformed(push: Contribution) -> str:
         return "its count of tokens or steps is out of range"
     if not (math.isfinite(push.step_s) and push.step_s >= 0.0):
         return "its time per step must be a finite number of seconds, at least 0"
+    if not 0.0 <= push.momentum <= 1.0:
+        return "its momentum must be between 0 and 1"
     if len(spans) > MAX_SPANS or any(span.epoch < 0 or not 0 <= span.start < span.stop for span in spans):
         return "its spans of units are not valid"
     return ""

@@ -72,6 +72,7 @@ class PushLog(msgspec.Struct):
     owed: list[OwedWork] = []  # oldest first. A unit ends for the run only when all fragments contain its steps.
     cut: int = 1  # the number of fragments to which `owed` refers
     exchange: tuple[str, int] | None = None  # the codec of the last merged push, and the steps taken until its version came
+    momentum: float = 0.0  # see Contribution
 
     def add_step(
         self, tokens: int, units: Iterable[UnitId] = (), ends: bool = False, loss: float | None = None
@@ -179,7 +180,7 @@ class PushLog(msgspec.Struct):
         return Contribution(
             self.run, self.name, self.generation, self.seq, (self.base,), work.tokens, work.steps, to_spans(work.ended),
             to_spans(work.begun), codec, step_s=step_s, continued=continued, weight=weight, last=last,
-            loss=work.loss, seen=self.seen,
+            loss=work.loss, seen=self.seen, momentum=self.momentum,
         )  # fmt: skip
 
     def advance(self, version: Version, merged_seq: int) -> list[int]:

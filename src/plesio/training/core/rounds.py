@@ -196,6 +196,7 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
         target is not None and durable.tokens_merged + tokens >= target
     )
     moves = durable.spec.moves_codec and strategy.kind == "local"
+    unstable = guard.check_momentum(tx, held) or bool(durable.setbacks)
     tx.emit(
         f.RoundClosed(
             version=Version(durable.lineage, number),
@@ -210,7 +211,7 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
             donor=_choose_donor(tx, after, number, names, final),
             evaluator=_choose_evaluator(tx, names, frozenset(pushes), final),
             ends=after.ends,
-            averaging=bool(durable.setbacks) or not every or (final and (last or strategy.outer.adaptive)),
+            averaging=unstable or not every or (final and (last or strategy.outer.adaptive)),
             chance=start.chance_cosine(every, durable.steps_merged / max(1, len(durable.live_members))),
             seen=tuple(push.seen for push in held) if strategy.kind == "served" else (),
             clocks=_clocks(tx, view.expected, held) if after.ends == durable.ends else {},

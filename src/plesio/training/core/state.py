@@ -86,6 +86,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     best_snapshot: str = ""  # the result of a finished run if its last version is worse; otherwise ''
     digests: dict[str, str] = {}  # name -> digest of the newest committed snapshots and the best one, oldest first
     units_in: dict[str, int] = {}  # name of a snapshot in `digests` -> how many applied units its model contains
+    high_momentum: f.HighMomentum | None = None  # the newest such fact
     incidents: list[f.Incident] = []  # the newest incidents, to warn the user
     owners: dict[str, str] = {}  # name -> see MemberJoined; kept for deleted members, too, or a guest could take their names
 
@@ -319,6 +320,8 @@ def _setback(state: DurableRun, fact: f.MomentumRemoved | f.WentBack) -> None:
 
 def _incident(state: DurableRun, fact: f.Incident) -> None:
     state.incidents = [*state.incidents, fact][-INCIDENTS_KEPT:]
+    if isinstance(fact, f.HighMomentum):
+        state.high_momentum = fact
     if isinstance(fact, f.SnapshotLost):
         state.digests.pop(fact.snapshot, None)
         if fact.used and state.snapshot == fact.snapshot:
@@ -357,6 +360,7 @@ _APPLY: dict[type, Callable[[DurableRun, Any], None]] = {
     f.PushRejected: _incident,
     f.ClaimReduced: _incident,
     f.SnapshotLost: _incident,
+    f.HighMomentum: _incident,
     f.SynchronizerSeen: _copy("incarnation", to="synchronizer"),
     f.RegionsChanged: lambda state, fact: setattr(state, "regions", fact),
     f.SharedWritten: _shared_written,

@@ -28,6 +28,7 @@ from plesio.training.learner.connection import Settings as Settings
 from plesio.training.learner.edits import MISSED, WeightEdits
 from plesio.training.learner.first import FirstRole
 from plesio.training.learner.meter import Meter
+from plesio.training.learner.momentum import highest_momentum
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.units import LeasedUnits
 from plesio.training.regions.client import RegionalShift
@@ -44,8 +45,7 @@ class Participant:
 
     def __init__(self, settings: Settings, replica: Replica, events: Any = None, connect: Any = None) -> None:
         """`events` and `connect` replace the queue and the class of the connection; see groups/member.py."""
-        self.settings, self.replica = settings, replica
-        self.layout = self.replica.layout
+        self.settings, self.replica, self.layout = settings, replica, replica.layout
         self.meter = Meter()
         self.spans = SpanRecorder(joining=True)  # timed spans of the main thread
         self.events: queue.SimpleQueue[tuple[Any, Any]] = events or queue.SimpleQueue()
@@ -117,6 +117,7 @@ class Participant:
         self.replica.add_residuals(self.codec_thread.take_residuals())
         fragment = self.push_log.next_fragment(self.arrivals.strategy().fragments, last or self.leaving)
         delta = self.replica.take_delta(fragment)
+        self.push_log.momentum = highest_momentum(self.replica.optimizers.steppers)
         self.meter.push_s = min(self.meter.push_s or math.inf, time.monotonic() - began_s)
         self._push(delta, last, codec=codec, fragment=fragment)
 

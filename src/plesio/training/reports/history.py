@@ -25,7 +25,7 @@ FAULTY_ENDS = {
     "replaced": "was replaced by a new process",
 }
 SETBACKS = ("MomentumRemoved", "WentBack", "BestChosen")  # the events of a run that gets worse
-INCIDENTS = ("PushRejected", "ClaimReduced", "SnapshotLost")
+INCIDENTS = ("PushRejected", "ClaimReduced", "SnapshotLost", "HighMomentum")
 MAX_INCIDENTS = 20
 MAX_FAULTS = 1000  # faults that a history lists; older ones are only counted
 MAX_EVALUATIONS = 1000  # if there are more, half of them are removed

@@ -78,7 +78,18 @@ def setback(event: Event) -> str:
 
 
 def incident(event: Event) -> str:
-    """Describe a damage that the run has prevented or repaired. `event`: PushRejected, ClaimReduced or SnapshotLost."""
+    """Describe a damage that the run has prevented or repaired, or a risk of one. `event`: one of INCIDENTS."""
+    if event["type"] == "HighMomentum":
+        cause = f"an optimizer of {event['name']} has a momentum of {event['momentum']:.4g}"
+        if event["averaging"]:
+            return (
+                f"{cause}, so the run averages the learners' models without outer momentum; both together can make the "
+                "training unstable; you need not change anything"
+            )
+        return (
+            f"{cause}; together with this strategy's fixed outer momentum, it can make the training unstable; compare "
+            "the result with that of `--strategy 'decoupled(lr=1, momentum=0)'`"
+        )
     if event["type"] == "PushRejected":
         return (
             f"a push of {event['name']} was refused: {event['reason']}; if this happens again, lower the learning rate"
