@@ -296,6 +296,7 @@ ENDED_IN_REPLAY = "the script ended while it replayed epochs that the run had fi
 # A learner's warning contains these words if the run's model lacks tensors of the script. The run's summary repeats it.
 NOT_IN_MODEL = "the run's model.safetensors lacks this change"
 NOT_TRAINED = "These batches are not in the model"  # likewise, if a script has not stepped on its last batches
+WRONG_EPSILON = "the epsilon that Opacus reports is not valid for this run"  # likewise
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "learner": (
         s.Join, s.ReportBase, s.Beat, s.AskUnits, s.Leave, s.LossMeasured, s.AskPart, s.AccessShared, s.GossipShared,

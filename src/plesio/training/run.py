@@ -128,6 +128,7 @@ class Run(StateKeeper):
         Lower must be better: a run with local steps saves the version with the lowest loss.
         Raises UserError if an object does not fit, or if the run trains another model.
         """
+        from plesio.training.learner.optimizer_objects import hookable
         from plesio.training.prepared.accelerated import number_process
         from plesio.training.prepared.checkpoints import save_whole_files, steps_taken
         from plesio.training.prepared.objects import is_loader, prepare_loaders, sort
@@ -139,8 +140,8 @@ class Run(StateKeeper):
             self._refuse_group("a loader of accelerate")
         if self.alone:
             if optimizers:  # a script that trains alone may train one model after the other
-                self._steps_alone = 0
-                optimizers[-1].register_step_post_hook(lambda *_: setattr(self, "_steps_alone", self._steps_alone + 1))
+                self._steps_alone, innermost = 0, hookable(optimizers[-1])[-1]
+                innermost.register_step_post_hook(lambda *_: setattr(self, "_steps_alone", self._steps_alone + 1))
         elif self.script is None:
             loaded = steps_taken(optimizers)
             engine = self._join(models, optimizers, evaluate)

@@ -29,7 +29,8 @@ UNEQUAL = (
 MERGED = (
     "the script changes {!r} after the optimizer's step, for example with clamp_. Each learner keeps doing that, but the "
     "merged model can lie outside of such a limit. That is the model after each epoch and in model.safetensors. Repeat the "
-    "change before you use these weights, or use `--strategy sync`"
+    "change before you use these weights, or use `--strategy sync`. If it is a statistic, such as a variance, make it a "
+    "buffer with `register_buffer`, because the outer momentum can spoil it"
 )
 
 

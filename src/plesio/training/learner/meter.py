@@ -58,7 +58,8 @@ class LoggedValues:
         if len(values) > VALUES:
             del values[next(iter(values))]
             if not self._warned:
-                print(f"plesio: run.log(...) got more than {VALUES} names; plesio shows the newest", file=sys.stderr)
+                text = f"the script or its trainer has logged more than {VALUES} names; plesio shows the newest"
+                print(f"plesio: {text}", file=sys.stderr)
             self._warned = True
         self.newest = values
 

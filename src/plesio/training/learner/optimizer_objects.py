@@ -12,6 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
+from plesio.training.tensors.models import can_have_gradient
+
 
 def with_inner(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizer and the optimizers inside it, such as the one that Lookahead wraps.
@@ -21,6 +23,14 @@ def with_inner(optimizer: Optimizer) -> list[Optimizer]:
     inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
     own = [] if any(each.state is optimizer.state for each in inner) else [optimizer]
     return own + [found for each in inner for found in with_inner(each)]
+
+
+def hookable(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers of `with_inner`, ready for torch's hooks. Many wrappers never call `Optimizer.__init__`."""
+    found = with_inner(optimizer)
+    for each in found:
+        Optimizer.__setstate__(each, {})
+    return found
 
 
 @contextmanager
@@ -47,8 +57,9 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
     groups = []
     for group in optimizer.param_groups:
         parameters = []
-        if group["params"] and not _steps_without_parameters(optimizer):
-            smallest = min(group["params"], key=Tensor.numel)
+        trainable = [p for p in group["params"] if can_have_gradient(p)]
+        if trainable and not _steps_without_parameters(optimizer):
+            smallest = min(trainable, key=Tensor.numel)
             parameters = [torch.zeros_like(smallest).requires_grad_()]
             parameters[0].grad = torch.zeros_like(smallest)
             state[parameters[0]] = copy.deepcopy(optimizer.state.get(smallest, {}))

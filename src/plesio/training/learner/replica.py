@@ -15,6 +15,7 @@ from torch import Tensor
 
 from plesio.errors import UserError
 from plesio.records import WHOLE, Fragment
+from plesio.training.learner.privacy import warn_of_opacus
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers, shards
@@ -55,7 +56,8 @@ class Replica:
         frozen = {
             id(t): name[len(buffers.FROZEN) :] for name, t in tensors.kept.items() if name.startswith(buffers.FROZEN)
         }
-        self.optimizers = UserOptimizers(optimizers, self.layout, self.parameters, frozen)
+        self.optimizers = UserOptimizers(optimizers, self.layout, self.parameters, frozen, tensors.inert)
+        warn_of_opacus(self.parameters)
         self.kind: Kind | None = None  # 'replicated', 'served' or 'local'; see Strategy.kind
         self._scratch = torch.empty(self.layout.numel, dtype=self.layout.dtype)  # only the size of one range is used
         self.base = torch.empty_like(self._scratch)
@@ -181,9 +183,10 @@ class Replica:
         )
         if changed is not None:
             raise UserError(
-                f"the script changes the frozen parameter {changed!r}, maybe in a target network or a moving average, "
-                "but learners only synchronize parameters that an optimizer has; give it to the optimizer, too: an "
-                "optimizer does not change parameters without gradients"
+                f"the script changes the frozen parameter {changed!r}, but learners only synchronize buffers and the "
+                "parameters of an optimizer. If it is a counter or a statistic, such as a variance, make it a buffer with "
+                "`register_buffer`. Only if it belongs to a target network that follows the model, give it to the "
+                "optimizer, too: an optimizer does not change parameters without gradients"
             )
 
     def state_tensors(self) -> dict[str, Tensor]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import Any
 
 import msgspec
@@ -16,7 +16,7 @@ from torch.utils.hooks import RemovableHandle
 
 from plesio.errors import UserError
 from plesio.training.learner.clipping import Clipping, clip_mean
-from plesio.training.learner.optimizer_objects import same_random_numbers, stand_in, with_inner
+from plesio.training.learner.optimizer_objects import hookable, same_random_numbers, stand_in, with_inner
 from plesio.training.learner.postponed import PostponedSteps
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.optimizers import (
@@ -48,18 +48,19 @@ class UserOptimizers:
     """The user's optimizers. Owned by the learner's main thread.
 
     `steppers`: the script's optimizers, and optimizers inside them, as in Lookahead or SAM. If the script steps an inner
-    one, this counts as a step of the outer one. `frozen`: id of a frozen parameter -> its name.
+    one, this counts as a step of the outer one. `frozen`: id of a frozen parameter -> its name. `inert`: see ModelTensors.
     `paused`: while true, `optimizer.step()` only records the gradients. Later, `apply` steps on the mean gradient.
     `skipping`: while true, `optimizer.step()` does nothing. `before_step`, `after_step`: called before and after each step.
     """
 
     def __init__(
-        self, optimizers: list[Optimizer], layout: Layout, parameters: list[Tensor], frozen: Mapping[int, str]
-    ) -> None:
+        self, optimizers: list[Optimizer], layout: Layout, parameters: list[Tensor], frozen: Mapping[int, str],
+        inert: Set[int] = frozenset(),
+    ) -> None:  # fmt: skip
         self.optimizers = optimizers
         self.layout = layout
         self.parameters = parameters
-        self.frozen = frozen
+        self.frozen, self._inert = frozen, inert
         self.paused = False
         self.skipping = False
         self.served = False  # whether the synchronizer takes the steps
@@ -93,10 +94,9 @@ class UserOptimizers:
         return self.paused and not (self.served or self.skipping or self._applying) and self._running() is None
 
     def _add(self, optimizer: Optimizer) -> None:
-        for found in with_inner(optimizer):
+        for found in hookable(optimizer):
             if id(found) not in self._outer:
                 self._check_parameters(found)
-                Optimizer.__setstate__(found, {})  # for classes whose `__init__` has not prepared torch's hooks
                 found.register_step_pre_hook(self._before)
                 found.register_step_post_hook(self._after)
                 self.steppers.append(found)
@@ -105,6 +105,7 @@ class UserOptimizers:
     def adopt(self, optimizer: Optimizer) -> bool:
         """Synchronize the steps of an optimizer made after run.prepare(...). Return false if it trains other models."""
         parameters, known = {id(p) for group in optimizer.param_groups for p in group["params"]}, len(self.steppers)
+        parameters -= self._inert
         if not parameters or not parameters <= self._trained or id(optimizer) in self._outer:
             return False
         self.optimizers.append(optimizer)
@@ -145,7 +146,7 @@ class UserOptimizers:
     def _check_parameters(self, optimizer: Optimizer) -> None:
         """Raise UserError if the optimizer has a parameter that learners do not synchronize."""
         for parameter in (p for group in optimizer.param_groups for p in group["params"]):
-            if id(parameter) in self._trained:
+            if id(parameter) in self._trained or id(parameter) in self._inert:
                 continue
             frozen, name = self.frozen.get(id(parameter)), type(optimizer).__name__
             if frozen is not None:

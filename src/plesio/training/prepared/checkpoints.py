@@ -15,6 +15,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from plesio.training.learner.loop import LearnerEngine
+from plesio.training.learner.optimizer_objects import hookable, with_inner
 from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
@@ -43,7 +44,7 @@ def save_whole_files() -> None:
 
 def steps_taken(optimizers: list[Optimizer]) -> int:
     """Return how many steps the optimizers' state has seen. SGD does not count its steps, so it gets WARM_UP + 1."""
-    states = (state for optimizer in optimizers for state in optimizer.state.values())
+    states = (state for outer in optimizers for optimizer in with_inner(outer) for state in optimizer.state.values())
     return max((int(state.get("step", (WARM_UP + 1) * ("momentum_buffer" in state))) for state in states), default=0)
 
 
@@ -75,7 +76,7 @@ class KeepState:
             return None
         if isinstance(owner, Optimizer):  # this is no sign of a checkpoint: accelerate reloads every optimizer's own state
             # load the learning rate, because the script also loads the schedule's position from the checkpoint
-            own = owner.state_dict()
+            own = Optimizer.state_dict(owner)  # `state` has torch's format, even if a wrapper saves another one
             groups = zip(own["param_groups"], state["param_groups"], strict=True)
             return {**own, "param_groups": [{**saved, "params": group["params"]} for group, saved in groups]}
         if not self.ignored:
@@ -90,7 +91,7 @@ class KeepState:
     def watch(self, models: list[nn.Module], optimizers: list[Optimizer]) -> None:
         for model in models:
             _call_before_loads(model, self)
-        for optimizer in optimizers:
+        for optimizer in (found for outer in optimizers for found in hookable(outer)):
             optimizer.register_load_state_dict_pre_hook(self)
 
 

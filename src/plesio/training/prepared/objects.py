@@ -38,20 +38,25 @@ def _without_fabric(found: Any) -> Any:
     return found._dataloader if type(found).__name__ == "_FabricDataLoader" else found
 
 
+def _is_other_optimizer(kind: type) -> bool:
+    """Return whether this is an optimizer class of a library that does not build on torch's, such as Keras."""
+    return any(base.__name__ == "Optimizer" for base in kind.__mro__)
+
+
 def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
     """Sort the arguments of `run.prepare`. Raises UserError if they do not fit. `first`: whether it is the first call."""
     objects = [unwrap(found) for found in objects]
     for found in objects:
         if not is_loader(found) and not isinstance(found, (torch.nn.Module, Optimizer, LRScheduler)):
             kind = type(found)
-            if kind.__name__ in ("Optimizer", "OptimWrapper", "DataLoader", "TfmdDL"):  # fastai has classes of its own
+            if kind.__name__ in ("OptimWrapper", "DataLoader", "TfmdDL") or _is_other_optimizer(kind):  # as in fastai
                 raise UserError(
                     f"run.prepare(...) cannot use {kind.__module__}.{kind.__name__}, because it is no subclass of torch's "
                     "Optimizer or DataLoader; use torch's class, or give it the torch object that this one wraps"
                 )
             raise UserError(
                 f"run.prepare(...) cannot use a {kind.__name__}; give it models, optimizers, DataLoaders and "
-                "learning-rate schedulers, each one as an argument of its own"
+                "learning-rate schedulers of torch, each one as an argument of its own"
             )
     models = [found for found in objects if isinstance(found, torch.nn.Module)]
     optimizers = [found for found in objects if isinstance(found, Optimizer)]

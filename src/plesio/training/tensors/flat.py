@@ -62,14 +62,14 @@ class Layout:
 
         Raises UserError if there are no parameters, or if their dtypes differ.
         """
-        dtypes = {p.dtype for p in parameters.values()}
+        dtypes = {p.dtype: name for name, p in reversed(list(parameters.items()))}
         if not parameters:
             raise UserError("the model has no trainable parameters; plesio needs at least one")
         if len(dtypes) != 1:
-            found = ", ".join(sorted(str(d) for d in dtypes))
+            found = ", ".join(sorted(f"{name!r} has {dtype}" for dtype, name in dtypes.items()))
             raise UserError(f"the model's parameters have several dtypes ({found}); convert them, e.g. model.float()")
         shapes = [tuple(local(p).shape) for p in parameters.values()]
-        return cls(list(parameters), shapes, dtypes.pop(), buffers, aliases, untrained, sparse, places)
+        return cls(list(parameters), shapes, next(iter(dtypes)), buffers, aliases, untrained, sparse, places)
 
     def signature(self) -> str:
         """Return a digest of the layout. Models with equal names, shapes and dtypes have equal digests."""

@@ -17,6 +17,7 @@ from plesio.training.tensors.tensor_files import Parts, to_parts
 FILE = "file."  # in a state file, a tensor with this prefix holds the bytes of another file, such as config.json
 CONFIG_FILE = re.compile(r"(generation_)?config(-[0-9]{1,4})?\.json")  # the only names that such a file may have
 COMPILED = "_orig_mod."  # torch.compile puts this into the names of a model's tensors
+_STATISTIC = re.compile(r"(running|moving)_(mean|var|variance)$")
 _OF_MODEL = re.compile(r"@([0-9]{1,4}):(.*)", re.DOTALL)
 
 
@@ -27,6 +28,7 @@ class ModelTensors(NamedTuple):
     `aliases`: further names of the same tensors, such as the names of tied weights, each with the tensor's first name.
     `untrained`: the names in `trained` that belong to a model without an optimizer, such as a target network.
     `sparse`: the names in `trained` whose gradients are sparse.
+    `inert`: the ids of the parameters in `kept` that never get a gradient. An optimizer may have them.
     """
 
     trained: dict[str, Tensor]
@@ -34,6 +36,7 @@ class ModelTensors(NamedTuple):
     aliases: dict[str, str]
     untrained: list[str]
     sparse: list[str]
+    inert: set[int]
 
 
 def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -> ModelTensors:
@@ -41,11 +44,15 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
 
     Frozen parameters of an optimizer count as trained, because the script can unfreeze them later.
     """
-    trained_ids, found = {id(p) for p in optimized}, ModelTensors({}, {}, {}, [], [])
+    trained_ids, found = {id(p) for p in optimized}, ModelTensors({}, {}, {}, [], [], set())
     first_names: dict[int, str] = {}
     for number, model in enumerate(models):
         parameters = {id(p) for p in model.parameters()}
         has_optimizer = not parameters.isdisjoint(trained_ids)
+        statistics = _statistics_of(model)
+        found.inert.update(statistics, (id(p) for p in model.parameters() if not can_have_gradient(p)))
+        trainable = parameters - found.inert
+        parameters -= statistics
         tables = (x for x in model.modules() if isinstance(x, torch.nn.Embedding | torch.nn.EmbeddingBag))
         sparse = {id(table.weight) for table in tables if table.sparse}
         for raw, tensor in model.state_dict(keep_vars=True).items():
@@ -60,13 +67,29 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
             first = first_names.setdefault(id(tensor), name)
             if first != name:
                 found.aliases[name] = first
-            elif id(tensor) in parameters and (tensor.requires_grad or id(tensor) in trained_ids):
+            elif id(tensor) in trainable and (tensor.requires_grad or id(tensor) in trained_ids):
                 found.trained[name] = tensor
                 found.untrained.extend([] if has_optimizer else [name])
                 found.sparse.extend([name] if id(tensor) in sparse else [])
             else:
                 found.kept[(FROZEN if id(tensor) in parameters else "") + name] = tensor
     return found
+
+
+def can_have_gradient(tensor: Tensor) -> bool:
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
+def _statistics_of(model: torch.nn.Module) -> set[int]:
+    """Return the ids of the frozen parameters that count as buffers, because the forward pass changes them.
+
+    Keras has no buffers. A layer lists such variables, but not the weights that `trainable = False` has frozen.
+    """
+    found = [p for name, p in model.named_parameters() if _STATISTIC.search(name)]
+    for layer in model.modules():
+        seeds = [x.state for x in getattr(layer, "_seed_generators", ())]
+        found += [x.value for x in (*getattr(layer, "_non_trainable_variables", ()), *seeds)]
+    return {id(p) for p in found if not p.requires_grad and p.element_size() > 1}  # single bytes are quantized weights
 
 
 def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
