@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,12 +16,29 @@ import pytest
 
 import plesio
 from chaos.waiting import wait_printed
-from plesio.errors import TaskFailed, WouldDeadlock
+from plesio.errors import TaskFailed, UserError, WouldDeadlock
 from plesio.pool.client import Client
 
 WAIT_S = 120.0
 MODULE = """
+import multiprocessing, signal, time
 import plesio
+
+def terminates_children(count):
+    codes = []
+    for _ in range(count):
+        child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
+        child.start()
+        child.terminate()
+        child.join(20)
+        codes.append(child.exitcode)
+        child.kill()
+        if codes[-1] is None:
+            break
+    return codes
+
+def handles_alarms():
+    signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
 
 def locks(name):
     with plesio.connect() as client, client.lock(name):
@@ -126,3 +147,27 @@ def test_a_client_that_closes_reports_only_its_unacked_messages(client: Client, 
     assert [queue.get(WAIT_S).value for _ in range(2)] == ["b", "c"]
     client.close()
     assert "closes with unacked messages (2)" in capsys.readouterr().err
+
+
+def test_a_task_can_terminate_its_forked_children_at_once(client: Client, folder: Path) -> None:
+    assert client.submit(f"{folder}/locking.py:terminates_children", 20).result(WAIT_S) == [-signal.SIGTERM] * 20
+
+
+def test_a_learner_can_terminate_its_forked_children_at_once(folder: Path) -> None:
+    code = "import plesio, locking; plesio.join(); print(locking.terminates_children(20))"
+    learner = {f"PLESIO_{name}": "learner-0" for name in ("NAME", "TOKEN", "INCARNATION")}
+    env = os.environ | learner | {"PLESIO_COORDINATOR": "127.0.0.1:1"}
+    done = subprocess.run([sys.executable, "-c", code], cwd=folder, env=env, capture_output=True, text=True, timeout=WAIT_S)
+    assert done.stdout == f"{[-signal.SIGTERM] * 20}\n", done.stderr
+
+
+def test_a_tasks_alarm_handler_does_not_replace_a_later_timeout(client: Client, folder: Path) -> None:
+    client.submit(f"{folder}/locking.py:handles_alarms").result(WAIT_S)
+    with pytest.raises(TaskFailed, match=r"timeout of 0\.5 s"):
+        client.submit("time:sleep", 60, timeout_s=0.5).result(WAIT_S)
+
+
+@pytest.mark.parametrize("setting", [{"capacity": 0}, {"rate_per_s": -1}])
+def test_a_queue_refuses_a_setting_that_the_pool_would_drop(client: Client, setting: dict[str, int]) -> None:
+    with pytest.raises(UserError, match="a capacity of 1 or more"):
+        client.queue("limited").set(paused=True, **setting)

@@ -17,8 +17,10 @@ import re
 import runpy
 import signal
 import sys
+import threading
 import time
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -50,18 +52,28 @@ def die_with_parent(parent_pid: int) -> None:
         os._exit(1)
 
 
-def ignore_sigterm() -> None:
-    """Ignore SIGTERM in this process, but not in its children; see STOP_SIGNAL."""
+def handle_sigterm(handler: Callable[..., object]) -> None:
+    """Handle SIGTERM in this process only. The signal still ends its forked children, as `multiprocessing` expects."""
+    forking = threading.local()
 
-    def ignore(*_: object) -> None:
-        pass
+    def block() -> None:  # Python drops a signal that reaches a child before `restore`
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def restore() -> None:
-        if signal.getsignal(signal.SIGTERM) is ignore:
+        if signal.getsignal(signal.SIGTERM) is handler:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        unblock()
 
-    signal.signal(signal.SIGTERM, ignore)  # other programs would inherit SIG_IGN
-    os.register_at_fork(after_in_child=restore)
+    signal.signal(signal.SIGTERM, handler)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore)
+
+
+def ignore_sigterm() -> None:
+    """Ignore SIGTERM in this process, but not in its children; see STOP_SIGNAL."""
+    handle_sigterm(lambda *_: None)  # other programs would inherit SIG_IGN
 
 
 def enter(job: ProcessJob) -> None:

@@ -383,6 +383,7 @@ def join() -> Run:
     address = os.environ.get("PLESIO_COORDINATOR")
     if not address:
         return Run(None, first=True)
+    from plesio.processes.child import handle_sigterm
     from plesio.training.core.names import PROOF_VARIABLE, TICKET_VARIABLE
     from plesio.training.learner.participant import Settings
     from plesio.wire.tls import from_environment
@@ -395,5 +396,5 @@ def join() -> Run:
         from_environment(), os.environ.get("PLESIO_REGION", ""), _secret(PROOF_VARIABLE), _secret(TICKET_VARIABLE),
     )  # fmt: skip
     run = Run(settings, first=name in ("learner-0", "pool-0"))
-    signal.signal(signal.SIGTERM, lambda signum, frame: run._on_sigterm())
+    handle_sigterm(lambda signum, frame: run._on_sigterm())
     return run

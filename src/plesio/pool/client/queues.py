@@ -231,9 +231,11 @@ class MessageQueue:
     def set(self, capacity: int | None = None, rate_per_s: float | None = None, paused: bool | None = None) -> None:
         """Change the queue's settings. An option that is None changes nothing. `paused`: see `pause`.
 
-        `capacity`: how many messages may wait. `rate_per_s`: how many messages are delivered per second; 0: no limit.
+        `capacity`: how many messages may wait, at least 1. `rate_per_s`: most deliveries per second, or 0 for no limit.
         """
         check_type(int, capacity=0 if capacity is None else capacity)
+        if (capacity is not None and capacity < 1) or not 0 <= (rate_per_s or 0) < 1e9:
+            raise UserError(f"queue {self.name!r} needs a capacity of 1 or more, and a rate_per_s from 0 to 1e9")
         self._connection.send(s.SetQueue(self.name, QueueChange(capacity, rate_per_s, paused)))
 
     def pause(self, paused: bool = True) -> None:

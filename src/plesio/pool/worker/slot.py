@@ -31,6 +31,7 @@ from plesio.pool.worker import command_line, context, leftovers, modules, submit
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
+from plesio.processes.child import handle_sigterm
 from plesio.values import SegmentStore, decode, decode_call, encode
 from plesio.wire.blocking import BlockingChannel, connect
 from plesio.wire.reconnect import connect_and_serve
@@ -111,7 +112,7 @@ class WorkerSlot:
         command_line.watch()
         context.on_progress = self._add_progress
         leftovers.watch_folder(lambda: self.current != 0)
-        signal.signal(signal.SIGTERM, self._on_term)
+        handle_sigterm(self._on_term)
         signal.signal(signal.SIGUSR1, self._on_stop)
         signal.signal(signal.SIGALRM, self._on_alarm)
         threading.Thread(target=self._flush_while_running, name="early-results", daemon=True).start()
@@ -270,6 +271,7 @@ class WorkerSlot:
                 function = traces.traced(function, kwargs.pop(traces.KEYWORD), item, self.settings.slot)
             if item.timeout_s > 0:
                 self.status.begin(id, time.monotonic() + item.timeout_s)
+                signal.signal(signal.SIGALRM, self._on_alarm)  # an earlier task may have set its own handler
                 signal.setitimer(signal.ITIMER_REAL, item.timeout_s)
             else:
                 self.status.begin(id)
