@@ -48,7 +48,7 @@ class RandomK(Picks):
         return f"randomk({Fraction(1, self.of)})"
 
     def init(self, like: Tensor) -> int:
-        """Return the first seed."""
+        """Return the first state: the seed that picks the values of the first tensor."""
         return 0
 
     def side_bytes(self, shape: Shape) -> int:

@@ -20,8 +20,8 @@ from plesio.training.prepared.schedules import set_scale
 from plesio.training.run import Run, join
 
 SILENT_CALLBACKS = (
-    "this learner has become the first one during the training, so it prints the Trainer's logs as plain lines. Callbacks "
-    "that log only in the main process, such as those of TensorBoard and wandb, get no further values; the run's report does"
+    "this learner has replaced the first learner, and now prints the Trainer's logs as plain lines. TensorBoard, wandb and "
+    "other callbacks that log only in the main process get no further values. You find the values in the run's report"
 )
 
 

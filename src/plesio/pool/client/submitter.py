@@ -203,7 +203,7 @@ class TaskSubmitter:
             name, within = name_of(future.id), f"within {timeout:g} s"
             if future.submitted_by is None and self._wait(lambda: self.submissions.any_unconfirmed([future.id]), False):
                 raise TimeoutError(f"the pool has not stored message {name} {within}; the client keeps sending it")
-            raise TimeoutError(f"task {name} has not ended {within}; it goes on")
+            raise TimeoutError(f"task {name} has not ended {within}; it is still waiting or running")
 
     def wait_any(self, futures: Iterable[Future], timeout: float | None) -> None:
         """Wait until the task of at least one of these futures has ended. Raises TimeoutError after `timeout` seconds."""

@@ -78,5 +78,5 @@ class ClientMessages:
         return sorted(self._unsettled.difference(*(settlement.ids for settlement in self._settling.values())))
 
     def resend(self) -> list[SettleMessages | TakeMessages]:
-        """Return the unconfirmed settlements and the open requests, to send them again after a reconnection."""
+        """Return what the client sends again after a reconnection: unconfirmed acks and nacks, and open requests."""
         return [*self._settling.values(), *self._requests.values()]

@@ -248,12 +248,13 @@ class SubscribeTopic(Stimulus, frozen=True):
 class Acquire(Stimulus, frozen=True):
     """A client requests a lock, or waits for an event or a barrier.
 
-    `kind`: see lock_table.py.
+    `kind`: 'lock', 'rwlock', 'semaphore', 'event' or 'barrier'.
     `owner`: the thread or asyncio task that waits.
     `shared`: whether other owners may hold the lock at the same time.
     `limit`: how many owners may share the semaphore, or for how many parties the barrier waits.
     `wait`: if False, the pool rejects a request that it cannot grant at once.
-    `task`: the id of the task that makes the request; 0: none. `blocks_task`: whether it can go on only with the lock.
+    `task`: the id of the pool's task that makes the request, or 0 if the request does not come from such a task.
+    `blocks_task`: whether that task stands still until the pool grants the request.
     """
 
     session: str

@@ -274,8 +274,10 @@ def _choose_donor(tx: RunTransaction, after: Timeline, number: int, names: list[
 def _choose_evaluator(tx: RunTransaction, names: list[str], pushes: frozenset[PushId], final: bool) -> str:
     """Choose the learner that measures the held-out loss of the next version; '' if no measurement is due.
 
-    Measurements are more frequent while losses are high, and where the script may end: after a data epoch, or after the
-    last pushes of a loop without units. `names`: the learners to choose from. `pushes`: the pushes of the round that closes.
+    Measurements are more frequent just after a loss has become high; see `guard.is_alert`. A measurement also comes sooner
+    if the script may end now. That is so after a data epoch, and after the last pushes of a loop without units.
+    `names`: the learners to choose from. `pushes`: the pushes of the round that closes.
+    `final`: whether the next version is the run's last one. Then a measurement is always due.
     """
     durable, volatile, epoch = tx.durable, tx.volatile, tx.durable.data_epoch - 1
     if not names:

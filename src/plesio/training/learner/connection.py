@@ -155,7 +155,7 @@ class LearnerConnection:
         self._thread.call(rejoin)
 
     def connect_bulk(self) -> None:
-        """Connect to the synchronizer. Called when the learner has got its generation."""
+        """Connect to the synchronizer. The learner calls this when the coordinator has let it join the run."""
         self._thread.call(self._connect_bulk)
 
     def push(self, push: m.Push, data: bytes, fragment: int | None = None) -> None:
