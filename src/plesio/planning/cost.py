@@ -89,7 +89,7 @@ def tcp_bits_per_s(round_trip_s: float, drop: float, segment_bytes: float = 1448
 def slowest_normal_s(mean_s: float, deviation_s: float, workers: int) -> float:
     """Return an upper bound for the expected time of the slowest worker, if times are normally distributed.
 
-    The bound is `mean_s + deviation_s * sqrt(2 * ln(workers))`.
+    The bound is the mean plus sqrt(2 ln(workers)) deviations.
     For 8 workers, it is 2.04 deviations above the mean. The exact value is 1.42 deviations above the mean.
     """
     return mean_s + deviation_s * math.sqrt(2 * math.log(workers))
