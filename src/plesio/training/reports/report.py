@@ -39,7 +39,7 @@ def write_results(run_dir: Path, warnings: Sequence[str] = ()) -> tuple[dict[str
         content = render(history, metrics, summary, traced, followers, _keep_warnings(run_dir / WARNINGS, warnings))
         replace(run_dir / "report.html", content.encode())
     except OSError as error:
-        advice = f"make sure that the folder is writable and the disk has space, then run `plesio report {run_dir}`"
+        advice = f"free some space or make the folder writable, then run `plesio report {run_dir}`"
         return summary, f"cannot write the report to {run_dir}: {error.strerror}; {advice}"
     return summary, ""
 
