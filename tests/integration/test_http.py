@@ -636,7 +636,7 @@ def test_a_coordinator_and_an_http_process_that_stay_stopped_are_restarted(tmp_p
 # -- options of `plesio up --http`
 
 
-def test_with_tls_the_port_refuses_plain_http(tmp_path: Path) -> None:
+def test_with_tls_the_port_quietly_refuses_plain_http_and_invalid_server_names(tmp_path: Path) -> None:
     make_certificates(tmp_path / "certs", ["127.0.0.1"], [], 1)
     cert, key, ca = (str(tmp_path / "certs" / f"{name}.pem") for name in ("127.0.0.1", "127.0.0.1-key", "ca"))
     with started(tmp_path, "--tls", f"{cert},{key},{ca}") as up:
@@ -651,6 +651,13 @@ def test_with_tls_the_port_refuses_plain_http(tmp_path: Path) -> None:
         with socket.create_connection((host, int(port)), timeout=WAIT_S) as plain:
             plain.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
             assert not plain.recv(100).startswith(b"HTTP")
+        hello = ssl.MemoryBIO()
+        with pytest.raises(ssl.SSLWantReadError):
+            context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="some-name").do_handshake()
+        with socket.create_connection((host, int(port)), timeout=WAIT_S) as plain:
+            plain.sendall(hello.read().replace(b"some-name", b"s\xffme-name"))
+            assert not plain.recv(100).startswith(b"\x16")  # no handshake follows
+    assert not [log for log in tmp_path.rglob("*.log") if "Error" in log.read_text()]
 
 
 def test_a_reserved_tag_is_refused(up: Up) -> None:

@@ -24,6 +24,7 @@ from plesio.journal.urls import url_of
 from plesio.pool import address
 from plesio.training.followers.shared import try_lock
 from plesio.training.launch import run_lock
+from plesio.training.remote import commands
 from plesio.wire import token_file
 
 STRANGER, COLLEAGUE, NOBODY = 60001, 60002, 65534
@@ -60,6 +61,8 @@ def public(tmp_path: Path) -> Path:
         "run --dir public/planted/shared script.py",
         "resume public/planted",
         "resume file://{}/public/planted",
+        "log file://{}/public/planted",
+        "report file://{}/public/planted",
         "serve script.py:Model --listen 127.0.0.1:0 --dir public/planted",
         "follow 127.0.0.1:1 --token-file token --out public/planted",
         "map json:dumps records.jsonl --out public/planted",
@@ -86,6 +89,24 @@ def test_no_command_uses_a_folder_that_a_stranger_has_planted(
     refusal = typed_in(public.parent, *command.format(public.parent).split(), code=2)
     assert f"{public}/planted belongs to the user {STRANGER}" in refusal and f"PLESIO_TRUSTED_USERS={STRANGER}" in refusal
     assert not list((public / "planted").iterdir())
+
+
+@as_root
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("command", ["run --dir public/late script.py", "resume file://{}/public/late"])
+def test_a_shared_folder_is_refused_if_a_stranger_creates_it_after_the_first_check(
+    public: Path, command: str, typed_in: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def locate_and_plant(*arguments: Any, **options: Any) -> Any:
+        found = locate(*arguments, **options)
+        made(public / "late", 0o777, STRANGER)
+        return found
+
+    locate = commands.locate
+    monkeypatch.setattr(commands, "locate", locate_and_plant)
+    (public.parent / "script.py").write_text("import plesio\nplesio.join()\n")
+    assert "late belongs to the user" in typed_in(public.parent, *command.format(public.parent).split(), code=2)
+    assert not list((public / "late").iterdir())
 
 
 @as_root

@@ -298,9 +298,8 @@ def test_the_oldest_of_too_many_silent_handshakes_is_closed(folder: Path) -> Non
     run(main())
 
 
-def test_waiting_connections_are_not_accepted_faster_than_the_oldest_are_closed(folder: Path) -> None:
-    accepted: list[socket.socket] = []
-    open_counts: list[int] = []
+def counting_listener(accepted: list[socket.socket], open_counts: list[int]) -> socket.socket:
+    """Return a bound socket that records each connection that it accepts, and how many are open at that moment."""
 
     class Listener(socket.socket):
         def accept(self) -> tuple[socket.socket, Any]:
@@ -309,9 +308,48 @@ def test_waiting_connections_are_not_accepted_faster_than_the_oldest_are_closed(
             open_counts.append(sum(x.fileno() >= 0 for x in accepted))
             return connection, address
 
+    listener = Listener()
+    listener.bind(("127.0.0.1", 0))
+    return listener
+
+
+def test_refused_clients_that_do_not_answer_the_close_count_for_the_limit(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("plesio.wire.server.CLOSE_S", WAIT_S)
+    accepted: list[socket.socket] = []
+    open_counts: list[int] = []
+
     async def main() -> None:
-        it, listener = ServerAndClients(), Listener()
-        listener.bind(("127.0.0.1", 0))
+        it, context = ServerAndClients(), side(folder, "ours", "node").client
+        server = await serve(
+            counting_listener(accepted, open_counts), token=TOKEN, on_channel=it.on_channel, on_message=it.on_message,
+            on_close=it.on_close, on_refused=it.on_refused, tls=side(folder, "ours", "run", serves=True),
+            auth_deadline_s=WAIT_S, max_connections=2,
+        )  # fmt: skip
+
+        def refused_client() -> ssl.SSLSocket:
+            client = context.wrap_socket(socket.create_connection(server.address, WAIT_S), server_hostname="run")
+            client.sendall(b"no greeting" * 10)
+            assert client.recv(1)
+            return client
+
+        with contextlib.ExitStack() as stack:
+            for _ in range(20):
+                stack.enter_context(await asyncio.to_thread(refused_client))
+            await server.close()
+        assert len(it.refused) == 20
+
+    run(main())
+    assert max(open_counts) <= 2 + 3
+
+
+def test_waiting_connections_are_not_accepted_faster_than_the_oldest_are_closed(folder: Path) -> None:
+    accepted: list[socket.socket] = []
+    open_counts: list[int] = []
+
+    async def main() -> None:
+        it, listener = ServerAndClients(), counting_listener(accepted, open_counts)
         server = await serve(
             listener, token=TOKEN, on_channel=it.on_channel, on_message=it.on_message, on_close=it.on_close,
             on_refused=it.on_refused, tls=side(folder, "ours", "run", serves=True), auth_deadline_s=WAIT_S,

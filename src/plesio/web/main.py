@@ -6,6 +6,7 @@ import contextlib
 import socket
 import ssl
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +47,14 @@ def configure(app: Guard, listener: HttpListener, tls: str, **options: Any) -> u
         files = load(f"{cert},{key}", serves=True)  # without the CA, because HTTP clients have no certificates
         # OpenSSL calls this in each handshake, so a new connection gets the renewed certificate.
         config.ssl.sni_callback = lambda connection, *_: setattr(connection, "context", files.current().server)
+        sys.unraisablehook = _ignore_invalid_server_name
     return config
+
+
+def _ignore_invalid_server_name(error: Any, report: Callable[[Any], object] = sys.unraisablehook) -> None:
+    """Python refuses a client that sends a server name outside of ASCII, but it would also print a traceback."""
+    if not (error.exc_type is UnicodeDecodeError and isinstance(error.object, bytes)):
+        report(error)
 
 
 def _wait_for_pool(folder: str) -> Client:

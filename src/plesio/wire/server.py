@@ -53,6 +53,7 @@ class Server:
         self.max_connections = max_connections
         self.auth_deadline_s = auth_deadline_s
         self.unauthenticated: dict[Channel, asyncio.TimerHandle] = {}  # channel -> timer of its deadline; oldest first
+        self.closing: dict[Channel, None] = {}  # refused channels; TLS waits for the client to confirm the close
         self.channels: set[Channel] = set()
         self.silent: dict[Channel, None] = {}  # authenticated channels that have not sent a message yet; oldest first
         self.listener: asyncio.Server | TlsListener | None = None
@@ -67,7 +68,12 @@ class Server:
 
     def accept(self) -> Channel:
         """Create the channel for a new connection, which has to authenticate in time."""
-        if len(self.unauthenticated) + len(self.silent) >= self.max_connections:
+        full = len(self.closing) + len(self.unauthenticated) + len(self.silent) >= self.max_connections
+        if full and self.closing:
+            oldest = next(iter(self.closing))
+            del self.closing[oldest]
+            oldest.abort()
+        elif full:
             oldest = next(iter(self.unauthenticated or self.silent))
             self._drop(oldest, "too many connections without a message; the oldest one was closed")
         channel = Channel(self._on_greeting, self._on_lost, BEFORE_AUTH)
@@ -137,6 +143,7 @@ class Server:
     def _refuse(self, channel: Channel, reason: str, **flags: Any) -> None:
         """Send the client the reason and close the channel. `flags`: fields of GreetingReply."""
         self._stop_timer(channel)
+        self.closing[channel] = None
         self.on_refused(channel.peer, reason)
         channel.send(msgspec.msgpack.encode(GreetingReply(False, reason, **flags)))
         channel.close()
@@ -162,6 +169,7 @@ class Server:
             timer.cancel()
 
     def _on_lost(self, channel: Channel, error: Exception | None) -> None:
+        self.closing.pop(channel, None)
         self.not_opened(channel, str(error) if isinstance(error, WireError) else "")
 
     def _on_closed(self, channel: Channel, error: Exception | None) -> None:

@@ -257,6 +257,7 @@ def test_a_call_that_hangs_says_so_and_ends(tmp_path: Path, monkeypatch: pytest.
         ("run --dir s3://bucket/r train.py", "pip install 'plesio[s3]'"),
         ("run --dir s3://bucket train.py", "give each run its own"),
         ("resume s3://me:hunter/2@bucket/r", "no password"),
+        ("resume local:///tmp/r", "use e.g. s3://"),
         ("log s4://bucket/r", "check the URL"),
         ("report file:///no/such/run", "is not a run's folder"),
         ("run --runs s3://bucket/r train.py", "plesio run --dir URL"),

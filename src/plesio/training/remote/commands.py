@@ -50,12 +50,27 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
     return run_dir, url
 
 
+def _checked_folder_exists(url: str) -> bool:
+    """Return False if a file:// URL names no folder. Raises UserError if another user has planted the folder.
+
+    The caller must not use a missing folder, because another user could create it right after this check.
+    """
+    if url.startswith("file://"):
+        try:
+            permissions.check_way(path := Path(url.removeprefix("file://")), must_exist=True)
+        except FileNotFoundError:
+            return False
+        permissions.check(path)
+    return True
+
+
 @contextlib.contextmanager
 def viewing(url: str, say: Say, wanted: str) -> Iterator[Path]:
     """Yield a temporary folder with run.json and the `wanted` files of a run. Changes nothing at the URL."""
     check_url(url)
     with tempfile.TemporaryDirectory(prefix="plesio-") as name:
-        WorkingCopy(RemoteFiles(url, say), Path(name), say).download(re.compile(f"{re.escape(SPEC)}|{wanted}"))
+        if _checked_folder_exists(url):
+            WorkingCopy(RemoteFiles(url, say), Path(name), say).download(re.compile(f"{re.escape(SPEC)}|{wanted}"))
         if not (Path(name) / SPEC).exists():
             raise UserError(f"{url} is not a run's folder (it has no {SPEC}); check the bucket and the path")
         if wanted and not (Path(name) / journal_copies.EVENTS).exists():
@@ -78,6 +93,11 @@ def fetch_history(url: str, say: Say) -> Path:
 def create(copy: WorkingCopy, spec: bytes, in_store: bool = False) -> None:
     """Create a new run at the URL. Raises UserError if the URL has files. Does not touch the local folder."""
     files = copy.files
+    while not _checked_folder_exists(files.url):
+        try:
+            permissions.make_folder(Path(files.url.removeprefix("file://")))
+        except OSError as error:
+            raise StoreError(f"cannot create {files.url}: {error.strerror}; choose another --dir") from error
     if found := files.sizes():
         advice = f", or continue it: `plesio resume {files.url}`" if SPEC in found else ""
         advice += ". If the run is live, add --standby to be its standby" * (SPEC in found and in_store)

@@ -35,7 +35,7 @@ def check_url(url: str) -> None:
             "put credentials into the environment or into fsspec's configuration"
         )
     scheme, _, rest = url.partition("://")
-    if scheme in ("memory", "http", "https") or "::" in scheme:
+    if scheme in ("memory", "local", "http", "https") or "::" in scheme:
         raise UserError(f"a run cannot keep its files at a {scheme}:// URL; use e.g. s3://, gs://, hdfs:// or file://")
     if scheme == "file" and not rest.startswith("/"):
         raise UserError(f"{url} is not an absolute path; write three slashes, as in file:///mnt/shared/first")
