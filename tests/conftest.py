@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import sys
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -74,8 +77,33 @@ def end_watching_certificates() -> None:
         tls.WATCHED.clear()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Sort the tests by their time limit, longest first, so that no long test starts last."""
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Import the tests without garbage collection, and cache their bytecode even if PYTHONDONTWRITEBYTECODE is set."""
+    gc.disable()
+    with mock.patch.object(sys, "dont_write_bytecode", False):
+        try:
+            return (yield)
+        finally:
+            gc.freeze()  # each full collection in a test would visit millions of objects of the libraries
+            gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark the tests that tiers.toml names. Sort all tests by their time limit, so that no long test starts last."""
+    tiers = tomllib.loads(Path(__file__).with_name("tiers.toml").read_text())
+    markers = {name: marker for marker, names in tiers.items() for name in names}
+    unused = set(markers)
+    for item in items:
+        for name in {item.nodeid, item.nodeid.partition("[")[0]} & markers.keys():
+            unused.discard(name)
+            item.add_marker("slow")
+            item.add_marker(markers[name])
+    if unused and config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        files = {item.nodeid.partition("::")[0] for item in items}  # some Pythons skip whole files
+        if missing := [x for x in unused if (file := x.partition("::")[0]) in files or not (config.rootpath / file).exists()]:
+            raise pytest.UsageError(f"tests/tiers.toml names tests that do not exist: {missing}; correct or remove them")
     items.sort(key=_limit_s, reverse=True)
 
 

@@ -66,13 +66,14 @@ def test_the_last_rounds_do_not_spoil_what_the_learners_have_learned(
     assert cluster.held_out() <= min(mean(losses), 1.005 * min(losses)), losses
 
 
-@pytest.mark.parametrize("name", FAST)
+@pytest.mark.parametrize("name", [x.name if x.name in FAST else pytest.param(x.name, marks=pytest.mark.slow) for x in CASES])
 def test_default_settings_are_stable(name: str) -> None:
     (case,) = [case for case in CASES if case.name == name]
     assert not problems(measure(case, [0], [DEFAULT]))
 
 
 @pytest.mark.slow
+@pytest.mark.acceptance
 @pytest.mark.timeout(3000)
 def test_no_model_needs_tuning() -> None:
     """(.9, .5) is the best fixed choice; `benchmarks/bench_stability.py` also measures (.7, .9)."""
