@@ -44,7 +44,7 @@ class Header(msgspec.Struct, frozen=True, tag="map"):
 
 
 class OutputPart(msgspec.Struct, frozen=True, tag="part"):
-    """A complete part. `records`: how many records of the input it covers, including the dead ones."""
+    """The manifest's entry for a finished output file. `records` counts its input records, including the failed ones."""
 
     number: int
     records: int

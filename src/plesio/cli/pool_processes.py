@@ -207,6 +207,7 @@ def _import(module: str) -> None:
         importlib.import_module(module)
     except (Exception, SystemExit) as error:  # an import can raise anything
         advice = "install it on this machine, or start the worker in the module's folder"
+        advice = advice if isinstance(error, ImportError) else "correct the module, and start the worker again"
         raise UserError(
             f"--import {module}: the import failed with {type(error).__name__}: {error}; {advice}"
         ) from error

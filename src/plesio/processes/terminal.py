@@ -85,7 +85,10 @@ class QueuedOutput(io.RawIOBase):
 
 @contextlib.contextmanager
 def queued_stderr() -> Iterator[None]:
-    """Make `sys.stderr` a QueuedOutput in the `with` block. At its end, wait for the reader. For the main thread."""
+    """Send `sys.stderr` through a QueuedOutput inside the `with` block. Only the main thread may call this function.
+
+    When the block ends, the function waits until all queued output is written.
+    """
     before = sys.stderr
     if before is not sys.__stderr__ or before is None:
         yield

@@ -29,7 +29,7 @@ def start(
 ) -> Future:
     """Submit a run with the code in the current folder. The Future's result is the run's final state.
 
-    `token`, `say`: see `code.pack`.
+    `token` is the pool's token; its file is never sent. `say` gets a line for each secret that is left out.
     """
     check_host(client)
     root, script = Path.cwd().resolve(), spec.script

@@ -118,7 +118,7 @@ def as_page(cells: Sequence[Cell], rows: Sequence[Row], what: str) -> str:
 
 
 def _series(cells: list[Cell], x: Callable[[float, float], float]) -> list[Series]:
-    """Return a line for each method. `x`: takes seconds and tokens, and returns the position on the axis."""
+    """Return one chart series for each method. The function `x` maps (seconds, tokens) to a position on the x-axis."""
     curves: dict[str, list[list[tuple[float, float]]]] = {}
     for cell in cells:
         curve = [(x(point.seconds, float(point.tokens)), point.loss) for point in cell.points]

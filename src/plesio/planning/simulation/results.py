@@ -1,4 +1,4 @@
-"""What a simulation counts, and its result as numbers, as a picture and as a trace for Perfetto."""
+"""Collects the statistics of a simulation. The result is available as numbers, as a picture and as a Perfetto trace."""
 
 from __future__ import annotations
 

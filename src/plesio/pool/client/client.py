@@ -323,7 +323,7 @@ class Client(AsyncExecutor):
     def retry(self, names: Sequence[str]) -> None:
         """Run the tasks with these names again if they failed and have no attempt left. Other tasks stay as they are.
 
-        A task stays dead if another task has taken its key, or if it needs a failed task that is not in `names`.
+        A task is not retried if another task now has its `key`, or if it depends on a failed task that is not in `names`.
         """
         self._connection.send(s.Revive(tuple(ids_of(names))))
 

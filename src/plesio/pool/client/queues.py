@@ -53,11 +53,11 @@ class ReceivedMessage:
         return self._attempts
 
     def __getitem__(self, key: object) -> NoReturn:
-        raise UserError(f"a message is not its value; write message.value[{key!r}], or `with message as value:`")
+        raise UserError(f"a message cannot be indexed; write message.value[{key!r}], or `with message as value:`")
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, str | bytes | int | float | list | tuple | dict):
-            raise UserError("a message is not its value; compare message.value, or write `with message as value:`")
+            raise UserError("a message cannot equal a value; compare message.value, or write `with message as value:`")
         return self is other
 
     __hash__ = object.__hash__

@@ -17,7 +17,10 @@ TAIL = 8  # a token's text can depend on the tokens before it, so decoding begin
 
 
 class TextStream:
-    """Decodes tokens one by one. Holds back half a character, and text that may be the beginning of a stop string."""
+    """Decodes tokens one by one.
+
+    It holds back an incomplete UTF-8 character, and text that may be the beginning of a stop string.
+    """
 
     def __init__(self, decode: Callable[[list[int]], str], before: list[int], stops: tuple[str, ...]) -> None:
         self._decode = decode

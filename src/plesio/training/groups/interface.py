@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class GroupMember:
-    """The base class of Run."""
+    """A base class of Run. It has the methods for a learner that consists of several processes (ranks)."""
 
     @property
     def _group(self) -> Ranks | None:

@@ -45,7 +45,10 @@ def holding(run_dir: Path, address: str, say: Callable[[str], None], take_over: 
 
 
 def is_abandoned(run_dir: Path) -> bool:
-    """Return whether the command that ran this training has ended. False if that is unknown, as for other users."""
+    """Return whether the command that ran this training has ended.
+
+    Return False if the lock file cannot be opened, for example because it belongs to another user.
+    """
     try:
         with (run_dir / FILE).open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

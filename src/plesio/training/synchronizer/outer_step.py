@@ -50,9 +50,11 @@ def by_range(order: CloseRound, updates: Sequence[Update], sums: Mapping[Range, 
 
 
 class OuterOptimizer:
-    """Changes `theta`, (n,), in place. `saved`: the tensors of a snapshot. Owned by the synchronizer's tensor thread.
+    """Applies merged deltas to `theta` in place. Only the synchronizer's tensor thread may use this object.
 
-    `history`: for each range, the state of `outer.adaptive_step`, and in a last row that of `outer.delayed_step`.
+    `theta` holds the model's parameters as a flat tensor of shape (n,). `saved` holds the tensors of a snapshot.
+    `history` has one tensor for each range of `theta`. Its last row holds the state of `outer.delayed_step`.
+    Its other rows hold the state of `outer.adaptive_step`.
     """
 
     def __init__(self, layout: Layout, theta: Tensor, saved: Mapping[str, Tensor]) -> None:
