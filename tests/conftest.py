@@ -100,10 +100,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             unused.discard(name)
             item.add_marker("slow")
             item.add_marker(markers[name])
-    if unused and config.args_source is pytest.Config.ArgsSource.TESTPATHS:
-        files = {item.nodeid.partition("::")[0] for item in items}  # some Pythons skip whole files
-        if missing := [x for x in unused if (file := x.partition("::")[0]) in files or not (config.rootpath / file).exists()]:
-            raise pytest.UsageError(f"tests/tiers.toml names tests that do not exist: {missing}; correct or remove them")
+    collected = {item.nodeid.partition("::")[0] for item in items}  # a file is missing if its import was skipped
+    unknown = sorted(name for name in unused if name.partition("::")[0] in collected)
+    if unknown and not any("::" in argument for argument in config.args):
+        raise pytest.UsageError(f"tests/tiers.toml names tests that do not exist: {unknown}; correct or remove them")
     items.sort(key=_limit_s, reverse=True)
 
 
