@@ -1,4 +1,4 @@
-.PHONY: setup demo docs release test test-latest test-stalled test-slow test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
+.PHONY: setup demo docs release test test-latest test-stalled test-slow test-more test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
 PYTHON ?= python3
 BIN = .venv/bin
 
@@ -43,7 +43,7 @@ lint: setup
 	$(BIN)/lint-imports
 
 # tests run side by side, so torch's idle threads must sleep; by default, they keep a core busy
-test test-latest test-stalled test-slow test-engines: export OMP_WAIT_POLICY = PASSIVE
+test test-latest test-stalled test-slow test-more test-engines: export OMP_WAIT_POLICY = PASSIVE
 
 test: lint
 	$(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --durations 12
@@ -63,7 +63,11 @@ test-stalled: setup
 	PYTHONPATH=$(CURDIR)/tests/stalls $(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --timeout 600 $(STALLED)
 
 test-slow: setup
-	$(BIN)/pytest -m "slow and not acceptance" --timeout 900 -n 3 --dist worksteal -rf --durations 12
+	$(BIN)/pytest -m "slow and not acceptance and not engines" --timeout 900 -n 3 --dist worksteal -rf --durations 12
+
+# the tests that CI has no time for; see tests/tiers.toml
+test-more: setup
+	$(BIN)/pytest -m acceptance --timeout 900 -n 3 --dist worksteal -rf --durations 12
 
 # on a machine with a CUDA device; GPU_PYTHON: a Python whose torch supports it (`make setup` installs torch for CPUs)
 GPU_PYTHON ?= python3

@@ -15,7 +15,7 @@ import pytest
 from benchmarks.bench_scripts import SCRIPTS, TABLE, compare, is_close, together
 
 SHORTEST = ("resnet", "vae")  # their seeds differ by less than 1 %
-IN_CI = ("resnet", "fixmatch", "gan", "one_cycle", "run_clm", "stream")  # `make acceptance` runs the others
+IN_CI = ("fixmatch", "one_cycle", "stream")  # `make acceptance` runs the others
 
 
 def cases(names: Iterable[str]) -> list[Any]:
