@@ -93,16 +93,16 @@ def pytest_collection() -> Iterator[None]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark the tests that tiers.toml names. Sort all tests by their time limit, so that no long test starts last."""
     tiers = tomllib.loads(Path(__file__).with_name("tiers.toml").read_text())
-    markers = {name: marker for marker, names in tiers.items() for name in names}
-    unused = set(markers)
+    unused = set(tiers["acceptance"])
     for item in items:
-        for name in {item.nodeid, item.nodeid.partition("[")[0]} & markers.keys():
-            unused.discard(name)
+        if item.nodeid in unused:
+            unused.remove(item.nodeid)
             item.add_marker("slow")
-            item.add_marker(markers[name])
+            item.add_marker("acceptance")
     collected = {item.nodeid.partition("::")[0] for item in items}  # a file is missing if its import was skipped
     unknown = sorted(name for name in unused if name.partition("::")[0] in collected)
-    if unknown and not any("::" in argument for argument in config.args):
+    whole_files = not config.getoption("lf", False) and not any("::" in argument for argument in config.args)
+    if unknown and whole_files:
         raise pytest.UsageError(f"tests/tiers.toml names tests that do not exist: {unknown}; correct or remove them")
     items.sort(key=_limit_s, reverse=True)
 
