@@ -1,4 +1,4 @@
-"""A few seeds of each scenario of `python -m chaos`. CI runs one (see tiers.toml), and `make acceptance` runs twenty."""
+"""A few seeds of each scenario of `python -m chaos`. CI runs one or two of them; `make acceptance` runs twenty."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
 
 
 def _checked_folder_exists(url: str) -> bool:
-    """Return False if a file:// URL names no folder. Raises UserError if another user has planted the folder.
+    """Return False if the path of a file:// URL is missing. Raises UserError if another user has planted the path.
 
     The caller must not use a missing folder, because another user could create it right after this check.
     """
