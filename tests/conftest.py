@@ -16,6 +16,8 @@ from unittest import mock
 import pytest
 import torch
 
+from plesio import permissions
+
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"  # run GPU kernels as Python; triton reads this when it is imported
 
@@ -75,6 +77,17 @@ def end_watching_certificates() -> None:
     """End the threads that commands of earlier tests have started for --tls, so that they print nothing in this test."""
     if tls := sys.modules.get("plesio.wire.tls"):
         tls.WATCHED.clear()
+
+
+@pytest.fixture(autouse=True)
+def stop_being_a_worker() -> Iterator[None]:
+    """Undo what a worker's code has done to the imports of this process, because later tests use it as a client."""
+    yield
+    if modules := sys.modules.get("plesio.pool.worker.modules"):
+        sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, permissions.MetadataGuard)]
+        modules.record_imports.cache_clear()
+        modules._loaded.clear()
+        vars(modules).update(_own_folders=(), _task_folders=())
 
 
 @pytest.hookimpl(wrapper=True)

@@ -92,8 +92,6 @@ def test_a_learner_imports_no_planted_module_or_bytecode(
 ) -> None:
     monkeypatch.chdir(public)
     monkeypatch.setattr(sys, "path", list(sys.path))
-    finders = [x for x in sys.meta_path if "plesio" not in type(x).__module__]  # an earlier test may have added a worker's
-    monkeypatch.setattr(sys, "meta_path", finders)
     monkeypatch.setattr(sys, "pycache_prefix", None)
     monkeypatch.setattr(child, "succeeded", type(child.succeeded)())
     (public / "own_script.py").write_text("")
