@@ -46,7 +46,7 @@ def decode_call(
         args, kwargs = call
         if type(args) is list and type(kwargs) is dict and (not kwargs or {str}.issuperset(map(type, kwargs))):
             return tuple(args), kwargs
-    raise ValueRefused("the bytes are an encoded value, but not the arguments of a call")
+    raise ValueRefused("the bytes are not the arguments of a call; use the same plesio version everywhere")
 
 
 class _Reader:

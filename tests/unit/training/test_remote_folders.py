@@ -240,6 +240,12 @@ def test_only_the_owner_can_read_a_restored_journal(tmp_path: Path) -> None:
     assert (tmp_path / "b/journal.db").stat().st_mode & 0o777 == 0o600
 
 
+def test_a_url_that_names_a_file_gets_no_advice_for_a_server(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(StoreError, match="name a folder instead"):
+        RemoteFiles(f"file://{tmp_path}/file", print).write("model", b"")
+
+
 def test_a_call_that_hangs_says_so_and_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "NOTICE_S", 0.01)
     monkeypatch.setattr(files, "ANSWER_S", 0.05)

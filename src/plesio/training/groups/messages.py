@@ -195,7 +195,7 @@ def unpack_piece(piece: Buffer) -> tuple[memoryview, bytes, bytes]:
     """Return the arguments of `pack_piece`. Raises CodecError."""
     view = memoryview(piece)
     if len(view) < _HEAD.size:
-        raise CodecError("a piece of the model has no header")
+        raise CodecError("a piece of the model has no header; use the same plesio version everywhere")
     buffers, rule = _HEAD.unpack_from(view)
     view = view[_HEAD.size :]
     return view[buffers + rule :], bytes(view[:buffers]), bytes(view[buffers : buffers + rule])

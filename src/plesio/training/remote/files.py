@@ -203,6 +203,8 @@ def _explain(error: BaseException) -> str:
         return reason
     if isinstance(error, PermissionError) or "Credential" in type(error).__name__:
         return f"{reason}; check the credentials (for S3: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY) and their rights"
+    if isinstance(error, NotADirectoryError | FileExistsError):
+        return f"{reason}; a file is in the way, so name a folder instead"
     if isinstance(error, FileNotFoundError):
         return f"{reason}; create the bucket, or correct the URL"
     return f"{reason}; check that the server runs, has space, and can be reached (for S3: AWS_ENDPOINT_URL)"
