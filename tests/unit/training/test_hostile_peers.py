@@ -66,7 +66,7 @@ def loaded(data: bytes, downlink: str = "none") -> OuterState:
 def test_an_upload_names_no_file_but_a_configuration(name: str, tmp_path: Path) -> None:
     OuterState("none").check_state(state_file({"file.config.json": TEXT, "file.generation_config-1.json": TEXT}))
     data = state_file({"file.config.json": TEXT, f"file.{name}": TEXT}, fragment=True)
-    with pytest.raises(CodecError, match="which is no configuration"):
+    with pytest.raises(CodecError, match="which is not a configuration file"):
         OuterState("none").check_state(data)
     # A snapshot may already contain such a name.
     files = loaded(data).model_files()

@@ -26,7 +26,7 @@ def _attention(module: Any, query: Tensor, key: Tensor, value: Tensor, _: None, 
     for feature in ("sliding_window", "softcap", "indices"):
         if given.get(feature) is not None:
             raise UserError(
-                f"this model's attention uses {feature}, which TRL's trainer has only on a GPU; train there"
+                f"this model's attention uses {feature}, which TRL's trainer supports only on a GPU; train on a GPU"
             )
     visible = torch.zeros(query.shape[2], query.shape[2], dtype=torch.bool)
     paths = given["tree_kv_index"].split(given["tree_cu_seqlens_k"].diff().tolist())

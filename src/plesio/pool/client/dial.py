@@ -24,8 +24,9 @@ WELCOME_S = 5.0  # how long the pool may take to answer the first message of a n
 
 @dataclass
 class Address:
-    """The address of a pool. `restart`: starts the pool again if it is embedded and has ended.
+    """The address of a pool.
 
+    `restart`: a function that starts an embedded pool again if that pool has ended.
     Only `token` ever changes: after a refusal, `dial` reads it from `token_file` again.
     """
 

@@ -183,7 +183,7 @@ def versions(names: Iterable[str]) -> dict[str, str]:
 
 
 def with_imports(names: Iterable[str]) -> dict[str, LoadedFile]:
-    """Return the files of these modules and of all that they have imported, by name. Installed modules are left out."""
+    """Return the files of these modules and of their direct and indirect imports, by name. Skip installed modules."""
     found: dict[str, LoadedFile] = {}
     pending, seen = list(names), {""}
     while pending:

@@ -21,7 +21,7 @@ class StateKeeper(GroupMember):
         """Keep the script's own state, such as an EMA copy or a best score, through restarts and `plesio resume`.
 
         Each object is a dict, or has `state_dict` and `load_state_dict`. Call this after `prepare`, before the loop.
-        The first learner saves the objects in the run's folder. In a learner that joins late, this call restores them.
+        The first learner saves the objects on its machine. If a learner starts there later, this call restores them.
         Without `plesio run`, nothing is saved. Raises UserError if an object cannot be saved.
         """
         from plesio.training.prepared.kept import check_objects

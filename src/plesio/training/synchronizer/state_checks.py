@@ -26,7 +26,8 @@ def check_files(tensors: Mapping[str, Tensor]) -> None:
     allowed = {FILE + name for name in config_names(tensors)}
     for name in tensors:
         if name.startswith(FILE) and (name not in allowed or tensors[name].dtype != torch.uint8):
-            raise CodecError(f"the uploaded state contains the file {name[len(FILE) :][:80]!r}, which is no configuration")
+            file = name[len(FILE) :][:80]
+            raise CodecError(f"the uploaded state contains the file {file!r}, which is not a configuration file")
 
 
 def check_buffers(uploaded: Mapping[str, Tensor], known: Mapping[str, Tensor]) -> None:

@@ -1,4 +1,4 @@
-"""The part of a tensor that one rank holds. A DTensor, as FSDP and tensor parallelism make them, has only a part."""
+"""The part of a tensor that one rank holds. FSDP and tensor parallelism split a tensor among ranks, as a DTensor."""
 
 from __future__ import annotations
 

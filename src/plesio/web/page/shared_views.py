@@ -67,7 +67,7 @@ class SharedViews:
 
     def _start(self, at: ViewAddress, queue: ViewQueue, is_first: bool) -> WrittenView:
         if len(queue.views) >= MAX_QUEUED:
-            raise busy(f"{MAX_QUEUED} other views wait to be written")
+            raise busy(f"the live page is busy with {MAX_QUEUED} other views; try again in a moment")
 
         async def write() -> tuple[bytes, float]:
             async with queue.turn:
