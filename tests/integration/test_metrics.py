@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
+import resource
 import shutil
 import signal
+import socket
 import time
 import urllib.request
 from pathlib import Path
@@ -15,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from chaos.waiting import free_port, wait_for
 from plesio.metrics.catalog import METRICS, PREFIX, of_pool
-from plesio.metrics.exporter import STALE_S, Exporter, RunsOnDisk
+from plesio.metrics.exporter import MAX_THREADS, STALE_S, Exporter, RunsOnDisk
 from plesio.pool.client.embedded import attach
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query
@@ -91,6 +94,23 @@ def test_a_scrape_needs_no_token_and_shows_only_names_and_numbers(tmp_path: Path
         wait_for(shows_expected, f"the metrics are {expected}")
         exporter.signal(signal.SIGTERM)
         exporter.expect_end()
+
+
+def test_a_flood_of_connections_does_not_end_the_exporter(tmp_path: Path) -> None:
+    write_run(tmp_path / "first", 1)
+    port = free_port()
+    with plesio(tmp_path, f"metrics runs . --listen 127.0.0.1:{port}", "/metrics") as exporter:
+        resource.prlimit(exporter.process.pid, resource.RLIMIT_NOFILE, (MAX_THREADS + 20,) * 2)
+        with contextlib.ExitStack() as stack:
+            for _ in range(MAX_THREADS + 40):
+                stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+
+        def answers() -> bool:
+            with contextlib.suppress(OSError):
+                return "plesio_run_up" in scrape(exporter)
+            return False
+
+        wait_for(answers, "the exporter answers again")
 
 
 def test_a_silent_pool_has_no_queue_length_so_that_no_autoscaler_acts_on_it() -> None:

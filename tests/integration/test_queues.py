@@ -267,7 +267,7 @@ def test_a_message_that_arrives_for_a_cancelled_wait_is_requeued(client: Client)
         waiting = asyncio.create_task(queue.get_async())
         await asyncio.sleep(0.05)
         queue.put("x").result(WAIT_S)  # the message arrives while this call blocks the event loop
-        client.ask("counts")
+        assert len(queue) == 0
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
@@ -275,7 +275,7 @@ def test_a_message_that_arrives_for_a_cancelled_wait_is_requeued(client: Client)
     for _ in range(5):
         asyncio.run(main())
         message = queue.get(WAIT_S)
-        assert message is not None and message.attempts == 1
+        assert message is not None and message.attempts == 0  # the program has not seen it before
         message.ack()
 
 
@@ -312,3 +312,19 @@ def test_an_exception_in_a_callback_is_printed_and_harms_no_other_task(
     future.add_done_callback(wrong)
     assert future.result(WAIT_S) is None and client.submit("time:sleep", 0).result(WAIT_S) is None
     assert "the callback's own fault" in capsys.readouterr().err
+
+
+def test_a_timeout_below_the_round_trip_gets_the_messages_in_order(client: Client) -> None:
+    queue = client.queue("polled")
+    queue.put_many(range(40))
+    got: list[tuple[int, int]] = []
+
+    def poll() -> bool:
+        message = asyncio.run(queue.get_async(1e-9)) if len(got) % 2 else queue.get(1e-9)
+        if message is not None:
+            with message as value:
+                got.append((value, message.attempts))
+        return len(got) == 40
+
+    wait_for(poll, "all messages have arrived")
+    assert got == [(value, 0) for value in range(40)]

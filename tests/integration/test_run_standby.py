@@ -70,7 +70,7 @@ def test_a_run_on_s3_with_tls_is_handed_over_and_shows_no_secret(
 
     def start(machine: str, words: str) -> Command:
         words = words.replace("0.0.0.0:7700", f"127.0.0.1:{free_port()}").replace("--token-file token", options)
-        return cloud.command(machine, words, hold=True, PLESIO_STORE=postgres.url)
+        return cloud.command(machine, words, hold=True, PLESIO_STORE=f"{postgres.url}?sslmode=disable")
 
     leader = start("a", LEADER)
     events = cloud.wait_for_commit("a", leader)

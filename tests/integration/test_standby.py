@@ -67,7 +67,7 @@ def test_a_reader_can_follow_the_guide(postgres: Postgres, tmp_path: Path) -> No
 def test_a_standby_with_tls_keeps_values_and_delays_and_shows_no_secret(
     postgres: Postgres, tmp_path: Path, typed_in: Callable[..., Any]
 ) -> None:
-    url, ports, value = f"{postgres.url}?journal=tls", (free_port(), free_port()), os.urandom(3_000_001)
+    url, ports, value = f"{postgres.url}?journal=tls&sslmode=disable", (free_port(), free_port()), os.urandom(3_000_001)
     typed_in(tmp_path, "cert", "certs", "--host", "a")
     tls = ",".join(str(tmp_path / "certs" / name) for name in ("a.pem", "a-key.pem", "ca.pem"))
     first, second = (("--tls", tls, "--listen", f"127.0.0.1:{port}") for port in ports)
@@ -174,6 +174,7 @@ def test_wrong_uses_are_refused_without_the_password(
         (f"postgresql://me:a@{PASSWORD}@db/x", 2, "write %40"),
         (f"postgresql://me:{PASSWORD}%zz@db/x", 2, "malformed"),
         (postgres.url.replace(PASSWORD, f"{PASSWORD}x"), 2, "password authentication failed"),
+        (f"{postgres.url}?sslmode=verify-full", 1, "SSL was required"),
         (f"{postgres.url}x", 2, "does not exist"),
         (f"postgresql://me:{PASSWORD}@127.0.0.1:1/x", 1, "check that its primary runs"),
         (f"{postgres.url}?journal=unused", 2, "has its own journal; omit --store and unset PLESIO_STORE"),

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.client_submissions import ClientSubmissions, Group
 from plesio.pool.core.options import MESSAGE, TOPIC, QueueChange, Recipe, queue_of, task_id
 from tests.pool_by_hand import ANN, Bench
@@ -103,6 +104,57 @@ def test_each_message_arrives_once_in_its_producers_order(capacity: int, steps: 
             network.get("", n)
     assert network.got == network.put_values
     assert not any(network.pool.state.volatile.postponed.values())
+
+
+class Poller:
+    """A consumer whose requests may end at any moment. The test decides when each request and each answer arrives."""
+
+    def __init__(self, count: int) -> None:
+        self.pool, self.client = Bench(), ClientMessages(ANN)
+        self.pool.submit(1, count, fn=MESSAGE, queue="a")
+        self.up: deque[s.Stimulus] = deque()
+        self.down: deque[e.Effect] = deque()
+        self.got: list[tuple[int, int]] = []  # (id, attempts)
+        self.request = self.client.request("a", 1)
+        self.up.append(self.request)
+
+    def arrive(self, n: int) -> None:
+        self.down += self.pool.handle(*[self.up.popleft() for _ in range(min(n, len(self.up)))])
+
+    def answer(self, n: int) -> None:
+        for effect in [self.down.popleft() for _ in range(min(n, len(self.down)))]:
+            if isinstance(effect, e.ConfirmSettled):
+                self.client.confirm(effect)
+            elif isinstance(effect, e.DeliverMessages) and (reply := self.client.receive(effect)):
+                self.up.append(reply)
+
+    def get(self, n: int, is_cancelled: bool = False) -> None:
+        delivery, withdrawal = self.client.end_request(self.request.number)
+        if delivery is not None and not is_cancelled:
+            self.got += zip(delivery.ids, delivery.attempts, strict=True)
+        self.up.append(withdrawal or self.client.settle(delivery.ids, not is_cancelled, is_unread=is_cancelled))
+        self.request = self.client.request("a", n)
+        self.up.append(self.request)
+
+    def cancel(self, n: int) -> None:
+        self.get(n, is_cancelled=True)
+
+    def reconnect(self, n: int) -> None:
+        if n == 1:
+            self.pool.restart()
+        self.up, self.down = deque([s.ClientLost(ANN), s.ClientUp(ANN, self.client.unsettled())]), deque()
+        self.arrive(2)
+        self.up += self.client.resend()
+
+
+@settings(max_examples=200)
+@given(st.lists(st.tuples(st.sampled_from(["arrive", "answer", "get"] * 3 + ["cancel", "reconnect"]), st.integers(1, 3))))
+def test_timeouts_and_cancellations_neither_reorder_messages_nor_count_as_attempts(steps: list[tuple[str, int]]) -> None:
+    poller = Poller(12)
+    for action, n in steps + [("arrive", 1000), ("answer", 1000), ("get", 3)] * 6:
+        getattr(poller, action)(n)
+    assert poller.got == [(task_id(1, number), 0) for number in range(1, 13)]
+    assert not poller.pool.state.volatile.delivered_for.get(ANN)
 
 
 def test_a_group_that_its_client_will_not_repeat_does_not_delay_later_groups() -> None:

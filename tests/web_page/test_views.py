@@ -49,6 +49,14 @@ def test_each_span_counts_once_although_its_file_is_replaced_and_a_clock_is_wron
     assert sum(run.timelines["whole"].spent_s["a", "computes"].values()) == pytest.approx(20.0)
 
 
+def test_thousands_of_spans_that_cover_the_whole_run_count_as_one(tmp_path: Path) -> None:
+    run = WatchedRun(tmp_path)
+    run.history.started_unix_s = 1000.0
+    SpanLog(tmp_path).append("guest", 1, Timings(1.0, ((Kind.COMPUTE, 0, 2**62, 0),) * 8000))
+    run.read_details(1100.0)
+    assert sum(run.timelines["whole"].spent_s["guest", "computes"].values()) == pytest.approx(100.0)
+
+
 def test_the_samples_of_a_long_run_are_thinned_and_keep_the_newest(tmp_path: Path) -> None:
     run, log = WatchedRun(tmp_path), samples.SampleLog(tmp_path)
     for second in range(5000):

@@ -180,6 +180,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     scripts.check(spec.script)
     address = read_address(options.listen, "--listen")
     tls = load_tls(options.tls, serves=True) if options.tls else None
+    if tls and store:
+        stores.check_verified(store)
     if spec.ranks > 1 and (store or options.url or options.region):
         raise UserError("--ranks cannot be combined with --store, --dir or --region; remove one of them")
     ranks = LocalRanks(spec.ranks, options.own_ranks, address[0], token="-")

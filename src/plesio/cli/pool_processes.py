@@ -18,7 +18,7 @@ from plesio.cli.output import print_json, say
 from plesio.cli.placers import PlacerOptions
 from plesio.cli.watching import page
 from plesio.errors import UserError
-from plesio.journal.urls import check_url, url_of
+from plesio.journal.urls import check_url, check_verified, url_of
 from plesio.pool.address import (
     HostSettings,
     RunningPool,
@@ -73,6 +73,8 @@ def serve(
     given_folder, folder = folder, folder.absolute()
     token_path = (token_file or folder / "token").absolute()
     url = _read_store(store, standby, folder)
+    if tls and url:
+        check_verified(url)
     if url_of(folder):  # at the first start, a database that does not answer is probably a typing error
         wait_for_database(url, say)
     with writing_to(given_folder, "choose another --dir"):

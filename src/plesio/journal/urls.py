@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import socket
 import sys
@@ -49,6 +50,18 @@ def check_url(url: str) -> None:
     extras.require("--store", "postgres", "psycopg")
 
 
+def check_verified(url: str) -> None:
+    """Raise UserError if a stranger could pose as the database, unless the user has chosen `sslmode=disable`."""
+    options = _options(url)
+    hosts = unquote(options.get("host", redact(url).split("/")[2])) or os.environ.get("PGHOST", "")
+    is_local = "hostaddr" not in options and all(not host or host.startswith("/") for host in hosts.split(","))
+    if not is_local and options.get("sslmode", os.environ.get("PGSSLMODE")) not in ("verify-full", "verify-ca", "disable"):
+        raise UserError(
+            f"--tls does not protect the connection to {redact(url)}, so a stranger could pose as this database; "
+            "add the option sslmode=verify-full to the URL of --store, or sslmode=disable to accept that risk"
+        )
+
+
 def warn_of_visible_password(url: str, say: Callable[[str], None]) -> None:
     """Warn if the URL has a password and is on this process's command line."""
     if any(url in word for word in sys.argv) and (url.rpartition("@")[0].count(":") > 1 or "password=" in url):
@@ -58,11 +71,15 @@ def warn_of_visible_password(url: str, say: Callable[[str], None]) -> None:
 def split_name(url: str, default: str = "") -> tuple[str, str]:
     """Return (the URL of the database, the name of the journal)."""
     user, at, rest = url.rpartition("@")
-    database, _, query = rest.partition("?")
-    options = {key: value for key, _, value in (option.partition("=") for option in query.split("&")) if key}
+    database, options = rest.partition("?")[0], _options(url)
     name = unquote(options.pop("journal", "")) or default
     query = "&".join(f"{key}={value}" for key, value in options.items())
     return f"{user}{at}{database}{'?' * bool(query)}{query}", name
+
+
+def _options(url: str) -> dict[str, str]:
+    query = url.rpartition("@")[2].partition("?")[2]
+    return {key: value for key, _, value in (option.partition("=") for option in query.split("&")) if key}
 
 
 def redact(url: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from plesio.training.viewer import Target, Viewer
 from plesio.wire.reconnect import is_final
 
 POLL_S = 1.0
+MAX_THREADS = 128  # each connection has one; without a limit, strangers could use up the file descriptors
 STALE_S = 15.0  # a pool or run that has been silent for this long counts as down
 
 
@@ -41,6 +43,7 @@ class Exporter:
         except OSError as error:
             raise UserError(f"cannot listen on {host}:{port}: {error.strerror}; choose another --listen") from error
         server.RequestHandlerClass.timeout = STALE_S  # type: ignore[attr-defined]  # closes silent connections
+        server.verify_request = lambda *_: threading.active_count() < MAX_THREADS  # type: ignore[method-assign]
         server.handle_error = lambda *_: None  # type: ignore[method-assign]  # strangers must not fill the log
         self.say(f"metrics are at http://{f'[{host}]' if ':' in host else host}:{server.server_port}/metrics")
 

@@ -9,7 +9,7 @@ from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.client_submissions import GROUP, ClientSubmissions, Group, is_message
 from plesio.pool.core.effects import ConfirmSettled, DeliverMessages
 from plesio.pool.core.options import MESSAGE, TOPIC, Recipe, task_id
-from plesio.pool.core.stimuli import Publish, SettleMessages, Submit, TakeMessages
+from plesio.pool.core.stimuli import Publish, Submit, TakeMessages
 
 PLAIN, OTHER = Recipe("m:f"), Recipe("m:g")
 
@@ -130,7 +130,5 @@ def test_messages_of_a_withdrawn_request_are_requeued() -> None:
     box = ClientMessages("s")
     request = box.request("q", 2)
     assert box.end_request(request.number) == (None, TakeMessages("s", 1, "q", 0))
-    settlement = box.receive(DeliverMessages("s", 1, (5,), (b"a",), (0,)))
-    assert settlement == SettleMessages("s", 2, (5,), False) and box.unsettled() == (5,) and not box.arrived(1)
-    box.confirm(ConfirmSettled("s", 2))
-    assert box.unsettled() == ()
+    assert box.receive(DeliverMessages("s", 1, (5,), (b"a",), (0,))) == TakeMessages("s", 1, "", 0)
+    assert box.unsettled() == () and not box.arrived(1)  # so a reconnection requeues the message, too

@@ -1,9 +1,12 @@
-"""A mistyped URL of a database is refused before a message can show its password."""
+"""A mistyped URL of a database is refused before a message can show its password. With --tls, so is an unsafe one."""
+
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 from plesio.errors import UserError
-from plesio.journal.urls import check_url
+from plesio.journal.urls import check_url, check_verified
 
 
 @pytest.fixture(autouse=True)
@@ -26,3 +29,23 @@ def test_a_mistyped_url_is_refused_without_its_password(rest: str) -> None:
 )
 def test_the_usual_forms_of_a_url_are_accepted(rest: str) -> None:
     check_url(f"postgresql://{rest}")
+
+
+@pytest.mark.parametrize("command", ["up --workers 0", "run train.py"])
+@pytest.mark.parametrize("rest", ["127.0.0.1:1/db", "127.0.0.1:1/db?sslmode=require", "/db?host=/run,127.0.0.1&port=1"])
+def test_with_tls_a_database_that_is_not_verified_is_refused(
+    command: str, rest: str, tmp_path: Path, typed_in: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "train.py").write_text("import plesio; plesio.join()")
+    typed_in(tmp_path, "cert", "c", "--host", "a")
+    verb, *words = command.split()
+    monkeypatch.setenv("PLESIO_STORE", f"postgresql://u:SECRET@{rest}")
+    said = typed_in(tmp_path, verb, "--tls", "c/a.pem,c/a-key.pem,c/ca.pem", *words, code=2)
+    assert "sslmode=verify-full" in said and "SECRET" not in said and not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize(
+    "rest", ["db/x?sslmode=verify-full", "db/x?journal=a&sslmode=disable", "/x?host=/run/postgresql", "%2Frun:5432/x", ""]
+)
+def test_with_tls_a_verified_database_and_a_unix_socket_are_accepted(rest: str) -> None:
+    check_verified(f"postgresql://{rest}")

@@ -17,6 +17,12 @@ from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import name_of
 
+ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
+
+
+def _is_short(timeout: float | None) -> bool:
+    return timeout is not None and timeout < ROUND_TRIP_S
+
 
 class MessageConsumer:
     """Takes messages from queues, for all threads of one client. To settle a message means to ack or nack it."""
@@ -42,10 +48,9 @@ class MessageConsumer:
         try:
             self._link.send(request)
             if timeout == 0:
-                # The pool answers this query after it has sent the messages that the queue has now. Wait for no others.
-                self._link.ask("waiting", queue)
-            else:
-                self._link.wait_until(lambda: self.messages.arrived(request.number), timeout)
+                self._link.ask("waiting", queue)  # the pool answers after it has sent the messages that the queue has now
+            elif not self._link.wait_until(lambda: self.messages.arrived(request.number), timeout) and _is_short(timeout):
+                self._wait_for_pool(queue)
         except BaseException:
             self._end(request.number, keep=False)
             raise
@@ -65,11 +70,18 @@ class MessageConsumer:
             else:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(arrived.wait(), timeout)
+                if not arrived.is_set() and _is_short(timeout):
+                    await asyncio.to_thread(self._wait_for_pool, queue)
             self._link.check()
         except BaseException:
             self._end(request.number, keep=False)
             raise
         return self._end(request.number)
+
+    def _wait_for_pool(self, queue: str) -> None:
+        """Wait for one round trip. Otherwise a shorter timeout would never get a message, even from a full queue."""
+        with contextlib.suppress(TimeoutError):
+            self._link.ask("waiting", queue, ROUND_TRIP_S)
 
     def _end(self, number: int, keep: bool = True) -> e.DeliverMessages | None:
         """End a request. Return its messages, or None if none have arrived. With keep=False, also requeue them."""
@@ -79,13 +91,13 @@ class MessageConsumer:
         if withdrawal is not None:
             self._link.send(withdrawal)
         elif delivered is not None and not keep:
-            self.settle(delivered.ids, False)
+            self.settle(delivered.ids, False, is_unread=True)
         return delivered
 
-    def settle(self, ids: Sequence[int], ok: bool, delay_s: float = 0.0) -> int:
+    def settle(self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False) -> int:
         """Ack messages, or with ok=False requeue them after `delay_s` seconds. Return the `number` for `wait_settled`."""
         with self._lock:
-            settlement = self.messages.settle(ids, ok, delay_s)
+            settlement = self.messages.settle(ids, ok, delay_s, is_unread)
         self._link.send(settlement)
         return settlement.number
 

@@ -43,18 +43,18 @@ class ClientMessages:
         request, delivery = self._requests.pop(number), self._deliveries.pop(number, None)
         return delivery, None if delivery is not None else replace(request, count=0)
 
-    def receive(self, delivery: DeliverMessages) -> SettleMessages | None:
-        """Handle messages that arrived. If their request has ended already, return a settlement that requeues them."""
-        self._unsettled.update(delivery.ids)
+    def receive(self, delivery: DeliverMessages) -> TakeMessages | None:
+        """Handle messages that arrived. If their request has ended, return its withdrawal again; it may be lost."""
         if delivery.number not in self._requests:
-            return self.settle(delivery.ids, False)
+            return TakeMessages(self.session, delivery.number, "", 0)
+        self._unsettled.update(delivery.ids)
         self._deliveries[delivery.number] = delivery
         return None
 
-    def settle(self, ids: Sequence[int], ok: bool, delay_s: float = 0.0) -> SettleMessages:
+    def settle(self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False) -> SettleMessages:
         """Create a settlement. `ok` True: acknowledge the messages. False: requeue them after `delay_s` seconds."""
         self._newest += 1
-        settlement = SettleMessages(self.session, self._newest, tuple(ids), ok, delay_s)
+        settlement = SettleMessages(self.session, self._newest, tuple(ids), ok, delay_s, is_unread)
         self._settling[self._newest] = settlement
         return settlement
 
@@ -79,4 +79,4 @@ class ClientMessages:
 
     def resend(self) -> list[SettleMessages | TakeMessages]:
         """Return what the client sends again after a reconnection: unconfirmed acks and nacks, and open requests."""
-        return [*self._settling.values(), *self._requests.values()]
+        return [*self._settling.values(), *(x for x in self._requests.values() if not self.arrived(x.number))]

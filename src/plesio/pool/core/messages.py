@@ -6,6 +6,8 @@ GRACE_S, or if it hangs (see hangs.py), the pool requeues its messages.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
@@ -35,8 +37,9 @@ def take(tx: PoolTransaction, stimulus: s.TakeMessages) -> None:
     key = (stimulus.session, stimulus.number)
     if stimulus.count > 0:
         requests[key] = min(stimulus.count, MAX_MESSAGES)
-    else:
-        requests.pop(key, None)
+    elif requests.pop(key, None) is None:  # requeue at once, so that the client's next request gets the same messages
+        client, numbers = tx.durable.clients[stimulus.session], tx.volatile.delivered_for.get(stimulus.session, {})
+        _requeue(tx, client, "unread", lambda id: numbers.get(id) == stimulus.number)
     if len(activities := tx.volatile.receivers.setdefault(stimulus.session, {})) > MAX_OBSERVED:
         activities.clear()
     activities[stimulus.queue] = ReceiverActivity(tx.now_s, stimulus.hold_s)
@@ -45,6 +48,7 @@ def take(tx: PoolTransaction, stimulus: s.TakeMessages) -> None:
 def client_lost(tx: PoolTransaction, session: str) -> None:
     """Withdraw the requests of a client that lost its connection. The client keeps its messages for GRACE_S."""
     tx.volatile.receivers.pop(session, None)
+    tx.volatile.delivered_for.pop(session, None)
     for requests in tx.volatile.message_requests.values():
         for key in [key for key in requests if key[0] == session]:
             del requests[key]
@@ -56,7 +60,8 @@ def client_lost(tx: PoolTransaction, session: str) -> None:
 def client_up(tx: PoolTransaction, client: ClientRecord, received: tuple[int, ...]) -> None:
     """Requeue the messages that were sent to a client but did not arrive. `received`: ids of messages that arrived."""
     tx.volatile.disconnected_s.pop(client.session, None)
-    _requeue(tx, client, "never arrived", received)
+    kept = set(received)
+    _requeue(tx, client, "never arrived", lambda id: id not in kept)
 
 
 def requeue_abandoned(tx: PoolTransaction) -> None:
@@ -69,12 +74,19 @@ def requeue_abandoned(tx: PoolTransaction) -> None:
                 _requeue(tx, client, "lost")
 
 
-def _requeue(tx: PoolTransaction, client: ClientRecord, reason: str, but: tuple[int, ...] = ()) -> None:
-    """Requeue all messages that a client has, except those in `but`."""
-    owner, kept = owner_of(client.number), set(but)
-    ids = tuple(id for id in tx.tasks.leases.get(owner, ()) if id not in kept)
+def _requeue(tx: PoolTransaction, client: ClientRecord, reason: str, which: Callable[[int], bool] = lambda id: True) -> None:
+    """Requeue the messages that a client has. `which` selects them by their id."""
+    owner = owner_of(client.number)
+    ids = tuple(filter(which, tx.tasks.leases.get(owner, ())))
+    _forget_requests(tx, client.session, ids)
     if ids:
         tx.emit(f.TasksReturned(owner, ids, reason))
+
+
+def _forget_requests(tx: PoolTransaction, session: str, ids: tuple[int, ...]) -> None:
+    numbers = tx.volatile.delivered_for.get(session, {})
+    for id in ids:
+        numbers.pop(id, None)
 
 
 def deliver(tx: PoolTransaction) -> None:
@@ -90,6 +102,7 @@ def deliver(tx: PoolTransaction) -> None:
             ids = tuple([message.id for message in messages])
             values = tuple([message.args for message in messages])
             tx.emit(f.TasksLeased(owner_of(tx.durable.clients[session].number), ids))
+            tx.volatile.delivered_for.setdefault(session, {}).update(dict.fromkeys(ids, number))
             attempts = tuple([message.attempt + message.losses for message in messages])
             tx.order(e.DeliverMessages(session, number, ids, values, attempts))
         if not requests:
@@ -136,6 +149,7 @@ def settle(tx: PoolTransaction, stimulus: s.SettleMessages) -> None:
     requeued = tuple(x.id for x in others if x is not None and x.state not in (TaskState.DONE, TaskState.CANCELLED))
     tx.order(e.ConfirmSettled(client.session, stimulus.number, requeued))
     messages = [held[id] for id in dict.fromkeys(stimulus.ids) if id in held]
+    _forget_requests(tx, client.session, stimulus.ids)
     if len(longest_s := tx.volatile.longest_hold_s) > MAX_OBSERVED:
         longest_s.clear()
     for queue in {message.recipe.queue for message in messages}:
@@ -144,6 +158,8 @@ def settle(tx: PoolTransaction, stimulus: s.SettleMessages) -> None:
     if stimulus.ok and messages:
         tx.emit(f.TasksDone(owner, tuple(message.id for message in messages), (b"",) * len(messages), tx.now_s))
         tx.volatile.delivered.extend(message.id for message in messages)
+    elif stimulus.is_unread and messages:
+        tx.emit(f.TasksReturned(owner, tuple(message.id for message in messages), "unread"))
     elif messages:
         due_s = tx.now_s + stimulus.delay_s if 0 < stimulus.delay_s < 1e9 else 0.0
         for message in messages:

@@ -208,7 +208,10 @@ class SlotLeaves(Stimulus, frozen=True):
 
 
 class TakeMessages(Stimulus, frozen=True):
-    """A client requests up to `count` messages of a queue, as soon as there are any. `count` 0 withdraws the request."""
+    """A client requests up to `count` messages of a queue, as soon as there are any.
+
+    `count` 0 withdraws the request. The client ignores messages that are already on their way, so the pool requeues them.
+    """
 
     session: str
     number: int
@@ -225,6 +228,7 @@ class SettleMessages(Stimulus, frozen=True):
     ids: tuple[int, ...]
     ok: bool
     delay_s: float = 0.0
+    is_unread: bool = False  # the program has not seen the rejected messages, so their delivery is no failed attempt
 
 
 class Publish(Stimulus, frozen=True):

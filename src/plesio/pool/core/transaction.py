@@ -146,6 +146,7 @@ class VolatilePool:
         self.buckets: dict[str, TokenBucket] = {}  # queue -> its rate limit, if it has one
         # queue -> (session, request number) -> how many messages the client requests
         self.message_requests: dict[str, dict[tuple[str, int], int]] = {}
+        self.delivered_for: dict[str, dict[int, int]] = {}  # session -> unsettled message -> the number of its request
         self.disconnected_s: dict[str, float] = {}  # session -> when a client that has leased messages disconnected
         self.waits = WaitQueues()  # requests that wait for locks, events and barriers
         self.lease_ends_s: dict[int, float] = {}  # client number -> when the lease on the client's locks ends

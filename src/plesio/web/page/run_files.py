@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import defaultdict
 from pathlib import Path
 
 import msgspec
@@ -73,9 +74,7 @@ class WatchedRun:
                 lines = samples.thinned(lines)
             self.metrics = parse_all(lines)
         if self.history.started_unix_s:
-            for line in self._new_spans():
-                with contextlib.suppress(msgspec.ValidationError):  # the line is damaged
-                    self._add_spans(msgspec.convert(line, spans.Line), unix_s - self.history.started_unix_s)
+            self._add_spans(unix_s - self.history.started_unix_s)
 
     def _new_spans(self) -> list[Event]:
         """Return the new lines of spans.jsonl, after the unread ones of the file that it has replaced."""
@@ -84,10 +83,20 @@ class WatchedRun:
         lines = self._spans.read()
         return lines if inode == self._spans.inode else older.read() + lines
 
-    def _add_spans(self, line: spans.Line, now_s: float) -> None:
-        zero_s = line.unix_s - self.history.started_unix_s
-        for name, at_us, length_us, _ in line.spans:
-            begin_s, end_s = max(0.0, zero_s + at_us / 1e6), min(now_s, zero_s + (at_us + length_us) / 1e6)
-            if name in LAYERS and begin_s < end_s:  # the times come from a learner's clock, which may be wrong
-                for bins in self.timelines.values():
-                    bins.add(line.process, LAYERS[name], begin_s, end_s)
+    def _add_spans(self, now_s: float) -> None:
+        """Add the new spans. Overlapping parts count once, so that thousands of long spans cost little time."""
+        found: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+        for row in self._new_spans():
+            with contextlib.suppress(msgspec.ValidationError):  # the line is damaged
+                line = msgspec.convert(row, spans.Line)
+                zero_s = line.unix_s - self.history.started_unix_s
+                for name, at_us, length_us, _ in line.spans:
+                    if name in LAYERS:
+                        found[line.process, LAYERS[name]].append((zero_s + at_us / 1e6, zero_s + (at_us + length_us) / 1e6))
+        for (process, layer), times in found.items():
+            covered_s = 0.0
+            for begin_s, end_s in sorted(times):  # the times come from a learner's clock, which may be wrong
+                if (begin_s := max(covered_s, begin_s)) < (end_s := min(now_s, end_s)):
+                    covered_s = end_s
+                    for bins in self.timelines.values():
+                        bins.add(process, layer, begin_s, end_s)
