@@ -54,7 +54,8 @@ def check_verified(url: str) -> None:
     """Raise UserError if a stranger could pose as the database, unless the user has chosen `sslmode=disable`."""
     options = _options(url)
     hosts = unquote(options.get("host", redact(url).split("/")[2])) or os.environ.get("PGHOST", "")
-    is_local = "hostaddr" not in options and all(not host or host.startswith("/") for host in hosts.split(","))
+    has_other_host = any(name in options or f"PG{name.upper()}" in os.environ for name in ("hostaddr", "service"))
+    is_local = not has_other_host and all(not host or host.startswith("/") for host in hosts.split(","))
     if not is_local and options.get("sslmode", os.environ.get("PGSSLMODE")) not in ("verify-full", "verify-ca", "disable"):
         raise UserError(
             f"--tls does not protect the connection to {redact(url)}, so a stranger could pose as this database; "

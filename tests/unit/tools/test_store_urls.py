@@ -32,7 +32,7 @@ def test_the_usual_forms_of_a_url_are_accepted(rest: str) -> None:
 
 
 @pytest.mark.parametrize("command", ["up --workers 0", "run train.py"])
-@pytest.mark.parametrize("rest", ["127.0.0.1:1/db", "127.0.0.1:1/db?sslmode=require", "/db?host=/run,127.0.0.1&port=1"])
+@pytest.mark.parametrize("rest", ["127.0.0.1:1/db", "127.0.0.1:1/db?sslmode=require", "/db?host=/run,db", "/db?service=a"])
 def test_with_tls_a_database_that_is_not_verified_is_refused(
     command: str, rest: str, tmp_path: Path, typed_in: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

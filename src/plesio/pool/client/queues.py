@@ -156,7 +156,7 @@ class MessageQueue:
         """Wait for the next message and take it. Return None if none arrives within `timeout` seconds.
 
         With timeout 0, take only a message that is in the queue now, and raise TimeoutError if the pool does not answer.
-        After another timeout below 0.5 s, the call still waits up to 0.5 s for a message that is on its way.
+        If a timeout between 0 and 0.5 s expires, the call waits up to 0.5 s more for a message that is on its way.
         """
         messages = self.get_many(1, timeout)
         return messages[0] if messages else None

@@ -44,7 +44,7 @@ class ClientMessages:
         return delivery, None if delivery is not None else replace(request, count=0)
 
     def receive(self, delivery: DeliverMessages) -> TakeMessages | None:
-        """Handle messages that arrived. If their request has ended, return its withdrawal again; it may be lost."""
+        """Handle messages that arrived. If their request has ended, return a withdrawal, which requeues them."""
         if delivery.number not in self._requests:
             return TakeMessages(self.session, delivery.number, "", 0)
         self._unsettled.update(delivery.ids)
