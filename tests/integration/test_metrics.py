@@ -103,7 +103,9 @@ def test_a_flood_of_connections_does_not_end_the_exporter(tmp_path: Path) -> Non
         resource.prlimit(exporter.process.pid, resource.RLIMIT_NOFILE, (MAX_THREADS + 20,) * 2)
         with contextlib.ExitStack() as stack:
             for _ in range(MAX_THREADS + 40):
-                stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                last = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                time.sleep(0.01)  # a full backlog would delay the flood until its first connections have expired
+            assert last.recv(1) == b""
 
         def answers() -> bool:
             with contextlib.suppress(OSError):
