@@ -1,4 +1,4 @@
-"""Loaders whose epochs differ in length, and loaders whose workers die, with real processes."""
+"""Loaders whose epochs differ in length, loaders that take turns, and loaders whose workers die, with real processes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from plesio.training.reports.events import read_events
 from plesio.training.strategies.text import parse
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "varying.py"
+STAGES = SCRIPT.with_name("loaders_in_turn.py")
 
 
-def train(tmp_path: Path, strategy: str, learners: int, *argv: str) -> tuple[list[bool], int, list[str]]:
+def train(
+    tmp_path: Path, strategy: str, learners: int, *argv: str, script: Path = SCRIPT
+) -> tuple[list[bool], int, list[str]]:
     """Return whether each sample is in the model, the number of accepted samples, and the command's messages."""
     argv, run_dir, said = (str(tmp_path), *argv), tmp_path / "run", []
-    spec = RunSpec(run="varying", learners=learners, schedule=parse(strategy), script=str(SCRIPT), argv=argv)
+    spec = RunSpec(run="varying", learners=learners, schedule=parse(strategy), script=str(script), argv=argv)
     run_dir.mkdir()
     supervisor = Supervisor(Plan(spec=spec, run_dir=run_dir, token="0" * 32), lambda status: None, said.append)
     asyncio.run(asyncio.wait_for(supervisor.run(), 180))
@@ -47,3 +50,18 @@ def test_a_learner_restarts_if_a_signal_kills_the_worker_of_its_loader(tmp_path:
 def test_an_exception_in_the_worker_of_a_loader_ends_the_run(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="a sample is damaged"):
         train(tmp_path, "sync", 1, "raises")
+
+
+@pytest.mark.parametrize(("strategy", "kind"), [("sync", "together"), ("localsgd(every=2)", "later")])
+def test_loaders_in_turn_are_trained_in_order_and_completely_although_a_learner_is_killed(
+    tmp_path: Path, strategy: str, kind: str
+) -> None:
+    trained, samples, said = train(tmp_path, strategy, 2, kind, script=STAGES)
+    assert (trained, samples) == ([True] * 144, 144)
+    assert any("ended (signal SIGKILL)" in line for line in said)
+
+
+def test_a_restarted_learner_skips_the_missed_steps_only_once_if_streams_take_turns(tmp_path: Path) -> None:
+    trained, _, said = train(tmp_path, "sync", 1, "streams", script=STAGES)
+    assert trained == [True] * 144
+    assert any("ended (signal SIGKILL)" in line for line in said)

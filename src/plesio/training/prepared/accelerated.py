@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from plesio.errors import UserError
-from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.script import PreparedScript
 
@@ -69,16 +68,13 @@ class AcceleratedLoader:
 
     def _marked(self) -> Iterator[tuple[Any, bool]]:
         """Yield each batch, and whether it is the last one."""
-        if isinstance(self.divided, DealtLoader):
-            for batch in self.divided:
-                yield batch, self.divided.last
-            return
         batches = iter(self.divided)
         batch = next(batches, _END)
         while batch is not _END:
-            following = next(batches, _END)
-            yield batch, following is _END
-            batch = following
+            last = getattr(self.divided, "last", None)  # only a dealt pass has this attribute
+            following = next(batches, _END) if last is None else _END
+            yield batch, following is _END if last is None else last
+            batch = following if last is None else next(batches, _END)
 
 
 class _Undivided:

@@ -18,7 +18,7 @@ from plesio.training.core.units import UnitId
 from plesio.training.prepared.accumulation import Accumulation
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
 from plesio.training.prepared.loader import PreparedLoader
-from plesio.training.prepared.order import BatchOrder, load
+from plesio.training.prepared.order import load
 from plesio.training.prepared.overruns import GUARD, explain_index_error
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
@@ -57,7 +57,7 @@ class DealtLoader(PreparedLoader):
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._order = BatchOrder(loader)
+        self._epoch = 0  # the run's epoch for the newest or next pass
         self._drawn = Drawn(self._own_part)
         self._inner: DataLoader[Any] | None = None
         self._declared: Dataset | None = None  # see `_dataset`
@@ -65,7 +65,6 @@ class DealtLoader(PreparedLoader):
         self._activity: int | None = None  # the script's activity when the last pass began
         self._left_after = 0  # how many batches the last pass had when the script left it; 0: the pass was complete
         self._had_trial = False  # see TRIAL
-        self._trained_passes = 0
         self._counted = False  # whether the newest pass has had a batch that counts
         self._holds = False  # whether the script has left the last pass with a batch that it may still train on
         self._replays = False  # whether this loader has printed REPLAY_BEGINS, but not yet REPLAY_ENDS
@@ -80,7 +79,7 @@ class DealtLoader(PreparedLoader):
 
     def _has_share(self) -> bool:
         """Return whether a pass with equal parts is complete. A late learner's passes lack the batches that it missed."""
-        missed = max(0, self._missed - self._trained_passes * self._share) if self._script.zips else 0
+        missed = max(0, self._missed) if self._script.zips else 0
         return self._script.equal_parts and self._got[0] >= self._share - missed
 
     def keep_epoch(self) -> None:
@@ -175,7 +174,7 @@ class DealtLoader(PreparedLoader):
             self._order.forget()
             script.engine.participant.units.restore_empty()
         self._activity, self._left_after, self._holds = script.activity, 0, False
-        self._trained_passes += trained
+        self._missed -= trained * self._share
         if not (trained and batches):
             return
         if batches >= self._epoch_batches:
@@ -208,6 +207,7 @@ class DealtLoader(PreparedLoader):
             yield from self._deal(seen, lambda: script.activity == before and not self.trains)
             if script.activity != before or (self.trains and self._epoch_batches):
                 self._epoch += 1
+                script.missed = min(script.missed, self._missed - self._share)
                 return
             script.put_back([], untrained=True)
             rest = [samples for index, samples in enumerate(self._batches(self._epoch)) if index not in seen]

@@ -47,8 +47,10 @@ class PreparedLoader:
         self._optimizers_made = 0  # value of `PreparedScript.optimizers_made` when the newest training loop began
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
-        self._epoch = 0
-        self._missed = script.steps // script.learners if script.late else 0  # how many batches a late learner skips
+        self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
+        self._order = BatchOrder(loader)
+        self._missed = script.missed  # how many batches a late learner skips
+        self._ended_steps = 0  # the value of `PreparedScript.optimizer_steps` when the last pass ended
         self.trains = False  # whether the script is known to train with this loader
         self.explains_replay = True  # whether this loader prints a message when a replay begins
         self.move: Callable[[Any], Any] | None = None  # moves a batch to the device, for a loader of Lightning's Fabric
@@ -123,6 +125,8 @@ class PreparedLoader:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
         self._optimizers_made = self._script.optimizers_made
+        if self._ended_steps != self._script.optimizer_steps:  # other loaders have passed over some of the missed steps
+            self._missed = min(self._missed, self._script.missed if self._script.replaying else 0)
         with self._script.passing(), closing(self._part()) as part:
             try:
                 for batch in part:
@@ -130,7 +134,7 @@ class PreparedLoader:
                     yield batch
             finally:
                 self._script.sources.discard(self)
-                self._passing, self._ended_at = False, ScriptPlace()
+                self._passing, self._ended_at, self._ended_steps = False, ScriptPlace(), self._script.optimizer_steps
                 if self._script.activity == before:
                     self._divided, self._got = former
 
@@ -154,20 +158,19 @@ class PreparedLoader:
 class SplitLoader(PreparedLoader):
     """A loader that gives each learner every n-th batch or record.
 
-    It is used for data that can only be read in order, and for a script's second loader.
+    It is used for data that can only be read in order, and for a loader that a loop uses beside the dealt one.
     """
 
-    def __init__(self, loader: DataLoader[Any], script: PreparedScript, number: int) -> None:
+    def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._number = number  # which of the script's loaders this is: 1, 2 and so on
         self._told = False
-        self._order = BatchOrder(loader)
+        self._loops = 0
 
     def _part(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity
         if self._missed > 0 and script.late and self.is_cycled():
             self._missed = 0
-        epoch, self._epoch = self._epoch, self._epoch + 1  # also a loop that the script leaves early has its own order
+        epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
         for part in self._parts(epoch):
             for batch in self._after_missed(part):
                 self._count(self._loader.batch_size or 1, batch)
@@ -175,6 +178,7 @@ class SplitLoader(PreparedLoader):
                 if not self._told and script.activity != before:
                     self._tell()
             if script.activity != before or self.trains:
+                script.missed = min(script.missed, self._missed)
                 break  # a script that trains must not get the other learners' parts
 
     def _after_missed(self, part: DataLoader[Any]) -> Iterator[Any]:
@@ -201,7 +205,7 @@ class SplitLoader(PreparedLoader):
                 if in_order
                 else "a DataLoader draws its samples without end"
                 if is_endless(self._loader)
-                else "plesio tracks only one DataLoader, and this script trains with another one"
+                else "plesio cannot track the batches of one of the script's DataLoaders"
             )
             print(
                 f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, no other "

@@ -10,15 +10,15 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
+from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.errors import UserError
 from plesio.training.prepared.accelerated import AcceleratedLoader
-from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.loader import SplitLoader
-from plesio.training.prepared.order import is_endless, without_repeats
+from plesio.training.prepared.order import is_endless, is_in_order, without_repeats
 from plesio.training.prepared.schedules import unwrap
 from plesio.training.prepared.script import PreparedScript
+from plesio.training.prepared.turns import TurnLoader
 
 
 class Sorted(NamedTuple):
@@ -74,19 +74,18 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
 def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
     """Return loaders that yield this learner's part of the batches.
 
-    One loader becomes a DealtLoader: the first that shuffles, or else the first. The others become SplitLoaders.
+    Of the loaders that can be dealt, the first that shuffles becomes the main one, or else the first; see TurnLoader.
     """
     made: list[Any] = []
     loaders = [_without_fabric(loader) for loader in given]
-    dealt = None if script.dealt is not None else next(iter(sorted(filter(_can_be_dealt, loaders), key=_in_order)), None)
+    main = None if script.dealt is not None else min(filter(_can_be_dealt, loaders), key=is_in_order, default=None)
     for outer, loader in zip(given, loaders, strict=True):
         script.loaders += 1
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
-        plain = without_repeats(own)
-        part = DealtLoader(plain, script) if loader is dealt else SplitLoader(plain, script, script.loaders)
-        if loader is dealt:
-            script.dealt = part
+        part = (TurnLoader if _can_be_dealt(loader) else SplitLoader)(without_repeats(own), script)
+        if loader is main and isinstance(part, TurnLoader):
+            script.dealt = script.main = part
         if outer is not loader and outer.device is not None:
             part.move = partial(sys.modules[type(outer).__module__].move_data_to_device, device=outer.device)
         made.append(part if own is loader else AcceleratedLoader(loader, part, script))
@@ -96,8 +95,3 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
 def _can_be_dealt(loader: DataLoader[Any]) -> bool:
     """Return whether the loader knows its length, and can load its batches in any order."""
     return not isinstance(loader.dataset, IterableDataset) and not is_endless(loader) and len(loader) > 0
-
-
-def _in_order(loader: DataLoader[Any]) -> bool:
-    loader = without_repeats(loader)
-    return type(loader.batch_sampler) in (BatchSampler, type(None)) and isinstance(loader.sampler, SequentialSampler)

@@ -12,7 +12,7 @@ from zlib import crc32
 import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
@@ -30,6 +30,12 @@ def is_endless(loader: DataLoader[Any]) -> bool:
     except TypeError:
         return True
     return samples > MANY_SAMPLES and isinstance(loader.dataset, Sized) and samples > 10 * len(loader.dataset)
+
+
+def is_in_order(loader: DataLoader[Any]) -> bool:
+    """Return whether a loader yields its samples in the order of its data set."""
+    loader = without_repeats(loader)
+    return type(loader.batch_sampler) in (BatchSampler, type(None)) and isinstance(loader.sampler, SequentialSampler)
 
 
 def without_repeats(loader: DataLoader[Any]) -> DataLoader[Any]:

@@ -92,7 +92,8 @@ class PreparedScript:
         self.loads = loads  # whether the script has a prepared loader
         self.loaders = 0  # how many loaders were prepared
         self.originals: list[DataLoader[Any]] = []  # the loaders given to `run.prepare` since the last optimizer step
-        self.dealt: DealtSource | None = None  # the loader whose batches the coordinator assigns
+        self.dealt: DealtSource | None = None  # the loader whose batches the coordinator assigns now
+        self.main: DealtSource | None = None  # see TurnLoader
         self.sources: set[BatchSource] = set()  # the loaders that are in a pass, and gave a batch since the last step
         self.zips: bool | None = None  # whether another loader can end a loop over `dealt`; None: not known yet
         self.equal_parts = False  # see DealtLoader
@@ -119,8 +120,8 @@ class PreparedScript:
         self._weight = 1  # number of samples (for texts: tokens) in the last step that `own_steps` counts
         self._loss: Any = None
         self._loss_s = 0.0  # when a loss was last copied from a GPU
-        base = engine.push_log.base
-        self.late = self.replaying = base is not None and base.number > 0
+        self.late = self.replaying = engine.participant.came_late
+        self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries = ModelChanges(models), Adversaries()
@@ -143,8 +144,7 @@ class PreparedScript:
     @property
     def learners(self) -> int:
         """How many learners the run was started with."""
-        spec = self.engine.arrivals.spec
-        return spec.learners if spec is not None else 1
+        return spec.learners if (spec := self.engine.arrivals.spec) is not None else 1
 
     @property
     def resumed(self) -> bool:

@@ -1,0 +1,86 @@
+"""Lets a script's loaders take turns with the run's epochs, as in continual learning or progressive growing."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Generator
+from contextlib import closing
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from plesio.training.prepared.dealt import DealtLoader
+from plesio.training.prepared.loader import SplitLoader
+from plesio.training.prepared.order import is_in_order
+from plesio.training.prepared.script import PreparedScript
+
+
+class TurnLoader(DealtLoader, SplitLoader):
+    """A loader that is dealt in passes in which the script trains with it alone. In other passes, it is split.
+
+    The coordinator deals for one loader at a time: `PreparedScript.dealt`. Each of its passes is one epoch of the run.
+    `PreparedScript.main` defines the run's units, and it is the dealt one if a loop uses several loaders.
+    """
+
+    def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
+        super().__init__(loader, script)
+        self._deals = False  # whether the pass under way is dealt
+        self._dealing: Generator[Any, None, None] | None = None  # the dealt pass under way
+        self._iterators: weakref.WeakSet[Generator[Any, None, Any]] = weakref.WeakSet()
+
+    def __iter__(self) -> Generator[Any, None, str | None]:
+        batches = super().__iter__()
+        self._iterators.add(batches)
+        return batches
+
+    @property
+    def last(self) -> bool:
+        """See DealtLoader. A split pass has no such attribute, because its length tells which batch is the last."""
+        if not (self._deals if self._passing else self._script.main is self):
+            raise AttributeError("last")
+        return super().last
+
+    def _part(self) -> Generator[Any, None, None]:
+        try:
+            self._deals = self._take_turn()
+            if self._deals:
+                with closing(DealtLoader._part(self)) as self._dealing:
+                    yield from self._dealing
+            if not self._deals:  # the main loader can take the turn back after the first batch
+                yield from SplitLoader._part(self)
+        finally:
+            self._dealing = None
+
+    def _take_turn(self) -> bool:
+        """Let the coordinator deal for this loader, if this pass should be dealt. Return whether it should."""
+        script, former = self._script, self._script.dealt
+        assert isinstance(former, TurnLoader)
+        if script.main is not self and not self._trains_alone():
+            return False
+        if former is not self:
+            if former._dealing is not None:
+                if former._activity != script.activity:
+                    return False
+                former._deals = False  # the script has only looked at a batch, or it trains with both loaders
+                former._dealing.close()
+            self._continue_after(former)
+            script.dealt = self
+        return script.main is self or not script.equal_parts
+
+    def _trains_alone(self) -> bool:
+        """Return whether the script probably trains with this pass, and with no other loader at the same time."""
+        script, main = self._script, self._script.main
+        assert isinstance(main, TurnLoader)
+        zipped = any(inspect.getgeneratorstate(batches) == inspect.GEN_CREATED for batches in main._iterators)
+        if zipped or script.passes > 1 or script.equal_parts:
+            return False
+        held_out = is_in_order(self._loader) and not is_in_order(main._loader)
+        return not held_out and any(model.training for model in script.models)
+
+    def _continue_after(self, former: TurnLoader) -> None:
+        """Continue in the run's epochs where the loader `former` has ended."""
+        former._review_last_pass()
+        former._activity = None
+        self._declared, self._epoch, self.accumulation = former._dataset(), former._epoch, former.accumulation
+        self._had_trial, self._replays, self._behind = former._had_trial, former._replays, former._behind
