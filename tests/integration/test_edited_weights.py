@@ -58,3 +58,27 @@ def test_weights_that_a_script_loads_after_its_training_are_not_the_runs_model(
     asyncio.run(asyncio.wait_for(supervisor.run(), 180))
     assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(7, abs=0.1)
     assert "measured 2.0" in (tmp_path / "logs/learner-0.log").read_text()
+
+
+def train_from_start(folder: Path, strategy: str, learners: int, case: str) -> tuple[float, str]:
+    """Return the saved weight, and the command's messages."""
+    script, said = str(SCRIPT.with_name("initializes_late.py")), []
+    spec = RunSpec(run="r", learners=learners, schedule=parse(strategy), script=script, argv=(str(folder), case))
+    supervisor = Supervisor(Plan(spec=spec, run_dir=folder, token="0" * 32), lambda _: None, said.append)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 180))
+    return load_file(folder / "model.safetensors")["weight"].item(), "\n".join(said)
+
+
+def test_a_restarted_learner_does_not_initialize_the_runs_model_again(tmp_path: Path) -> None:
+    assert train_from_start(tmp_path, "localsgd(every=2)", 1, "dies")[0] == pytest.approx(100 + 12)
+
+
+@pytest.mark.parametrize("case", ["alike", "different"])
+def test_learners_that_initialize_their_models_differently_after_prepare_are_warned(tmp_path: Path, case: str) -> None:
+    _, said = train_from_start(tmp_path, "sync", 2, case)
+    assert ("Initialize the model before `prepare`" in said) == (case == "different")
+
+
+def test_a_last_step_of_lbfgs_is_saved_and_a_strategy_that_merges_it_badly_is_named(tmp_path: Path) -> None:
+    weight, said = train_from_start(tmp_path, "diloco(every=2, lr=1, momentum=0.01)", 1, "lbfgs")
+    assert abs(weight) < 50 and "LBFGS moves the model far" in said

@@ -62,6 +62,6 @@ def test_loaders_in_turn_are_trained_in_order_and_completely_although_a_learner_
 
 
 def test_a_restarted_learner_skips_the_missed_steps_only_once_if_streams_take_turns(tmp_path: Path) -> None:
-    trained, _, said = train(tmp_path, "sync", 1, "streams", script=STAGES)
+    trained, _, said = train(tmp_path, "localsgd(every=1)", 1, "streams", script=STAGES)
     assert trained == [True] * 144
     assert any("ended (signal SIGKILL)" in line for line in said)

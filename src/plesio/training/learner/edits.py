@@ -46,7 +46,8 @@ class WeightEdits:
         self.seen = self.fills = False
         self.held: tuple[VersionMade, Any] | None = None
         self.deferred: list[Callable[[], None]] = []
-        self._sums: dict[str, float] | None = None  # the `_checksums` after plesio's last change; None: compared already
+        self.on_resume: Callable[[], None] = lambda: None
+        self._sums: dict[str, float] | None = None  # the `checksums` after plesio's last change; None: compared already
         self._edited = ""  # the name of a parameter that the script edits, and that has an optimizer
         self._steps = 0
         self._in_step = False
@@ -55,7 +56,7 @@ class WeightEdits:
         self._undoes = False  # whether the script's next edits follow no version; `replica.anchor` has the weights
         self._warned = False
 
-    def _checksums(self) -> dict[str, float]:
+    def checksums(self) -> dict[str, float]:
         """Return a number for each parameter. Torch's own counters of changes miss writes through `parameter.data`."""
         replica, skipped = self._replica, self._replica.layout.sparse if self._steps > TABLE_STEPS else ()
         names = replica.layout.names
@@ -69,7 +70,7 @@ class WeightEdits:
         """Return the parameters that the script has edited since plesio's last change."""
         if self._sums is None:
             return []
-        names = [name for name, now in self._checksums().items() if now != self._sums.get(name, now)]
+        names = [name for name, now in self.checksums().items() if now != self._sums.get(name, now)]
         if names:
             layout, self._sums = self._replica.layout, None
             self._edited = next((x for x in names if x in layout.names and x not in layout.untrained), self._edited)
@@ -84,6 +85,7 @@ class WeightEdits:
 
     def resume(self) -> None:
         """Call this when the script's lines after its step have run. Undoes edits that follow no version, or uploads."""
+        self.on_resume()
         replica, undoes, self._undoes = self._replica, self._undoes, False
         if undoes and (names := self._compare()):
             for index, parameter in enumerate(replica.parameters):
@@ -108,7 +110,7 @@ class WeightEdits:
             may_edit = ignored or (self.seen and replica.optimizers.paused)
             if may_edit and replica.kind == "replicated" and not (self._owed or replica.layout.places):
                 replica.layout.gather(replica.parameters, replica.anchor)
-                self._sums, self._undoes = self._checksums(), True
+                self._sums, self._undoes = self.checksums(), True
         finally:
             self._in_step = self._fresh = self._owed = False
 
@@ -143,7 +145,7 @@ class WeightEdits:
         `goes_on`: whether the next round is synchronous, too, or the run ends. `leaving`: whether the script has ended.
         """
         replica, step = self._replica, read_step(made.step)
-        self._sums = self._checksums() if goes_on and not replica.optimizers.edited else None
+        self._sums = self.checksums() if goes_on and not replica.optimizers.edited else None
         if not any(step.groups):
             return False
         lacks = (step.edited or replica.optimizers.edited) and (self._owed or (made.final and not self._in_step))

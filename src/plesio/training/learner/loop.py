@@ -13,12 +13,14 @@ from typing import Any
 
 import torch
 
+from plesio.processes import logs
 from plesio.records import Dataset
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.push_log import PATIENCE
 from plesio.training.core.units import UnitId
 from plesio.training.learner.meter import to_number
+from plesio.training.learner.momentum import SEARCHES, spoils_searches
 from plesio.training.learner.participant import Participant, Settings
 from plesio.training.learner.replica import Replica
 from plesio.training.regions.messages import ShareWork
@@ -63,7 +65,7 @@ class LearnerEngine:
         self._in_iteration = False  # whether a filler has got a version after which a further optimizer steps
         self.epochs_trained = 0  # see Leave.epochs
         self.finished = False  # whether the user's model is the run's final version
-        self.exit_requested = False
+        self.exit_requested = self._warned = False
 
     def join(self) -> None:
         """Join the run, and load its newest version into the model. Raises UserError if the run refuses the learner."""
@@ -315,7 +317,10 @@ class LearnerEngine:
         self.participant.handle_arrived()
 
     def _push_delta_when_due(self) -> None:
-        strategy = self.arrivals.strategy()
+        strategy, spec, searching = self.arrivals.strategy(), self.arrivals.spec, self.replica.optimizers.searching
+        if searching and not self._warned and spec is not None and spoils_searches(strategy, spec.learners):
+            self._warned = True
+            logs.warn(SEARCHES.format(searching))
         self._wait(lambda: self.push_log.must_wait(strategy))
         due = self.replica.kind == "local" and self.arrivals.is_due(self.meter.step_s, self.meter.exchange_steps)
         if not self.participant.decide("push", due):

@@ -1,4 +1,4 @@
-"""Reads the momentum of the user's optimizers. `guard.check_momentum` decides what follows from it."""
+"""Finds optimizers of the user that do not fit the merging of local steps."""
 
 from __future__ import annotations
 
@@ -7,9 +7,26 @@ from contextlib import suppress
 
 from torch.optim import Optimizer
 
+from plesio.training.strategies.barrier import All
+from plesio.training.strategies.base import Outer, Strategy
+
+SEARCHES = (
+    "{} moves the model far in each step, and this strategy does not merge such steps well. So model.safetensors can be "
+    'much worse than the model that the script measures or saves. Use `--strategy "localsgd(every=1)"`'
+)
+
+
+def spoils_searches(strategy: Strategy, learners: int) -> bool:
+    """Return whether merged models can be much worse than the learners' own, with an optimizer such as LBFGS."""
+    in_step = strategy.every == 1 and strategy.barrier == All() and strategy.overlap == 0
+    return strategy.outer != Outer() or (learners > 1 and not in_step)
+
 
 def highest_momentum(optimizers: Iterable[Optimizer]) -> float:
-    """Return the highest `momentum`, `beta1` or first of the `betas` in these optimizers' groups, between 0 and 1."""
+    """Return the highest `momentum`, `beta1` or first of the `betas` in these optimizers' groups, between 0 and 1.
+
+    `guard.check_momentum` decides what follows from it.
+    """
     found = 0.0
     for group in (group for optimizer in optimizers for group in optimizer.param_groups):
         for value in map(group.get, ("momentum", "beta1", "betas")):

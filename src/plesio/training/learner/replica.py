@@ -65,11 +65,13 @@ class Replica:
         self.residual: Tensor | None = None
         self.mix = self.pull = 0.0
         self.overwritten: set[Tensor] = set()  # the parameters that `written` changes
+        self.on_written: Callable[[], None] = lambda: None
         self._gradients = 0  # how many were pushed to a parameter server
         self._unsent: Tensor | None = None  # (n,): after `show_base`, the changes that `hide_base` will restore
 
     def written(self) -> None:
         """Called after plesio has changed the model's parameters. The ranks of a group call it equally often."""
+        self.on_written()
 
     def set_kind(self, kind: Kind) -> bool:
         """Prepare for rounds of this kind. Returns whether this changes what the learner pushes (gradients or deltas)."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 import weakref
 from collections.abc import Callable, Mapping, Set
@@ -37,6 +38,7 @@ from plesio.training.tensors.shards import like, local, local_gradient
 from plesio.training.tensors.updates import Values, gradient_values
 
 SCALING = ("grad_scale", "found_inf")  # attributes that torch's GradScaler sets on an optimizer during its step
+MOST_GRADIENTS = 2  # an optimizer that calls its closure more often in one step searches for a minimum, as LBFGS does
 SCHEDULED = ("lr", "momentum", "betas", "initial_lr")  # settings that learning-rate schedulers change
 
 
@@ -69,6 +71,7 @@ class UserOptimizers:
         self.after_step: Callable[[Optimizer, Any], None] | None = None
         self.stepped = False  # whether any optimizer has stepped in the last `apply`
         self.edited = False  # see MeanStep
+        self.searching = ""  # the class of an optimizer that has exceeded MOST_GRADIENTS in a local step
         self.recorded: Values | None = None  # the gradients of the last step, with zeros for unused parameters
         self._step = MeanStep(())
         self._applying = False
@@ -192,9 +195,11 @@ class UserOptimizers:
     def _watch(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Return a closure that stores its loss. If steps are `paused`, run it now, because the run needs its gradients."""
         if not self.paused:
+            calls = itertools.count(1)
 
             def remember() -> Any:
                 self._loss = closure()
+                self.searching = type(optimizer).__name__ if next(calls) > MOST_GRADIENTS else self.searching
                 return self._loss
 
             return remember

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import functools
 import re
+import sys
 import weakref
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
+
+from plesio.training.prepared.batches import size_of, tokens_in
 
 # Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
 SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
@@ -80,3 +83,37 @@ def _listeners() -> weakref.WeakSet[GuessedLoss]:
 
     torch.autograd.backward = backward
     return listeners
+
+
+class CountingScript(Protocol):
+    """What LossFinder needs to know about a script; see PreparedScript."""
+
+    models: list[torch.nn.Module]
+    loads: bool
+    guess: GuessedLoss
+
+    def count(self, samples: int) -> None: ...
+    def log(self, values: dict[str, Any]) -> None: ...
+
+
+class LossFinder:
+    """A forward hook that counts the samples or tokens in the model's inputs, and finds the loss in its output.
+
+    Copies of the model, and models loaded from files, have no such hook.
+    """
+
+    def __init__(self, script: CountingScript) -> None:
+        self.script = script
+
+    def __call__(self, model: torch.nn.Module, inputs: Any, output: Any) -> None:
+        script = self.script
+        if model is script.models[0] and model.training and torch.is_grad_enabled() and not script.loads:
+            script.count(tokens_in(inputs) or size_of(inputs))  # no prepared loader exists that counts the samples
+        loss = output.get("loss") if isinstance(output, dict) else getattr(output, "loss", None)
+        if loss is None and model.training:
+            script.guess.offer(output)
+        if isinstance(loss, Tensor) and model.training:
+            script.log({"loss": loss})
+
+    def __reduce__(self) -> Any:
+        return functools.partial, (sys.audit, "plesio.forward")  # in a pickled copy, the hook does nothing

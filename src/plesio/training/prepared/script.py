@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import sys
 import time
 from collections.abc import Iterator
@@ -20,11 +19,12 @@ from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.adversaries import Adversaries
-from plesio.training.prepared.batches import refuse_undivided, size_of, tokens_in
+from plesio.training.prepared.batches import refuse_undivided
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import KeepState, LoadedWeights, is_of_this_run
+from plesio.training.prepared.early_edits import EarlyEdits
 from plesio.training.prepared.kept import KeptState
-from plesio.training.prepared.losses import GuessedLoss
+from plesio.training.prepared.losses import GuessedLoss, LossFinder
 from plesio.training.prepared.plateaus import Plateaus
 from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.restarts import StaleCopies
@@ -47,29 +47,6 @@ class DealtSource(BatchSource, Protocol):
     def check_step(self) -> None: ...
     def limit_steps(self, steps: int) -> int: ...
     def at_exit(self) -> None: ...
-
-
-class LossFinder:
-    """A forward hook that counts the samples or tokens in the model's inputs, and finds the loss in its output.
-
-    Copies of the model, and models loaded from files, have no such hook.
-    """
-
-    def __init__(self, script: PreparedScript) -> None:
-        self.script = script
-
-    def __call__(self, model: torch.nn.Module, inputs: Any, output: Any) -> None:
-        script = self.script
-        if model is script.models[0] and model.training and torch.is_grad_enabled() and not script.loads:
-            script.count(tokens_in(inputs) or size_of(inputs))  # no prepared loader exists that counts the samples
-        loss = output.get("loss") if isinstance(output, dict) else getattr(output, "loss", None)
-        if loss is None and model.training:
-            script.guess.offer(output)
-        if isinstance(loss, Tensor) and model.training:
-            script.log({"loss": loss})
-
-    def __reduce__(self) -> Any:
-        return functools.partial, (sys.audit, "plesio.forward")  # in a pickled copy, the hook does nothing
 
 
 class PreparedScript:
@@ -124,7 +101,7 @@ class PreparedScript:
         self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
-        self._changes, self._adversaries = ModelChanges(models), Adversaries()
+        self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
         self.checkpoints = KeepState(lambda: self.late)
         self.loaded_weights = LoadedWeights(engine, models, optimizers)
         self._copies = StaleCopies(models if self.late else [])
@@ -144,7 +121,8 @@ class PreparedScript:
     @property
     def learners(self) -> int:
         """How many learners the run was started with."""
-        return spec.learners if (spec := self.engine.arrivals.spec) is not None else 1
+        spec = self.engine.arrivals.spec
+        return spec.learners if spec is not None else 1
 
     @property
     def resumed(self) -> bool:
@@ -314,6 +292,7 @@ class PreparedScript:
         self.engine.meter.backwards += 1
 
     def _before_step(self) -> None:
+        self._early.end()
         catch_up()
         self.kept.update()
 
@@ -335,6 +314,7 @@ class PreparedScript:
         if closure_loss is not None:
             self._loss = closure_loss
         weight, counts = self.samples or self._weight, len(self._stepped) == self._steps_per_iteration
+        counts |= self._hooked.searching == type(optimizer).__name__  # one such step can be a whole phase of the training
         if counts:
             self.own_steps += 1
             self.samples, self._weight, guessed = 0, weight, self.guess.take()
@@ -368,6 +348,7 @@ class PreparedScript:
             self._copies.check(self.kept.addresses)
         if counts:
             self.engine.step(weight, self._number(), ends_unit=True)
+            self._early.compare()
         elif self.engine.replica.kind != "local":
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:

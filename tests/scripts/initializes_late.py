@@ -1,0 +1,41 @@
+"""Initializes its weight after `run.prepare`. Each batch adds 1 to the weight.
+
+Arguments: a folder, and a case. 'dies': the learner dies once. 'different': each learner chooses another first weight.
+'lbfgs': the script ends with a step of LBFGS.
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader
+
+import plesio
+
+folder, case = Path(sys.argv[1]), sys.argv[2]
+model = torch.nn.Linear(1, 1, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+run = plesio.join()
+model, optimizer, loader = run.prepare(model, optimizer, DataLoader(torch.ones(4, 1), 1, shuffle=True))
+torch.nn.init.constant_(model.weight, 100 + run.index * (case == "different"))
+for epoch in range(3):
+    for batch in loader:
+        if case == "dies" and epoch == 2 and not (folder / "died").exists():
+            (folder / "died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        (-model(batch).sum()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def closure() -> torch.Tensor:
+    model.zero_grad()
+    loss = model.weight.sum() ** 4
+    loss.backward()
+    return loss
+
+
+if case == "lbfgs":
+    torch.optim.LBFGS(model.parameters()).step(closure)
