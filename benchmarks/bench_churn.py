@@ -60,13 +60,13 @@ def result_of(run_dir: Path) -> dict[str, Any]:
     return {**found, "loss": held_out(layout.named(flat, "")), "seconds": seconds}
 
 
-def with_kills(folder: Path, kills: int) -> dict[str, Any]:
+def with_kills(folder: Path, kills: int, checkpoint_steps: int) -> dict[str, Any]:
     paces = [STEP_S] * LEARNERS
     dice = random.Random(0)
     times_s = {n: round((n + dice.uniform(-0.25, 0.25)) * KILL_S) for n in range(1, kills + 1)}
     faults = "; ".join(f"kill learner-{n % LEARNERS} at {at_s}s" for n, at_s in times_s.items())
     runs = [start_run(folder, "killed", paces, "--chaos", faults), start_run(folder, "twin", paces)]
-    ddp = start(folder, "ddp", churn.__file__, "ddp", folder, *paces)
+    ddp = start(folder, "ddp", churn.__file__, "ddp", folder, checkpoint_steps, *paces)
     began_s = time.monotonic()
     try:
         for number, at_s in times_s.items():
@@ -86,7 +86,7 @@ def with_kills(folder: Path, kills: int) -> dict[str, Any]:
     found["ddp"] = {"tokens": saved["steps"] * LEARNERS * churn.BATCH_TOKENS, "loss": held_out(saved["model"])}
     for row in (found["killed"], found["ddp"]):
         row |= {f"{key}_of_twin": round(row[key] / found["twin"][key], 4) for key in ("tokens", "loss")}
-    return {"kills": kills, "every_s": KILL_S, "ddp_checkpoint_steps": churn.CHECKPOINT_STEPS, **found}
+    return {"kills": kills, "every_s": KILL_S, "ddp_checkpoint_steps": checkpoint_steps, **found}
 
 
 def with_speeds(folder: Path, seconds: float) -> dict[str, Any]:
@@ -105,11 +105,13 @@ def with_speeds(folder: Path, seconds: float) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", type=int, default=21)
+    parser.add_argument("--ddp-checkpoint-steps", type=int, default=1, help="1 is best for DDP: saving costs almost nothing")
     parser.add_argument("--speeds-s", type=float, default=150.0)
     parser.add_argument("--out", type=Path, default=Path(__file__).parent / "results" / "churn.json")
     args, origin = parser.parse_args(), provenance()
     with tempfile.TemporaryDirectory() as folder:
-        found = {"kills": with_kills(Path(folder), args.kills), "speeds": with_speeds(Path(folder), args.speeds_s)}
+        kills = with_kills(Path(folder), args.kills, args.ddp_checkpoint_steps)
+        found = {"kills": kills, "speeds": with_speeds(Path(folder), args.speeds_s)}
     print(json.dumps(found, indent=1))
     write_results(args.out, {**found, **origin})
 

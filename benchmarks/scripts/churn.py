@@ -1,8 +1,9 @@
 """The training script of bench_churn.py: a GPT with 0.12M parameters, whose steps are paced.
 
-Arguments: the seconds of a step, for each learner. With `ddp FOLDER` before them, the script trains with
-DistributedDataParallel, and starts all ranks again from the last checkpoint when one dies. Like plesio, it forks them from
-a process that has imported torch. That is the best case for DDP: torchrun would import torch again.
+Arguments: the seconds of a step, for each learner. With `ddp FOLDER STEPS` before them, the script trains with
+DistributedDataParallel, and saves a checkpoint every STEPS steps. When a rank dies, it starts all ranks again from the last
+checkpoint. Like plesio, it forks them from a process that has imported torch. That is the best case for DDP: torchrun would
+import torch again.
 """
 
 import gc
@@ -21,7 +22,6 @@ from plesio.cli.training_bench import task
 
 task.WIDTH = 64  # small, so that two cores are enough for twelve learners
 BATCH = 8
-CHECKPOINT_STEPS = 1  # the best for DDP, because this model's checkpoint costs almost nothing
 BATCH_TOKENS = BATCH * (task.CONTEXT + 1)
 
 
@@ -49,7 +49,7 @@ def learner(paces):
             step(model, optimizer, batch, paces[run.index])
 
 
-def rank(index, paces, folder, attempt):
+def rank(index, paces, folder, checkpoint_steps, attempt):
     (folder / f"pid-{index}").write_text(str(os.getpid()))
     (model, optimizer), text, first = make(), task.read_text()[0], 0
     if (folder / "checkpoint").exists():
@@ -62,19 +62,19 @@ def rank(index, paces, folder, attempt):
     parallel = torch.nn.parallel.DistributedDataParallel(model)
     for steps in itertools.count(first + 1):
         step(parallel, optimizer, text[order[steps * len(paces) + index]], paces[index])
-        if index == 0 and steps % CHECKPOINT_STEPS == 0:
+        if index == 0 and steps % checkpoint_steps == 0:
             torch.save(
                 {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "steps": steps}, folder / "new"
             )
             (folder / "new").replace(folder / "checkpoint")
 
 
-def restart_ranks(folder, paces):
+def restart_ranks(folder, checkpoint_steps, paces):
     make()  # imports what optimizers need
     gc.freeze()
     fork = multiprocessing.get_context("fork")
     for attempt in itertools.count():
-        ranks = [fork.Process(target=rank, args=(i, paces, folder, attempt)) for i in range(len(paces))]
+        ranks = [fork.Process(target=rank, args=(i, paces, folder, checkpoint_steps, attempt)) for i in range(len(paces))]
         for process in ranks:
             process.start()
         multiprocessing.connection.wait([process.sentinel for process in ranks])
@@ -85,6 +85,6 @@ def restart_ranks(folder, paces):
 
 if __name__ == "__main__":
     if sys.argv[1] == "ddp":
-        restart_ranks(Path(sys.argv[2]), [float(word) for word in sys.argv[3:]])
+        restart_ranks(Path(sys.argv[2]), int(sys.argv[3]), [float(word) for word in sys.argv[4:]])
     else:
         learner([float(word) for word in sys.argv[1:]])

@@ -1,0 +1,57 @@
+"""The figures in README follow from all runs in the result files."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from statistics import mean
+from typing import Any
+
+ROOT = Path(__file__).parents[2]
+RESULTS = ROOT / "benchmarks/results"
+README = " ".join((ROOT / "README.md").read_text().split())
+
+
+def load(pattern: str) -> list[Any]:
+    return [json.loads(path.read_text()) for path in sorted(RESULTS.glob(pattern))]
+
+
+def percent_range(shares: list[float]) -> str:
+    return f"{100 * min(shares):.0f} to {100 * max(shares):.0f} %"
+
+
+def seconds(method: str, mbps: float) -> list[float]:
+    """Return the seconds to a loss of 2.6 for each run of a method on a link."""
+    cells = [cell for file in load("links_text*/*.json") for cell in file["cells"]]
+    curves = [cell["points"] for cell in cells if (cell["method"], cell["mbps"]) == (method, mbps)]
+    return [next(point["seconds"] for point in curve if point["loss"] <= 2.6) for curve in curves]
+
+
+def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
+    runs = [file["kills"] for file in load("churn*.json")]
+    speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
+    loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
+    assert len(runs) == 5 and f"In five runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
+    assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
+
+
+def test_readme_says_how_often_one_machine_wins_on_the_slowest_link() -> None:
+    lost = [time_s > max(seconds("script:alone", 0)) for time_s in seconds("default", 5)]
+    assert (sum(lost), len(lost)) == (5, 6) and "one machine alone beat plesio in five of six runs" in README
+
+
+def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
+    older, newer = (file["rows"] for file in load("equal_tokens*.json"))
+    sync = {(row["learners"], row["seed"]): row["loss"] for row in older + newer if row["strategy"] == "sync"}
+    for learners in (2, 8):
+        rows = [row for row in newer if (row["strategy"], row["learners"]) == ("decoupled", learners)]
+        above = mean(row["loss"] / sync[learners, row["seed"]] - 1 for row in rows)
+        assert f" {100 * above:.0f} % ({learners} learners)" in README
+
+
+def test_the_measurements_page_lists_the_files_that_name_no_commit() -> None:
+    listed = (ROOT / "docs/reference/measurements.md").read_text().partition("\n## ")[0].split("`")[1::2]
+    for path in RESULTS.rglob("*.json"):
+        if not json.loads(path.read_text()).get("commit"):
+            assert any(path.match(name) or path.parent.name == name for name in listed), path
