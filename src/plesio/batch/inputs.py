@@ -1,7 +1,8 @@
 """Find an input by its name, and read raw records from it, from any position.
 
 An input is a file or a folder, on this machine or at a URL that fsspec supports, or '-' for stdin. If all files in a folder
-have the same known format, the input is their records, in the order of file names. Otherwise each file is one record.
+have the same known format, the input is their records, in the order of file names. If no file has a known format, each
+file is one record. For any other folder, the caller must name the format.
 """
 
 from __future__ import annotations
@@ -289,8 +290,14 @@ def _is_hidden(path: str) -> bool:
 
 
 def _guess_format(name: str, paths: list[str], is_folder: bool) -> str:
-    known = {_format_of_extension(path) for path in paths}
-    if len(known) == 1 and (format := known.pop()):
+    examples = {_format_of_extension(path): path for path in reversed(paths)}  # format -> its first file
+    if len(examples) > 1:
+        first, second = (os.path.basename(path) for path in sorted(examples.values())[:2])
+        raise UserError(
+            f"the folder {name!r} has different kinds of files, such as {first} and {second}; to read the records in the "
+            f"files, keep only one kind in the folder; to read each file as one record, set --format to {FILES}"
+        )
+    if format := next(iter(examples)):
         return format
     if is_folder:
         return FILES

@@ -74,15 +74,25 @@ def test_a_folder_with_files_of_one_format_gives_their_records_in_the_order_of_n
     assert read(find(str(tmp_path)), Position(3)) == found[3:]
 
 
-def test_the_records_of_any_other_folder_are_its_files(tmp_path: Path) -> None:
+@pytest.mark.parametrize("other", ["b.csv", "b.md"])
+def test_a_folder_with_different_kinds_of_files_needs_a_format(tmp_path: Path, other: str) -> None:
+    for name in ("a.jsonl", other, "c.jsonl"):
+        (tmp_path / name).write_text("1\n2\n")
+    with pytest.raises(UserError, match=f"such as a.jsonl and {other}; .* keep only one kind .* --format to files"):
+        find(str(tmp_path))
+    assert len(read(find(str(tmp_path), "files"))) == 3
+
+
+def test_the_records_of_a_folder_without_a_known_format_are_its_files(tmp_path: Path) -> None:
     (tmp_path / "one.png").write_bytes(b"1")
-    (tmp_path / "two.txt").write_bytes(b"22")
+    (tmp_path / "two.jpg").write_bytes(b"22")
     found = read(find(str(tmp_path)))
-    assert found == [{"path": "one.png", "data": b"1"}, {"path": "two.txt", "data": b"22"}]
+    assert found == [{"path": "one.png", "data": b"1"}, {"path": "two.jpg", "data": b"22"}]
     assert read(find(str(tmp_path)), Position(1)) == found[1:]
     (tmp_path / "one.png").unlink()
+    (tmp_path / "two.jpg").rename(tmp_path / "two.txt")
     assert read(find(str(tmp_path))) == ["22"]
-    assert read(find(str(tmp_path), "files")) == found[1:]
+    assert read(find(str(tmp_path), "files")) == [{"path": "two.txt", "data": b"22"}]
 
 
 def test_a_remote_file_is_read_like_a_local_one(tmp_path: Path) -> None:
