@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import gzip
 import json
 import os
 import resource
@@ -326,9 +327,9 @@ def test_an_unusable_second_function_is_refused_before_the_first_one_runs(client
 
 
 def test_an_unreadable_input_is_refused_with_the_position(client: Client, tmp_path: Path) -> None:
-    source = tmp_path / "in.csv"
-    source.write_bytes(b"a\n" + b"1\n" * 30_000 + b"\xff\xff\n")
-    with pytest.raises(UserError, match=r"in.csv cannot be read after record \d+: .*utf-8"):
+    source = tmp_path / "in.csv.gz"
+    source.write_bytes(gzip.compress(b"a\n" + b"1\n" * 30_000)[:-10])
+    with pytest.raises(UserError, match=r"in.csv.gz cannot be read after record \d+: Compressed file ended"):
         map_records(fn("same"), source, tmp_path / "out", pool=client)
 
 

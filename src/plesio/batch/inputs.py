@@ -157,7 +157,11 @@ class Input:
 
     def _read_rows(self, skip: int) -> Iterator[Any]:
         read: Callable[[BinaryIO], Iterator[Any]] = read_csv if self.format == "csv" else read_parquet
-        yield from itertools.islice((row for file in self._files() for row in read(file)), skip, None)
+        try:
+            yield from itertools.islice((row for file in self._files() for row in read(file)), skip, None)
+        except UnicodeDecodeError as error:
+            path = "stdin" if self.name == "-" else self.paths[self._number]
+            raise UserError(f"{path} cannot be read: {records.explain_encoding(error)}") from error
 
     def _files(self) -> Iterator[BinaryIO]:
         for number, path in enumerate(self.paths):

@@ -28,6 +28,8 @@ LINES = ("jsonl", "text")
 WHOLE = ("files", "images")  # the forms in which a record is a whole file
 MAX_BYTES = 128 << 20  # limit for the total size of a task's records, and for the total size of its results
 
+_decode_json = msgspec.json.Decoder().decode
+
 
 def pack(form: str, raws: Sequence[Any]) -> Any:
     """Pack raw records into one value, which is sent to a worker."""
@@ -52,6 +54,29 @@ def as_array(data: bytes) -> Any:
     return numpy.frombuffer(data, numpy.uint8)
 
 
+def explain_encoding(error: UnicodeDecodeError) -> str:
+    """Return a message about bytes that are not UTF-8."""
+    near = bytes(error.object[max(0, error.start - 20) : error.end + 20])
+    return (
+        f"the text near {near!r} is not UTF-8; convert the file to UTF-8, for example from Latin-1 with "
+        "`iconv -f latin1 -t utf-8 FILE > NEW_FILE`"
+    )
+
+
+def _read_json(raw: bytes) -> Any:
+    try:
+        return _decode_json(raw)
+    except UnicodeDecodeError as error:
+        raise ValueError(explain_encoding(error)) from error
+
+
+def _read_text(raw: bytes) -> str:
+    try:
+        return str(raw, "utf-8").rstrip("\r\n")
+    except UnicodeDecodeError as error:
+        raise ValueError(explain_encoding(error)) from error
+
+
 def _read_row(raw: Any) -> Any:
     if type(raw) is list:
         raise ValueError(f"the row has {len(raw)} fields, but the header has another number of columns")
@@ -68,8 +93,8 @@ def _read_image(raw: Any) -> Any:
 # form -> a function that turns a raw record into the argument of a user's function. Raises ValueError for a damaged record.
 # The argument is a copy, because the user's function may change it, and may be called again.
 READERS: dict[str, Callable[[Any], Any]] = {
-    "jsonl": msgspec.json.Decoder().decode,
-    "text": lambda raw: str(raw, "utf-8").rstrip("\r\n"),
+    "jsonl": _read_json,
+    "text": _read_text,
     "rows": _read_row,
     "files": dict,
     "images": _read_image,

@@ -188,3 +188,11 @@ def test_a_quote_that_is_never_closed_does_not_swallow_the_later_rows(tmp_path: 
     (tmp_path / "in.csv").write_text('id,text\n1,a\n2,"b\n3,c\n')
     with pytest.raises(UserError, match="row that begins in line 3"):
         read(find(str(tmp_path / "in.csv")))
+
+
+@pytest.mark.parametrize(("name", "error"), [("b.csv", UserError), ("b.txt", ValueError), ("b.jsonl", ValueError)])
+def test_a_file_in_latin_1_gets_advice_on_how_to_convert_it(tmp_path: Path, name: str, error: type[Exception]) -> None:
+    (tmp_path / name).write_text('"name"\n"café"\n', encoding="latin-1")
+    with pytest.raises(error, match=r"caf\\xe9.* is not UTF-8; .*iconv -f latin1") as raised:
+        read(find(str(tmp_path)))
+    assert error is ValueError or name in str(raised.value)  # a line fails alone, but a CSV file fails as a whole
