@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -55,3 +57,33 @@ def test_the_timeout_of_a_message_does_not_speak_of_a_task(client: Client) -> No
     finally:
         queue.drain()
     future.result(WAIT_S)
+
+
+WAITS: dict[str, Callable[[Client, Any], object]] = {
+    "get": lambda client, timeout: client.queue("empty").get(timeout),
+    "get_async": lambda client, timeout: asyncio.run(client.queue("empty").get_async(timeout)),
+    "result": lambda client, timeout: client.put(1).result(timeout),
+    "exception": lambda client, timeout: client.put(1).exception(timeout),
+    "map": lambda client, timeout: client.map(abs, [1], timeout=timeout),
+    "flush": lambda client, timeout: client.flush(timeout),
+    "ask": lambda client, timeout: client.ask("counts", timeout=timeout),
+    "acquire": lambda client, timeout: client.lock("slip").acquire(timeout),
+    "wait_async": lambda client, timeout: asyncio.run(client.event("slip").wait_async(timeout)),
+    "average": lambda client, timeout: client.average("slip", 1.0, rank=0, parties=2, timeout=timeout),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_timeout_must_be_a_number(client: Client, wait: str) -> None:
+    with pytest.raises(UserError, match="timeout is '1'; give a number of seconds"):
+        WAITS[wait](client, "1")
+
+
+def test_a_nack_with_a_wrong_delay_leaves_the_message_unsettled(client: Client) -> None:
+    client.queue("later").put(1)
+    message = client.queue("later").get(WAIT_S)
+    assert message is not None
+    with pytest.raises(UserError, match="delay_s is 'soon'; give a number of seconds"):
+        message.nack("soon")  # type: ignore[arg-type]
+    message.ack()
+    message.wait_settled(WAIT_S)

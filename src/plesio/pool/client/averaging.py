@@ -13,6 +13,7 @@ from plesio.errors import UserError
 from plesio.pool.client.counters import Counter
 from plesio.pool.client.future import Future
 from plesio.pool.client.notices import note_blocking
+from plesio.pool.core.options import check_timeout
 from plesio.pool.worker import context
 
 SAY_S, LONGEST_PAUSE_S = 10.0, 0.05
@@ -28,6 +29,7 @@ def average(
 ) -> Any:
     if not 0 <= rank < parties or step < 0 or not weight > 0:
         raise UserError(f"average needs a rank from 0 to {parties - 1}, a step of at least 0, and a weight above 0")
+    check_timeout(timeout)
     value = _plain(value)
     keys = [f"average/{name}/{parties}/{other}" for other in range(parties)]
     first = client.put((value, weight), key=f"{keys[rank]}/{step}")

@@ -30,7 +30,7 @@ from plesio.pool.client.periodic import PeriodicTask, check_call, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import LOCK, SEMAPHORE
-from plesio.pool.core.options import DEFAULT_QUEUE, RECIPE_OPTIONS, Recipe
+from plesio.pool.core.options import DEFAULT_QUEUE, RECIPE_OPTIONS, Recipe, check_timeout
 from plesio.pool.worker import context
 from plesio.values import Ref, Shares, encode_call
 
@@ -222,6 +222,7 @@ class Client(AsyncExecutor):
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
         A thread that has submitted since its last flush ignores other running threads, unless either is the main thread.
         """
+        check_timeout(timeout)
         self._submitter.confirm(timeout)
 
     def map(
@@ -245,6 +246,7 @@ class Client(AsyncExecutor):
         if not iterables:
             raise UserError("map got no iterable; write client.map(function, items)")
         refuse_key("map", options)
+        check_timeout(timeout)
         until_s = None if timeout is None else time.monotonic() + timeout
         futures = (self.submit(fn, *items, **options) for items in zip(*iterables, strict=False))
         tasks = MappedTasks(self._submitter, futures, max(1, window))
@@ -334,6 +336,7 @@ class Client(AsyncExecutor):
         'tasks' returns only the newest 200 tasks, and 'locks' at most 200 rows. 'counts' counts all tasks.
         Raises UserError if the query or the task is unknown, and TimeoutError if the pool does not answer in time.
         """
+        check_timeout(timeout)
         return self._connection.ask(what, argument, timeout)
 
     def report_refusal(self, peer: str, reason: str) -> None:

@@ -15,7 +15,7 @@ from plesio.pool.client.future import in_loop
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
-from plesio.pool.core.options import name_of
+from plesio.pool.core.options import check_timeout, name_of
 
 ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
 
@@ -41,6 +41,7 @@ class MessageConsumer:
 
     def take(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         """Take up to `count` messages as soon as the queue has one. See MessageQueue.get for the timeout."""
+        check_timeout(timeout)
         self._link.ensure_open()
         self._link.refuse_in_callback()
         with self._lock:
@@ -57,6 +58,7 @@ class MessageConsumer:
         return self._end(request.number)
 
     async def take_async(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
+        check_timeout(timeout)
         loop, arrived = asyncio.get_running_loop(), asyncio.Event()
         self._link.ensure_open()
         with self._lock:
@@ -111,6 +113,7 @@ class MessageConsumer:
 
     def wait_settled(self, number: int, timeout: float | None = None) -> None:
         """Wait until the pool has stored the acks or nacks of one call of `settle`. Raises TimeoutError, LeaseLost."""
+        check_timeout(timeout)
         if not self._link.wait_until(lambda: not self.messages.settling(number), timeout):
             raise TimeoutError(
                 f"the pool did not confirm the ack or nack within {timeout:g} s; it may deliver the messages again"

@@ -19,7 +19,7 @@ from plesio.errors import PlesioError, TaskCancelled, UserError
 from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
 from plesio.pool.client.unread_failures import UnreadFailures
-from plesio.pool.core.options import LARGE_VALUE, name_of
+from plesio.pool.core.options import LARGE_VALUE, check_timeout, name_of
 from plesio.values import Ref, SegmentStore, decode
 
 _MISSING = object()
@@ -110,6 +110,7 @@ class Future(concurrent.futures.Future[Any]):
         If the function raised an exception, the TaskFailed is also an instance of that exception's class.
         Without a timeout, the call raises WouldDeadlock if the task surely needs a lock that the calling thread holds.
         """
+        check_timeout(timeout)
         if self._state == "PENDING":
             self._owner.wait(self, timeout)
         if self._error is not None:
@@ -128,6 +129,7 @@ class Future(concurrent.futures.Future[Any]):
 
     def exception(self, timeout: float | None = None) -> PlesioError | None:
         """Wait for the task's end and return its error, or None if it succeeded. Raises TimeoutError."""
+        check_timeout(timeout)
         if self._state == "PENDING":
             self._owner.wait(self, timeout)
         if self._error is not None:

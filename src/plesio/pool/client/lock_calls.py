@@ -26,7 +26,7 @@ from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
 from plesio.pool.core.lock_table import BARRIER
-from plesio.pool.core.options import name_of
+from plesio.pool.core.options import check_timeout, name_of
 from plesio.pool.core.stimuli import Acquire
 from plesio.pool.protocol import Query, QueryReply
 from plesio.pool.worker import context
@@ -133,6 +133,7 @@ class LockRequests:
 
     def call(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""
+        check_timeout(timeout)
         self._link.ensure_open()
         self.refuse_in_callback()  # before the request changes anything
         with self._lock:
@@ -149,6 +150,7 @@ class LockRequests:
         return self._end(request, timeout)
 
     async def call_async(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
+        check_timeout(timeout)
         loop, arrived = asyncio.get_running_loop(), asyncio.Event()
         self._link.ensure_open()
         with self._lock:

@@ -78,7 +78,7 @@ class ReceivedMessage:
 
     def nack(self, delay_s: float = 0.0) -> None:
         """Requeue the message in its old position. The pool delivers it again after at least `delay_s` seconds."""
-        self._settle(False, delay_s, False)
+        self._settle(False, seconds_of(delay_s), False)
 
     def _refuse_if_inherited(self) -> None:
         if self._consumer.is_inherited:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum
+from numbers import Real
 
 import msgspec
 
@@ -102,6 +103,12 @@ def check_type(kind: type, **values: object) -> None:
             raise UserError(f"{name} is {value!r}; it must be of type {kind.__name__}")
         if isinstance(value, int) and not -(2**63) <= value < 2**63:
             raise UserError(f"{name} is {value}; it must fit into 64 bits")
+
+
+def check_timeout(value: object) -> None:
+    """Raise UserError unless a timeout is a number or None."""
+    if value is not None and not isinstance(value, (float, int, Real)):  # a check for `Real` alone is slow
+        raise UserError(f"timeout is {value!r}; give a number of seconds, such as 1.5 or a timedelta's total_seconds()")
 
 
 def task_id(client: int, n: int) -> int:
