@@ -33,7 +33,7 @@ from plesio.pool.address import (
     withdraw,
 )
 from plesio.pool.host import PoolHost
-from plesio.pool.standby import derived, prepare, wait_for_database
+from plesio.pool.standby import derived, join_command, prepare, wait_for_database
 from plesio.pool.worker.modules import use_current_folder
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
@@ -108,7 +108,7 @@ def serve(
         f"pool in {given_folder} listens on {host}:{port}, with {slots} slot{plural}; logs in {given_folder / 'logs'}; "
         "Ctrl-C ends it"
     )
-    say(_invitation(host, port, token_path, bool(files)))
+    say(_invitation(host, port, token_path, bool(files), standby))
     if url:
         say("workers and clients follow a standby only if they list all hosts: HOST:PORT,HOST:PORT")
     address_record = {"host": host, "port": port, "token_file": str(token_path), "pid": os.getpid()}
@@ -160,15 +160,14 @@ def _read_http(text: str) -> tuple[str, int]:
     return read_address(text if ":" in text else f"127.0.0.1:{text}", "--http")
 
 
-def _invitation(host: str, port: int, token_path: Path, with_tls: bool) -> str:
+def _invitation(host: str, port: int, token_path: Path, with_tls: bool, standby: bool) -> str:
     if host in ("127.0.0.1", "::1"):
         return f"only this machine can reach {host}; to let others join, use --listen 0.0.0.0:{port}"
     name = socket.gethostname() if host in ("0.0.0.0", "::") else host  # noqa: S104  it is compared, not bound
-    tls = " --tls CERT,KEY,CA" if with_tls else ""
-    return (
-        f"other machines join with: plesio worker --join {name}:{port} --token-file token{tls}   (first copy "
-        f"{token_path} to them as the file `token`)"
-    )
+    copy = f"first copy {token_path} to them as the file `token`"
+    if standby:  # the leader's address is not known yet; see `track_leader`
+        return f"the command for workers on other machines follows when this host has found the leader; {copy}"
+    return f"other machines join with: {join_command(f'{name}:{port}', with_tls)}   ({copy})"
 
 
 def join(

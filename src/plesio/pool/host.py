@@ -133,8 +133,8 @@ class PoolHost:
         assert self.candidate is not None
         self._close_listeners()
         self._require_journal()
-        folder = Path(self.settings.folder)
-        asyncio.run(standby.track_leader(folder, self.settings.token, self.candidate, local, self._say_in_child))
+        folder, token, with_tls = Path(self.settings.folder), self.settings.token, self.tls is not None
+        asyncio.run(standby.track_leader(folder, token, self.candidate, local, self._say_in_child, with_tls))
 
     def _close_listeners(self) -> None:
         self.listener.close()

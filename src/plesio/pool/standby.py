@@ -100,7 +100,14 @@ def candidate_at(folder: Path, host: str, port: int, standby: bool, tls: Tls | N
     return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby, obstacle=lambda: expired(tls))
 
 
-async def track_leader(folder: Path, token: str, own: Candidate, local: str, say: Callable[[str], None]) -> None:
+def join_command(addresses: str, with_tls: bool) -> str:
+    """Return the command that starts a worker for the pool at these addresses."""
+    return f"plesio worker --join {addresses} --token-file token{' --tls CERT,KEY,CA' * with_tls}"
+
+
+async def track_leader(
+    folder: Path, token: str, own: Candidate, local: str, say: Callable[[str], None], with_tls: bool = False
+) -> None:
     """Write each new leader into the folder, and tell the user. `local`: the address of this host's own coordinator."""
     store = store_of(folder)
     await wait_for_store(store, say)
@@ -111,7 +118,19 @@ async def track_leader(folder: Path, token: str, own: Candidate, local: str, say
         )
     tracking = _track(store, folder, token, own, local, say)
     reports = report_outages(folder, store, say), _report_disk(folder, say), _report_standbys(store, own, say)
-    await run_until(asyncio.Event(), tracking, *reports, _report_obstacle(own, say), _report_lease(store, say))
+    warnings = _report_obstacle(own, say), _report_lease(store, say)
+    await run_until(asyncio.Event(), tracking, *reports, *warnings, _report_hosts(store, own, with_tls, say))
+
+
+async def _report_hosts(store: Store, own: Candidate, with_tls: bool, say: Callable[[str], None]) -> None:
+    """Print the command for workers whenever the pool gets a new host. A missing host may return, so it stays listed."""
+    known = {own.name.partition(" ")[0]}
+    while True:
+        await asyncio.sleep(STANDBYS_S)
+        names = (await store.head()).holder, *await store.standbys()
+        if new := {name.partition(" ")[0] for name in names if name} - known:
+            known |= new
+            say(f"the pool has {len(known)} hosts; workers join with: {join_command(','.join(sorted(known)), with_tls)}")
 
 
 async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], None]) -> None:

@@ -104,6 +104,26 @@ def test_a_host_warns_once_of_a_lease_far_in_the_future(
     assert sum("a take-over waits up to 60 s" in line for line in said) == warnings
 
 
+@pytest.mark.parametrize("own", ["a:1 (0)", "b:2 (0)"], ids=["leader", "standby"])
+def test_each_host_prints_a_command_for_workers_that_lists_all_hosts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str
+) -> None:
+    store, said = MemoryStore(), list[str]()
+    monkeypatch.setattr(standby, "store_of", lambda _: store)
+    monkeypatch.setattr(standby, "STANDBYS_S", 0.0)
+    monkeypatch.setattr(store, "standbys", lambda: asyncio.sleep(0, ["b:2 (0)"]))
+
+    async def track() -> None:
+        await store.elect("a:1 (0)", 2.0)
+        tracking = asyncio.create_task(standby.track_leader(tmp_path, "t", Candidate(own), "a:1", said.append))
+        for _ in range(50):  # turns of the event loop
+            await asyncio.sleep(0)
+        assert tracking.cancel()
+
+    asyncio.run(track())
+    assert sum("plesio worker --join a:1,b:2 --token-file token" in line for line in said) == 1
+
+
 def test_the_http_process_waits_for_a_leader_until_its_host_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "HttpListener", lambda _: None)
     monkeypatch.setattr(web, "attach", failing([WireError("no leader"), WireError("no leader"), UserError("no pool runs")]))
