@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -53,5 +54,5 @@ def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
 def test_the_measurements_page_lists_the_files_that_name_no_commit() -> None:
     listed = (ROOT / "docs/reference/measurements.md").read_text().partition("\n## ")[0].split("`")[1::2]
     for path in RESULTS.rglob("*.json"):
-        if not json.loads(path.read_text()).get("commit"):
+        if not re.search(r'"commit": "\w', path.read_text()):
             assert any(path.match(name) or path.parent.name == name for name in listed), path
