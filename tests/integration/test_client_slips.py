@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,9 @@ from typing import Any
 import pytest
 
 import plesio
+from chaos.waiting import wait_for
 from plesio.errors import UserError
-from plesio.pool.client import Client
+from plesio.pool.client import Client, requirements
 
 WAIT_S = 150.0
 
@@ -87,3 +89,34 @@ def test_a_nack_with_a_wrong_delay_leaves_the_message_unsettled(client: Client) 
         message.nack("soon")  # type: ignore[arg-type]
     message.ack()
     message.wait_settled(WAIT_S)
+
+
+@pytest.mark.parametrize("wait", ["submit", "follow", "get"])
+def test_a_client_says_that_it_waits_for_a_paused_queue(
+    client: Client, folder: Path, wait: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(requirements, "ASK_S", 0.0)
+    said, kind = list[str](), "messages" if wait == "get" else "tasks"
+
+    def has_said(call: Callable[[float], object]) -> bool:
+        with contextlib.suppress(TimeoutError):
+            call(0.05)
+        said.extend(capsys.readouterr().err.splitlines())
+        return any(f"{kind} wait, because queue 'held' is paused; continue it with `plesio queue resume" in x for x in said)
+
+    with contextlib.ExitStack() as stack:
+        for name in ("held", "unrelated"):
+            stack.callback(client.remove_queue, name)
+            client.set_queue(name, paused=True)
+            client.queue(name).put(1).result(WAIT_S)
+        waiter = stack.enter_context(contextlib.closing(plesio.connect(folder=folder)))
+        call: Callable[[float], object] = waiter.queue("held").get
+        if wait == "submit":
+            call = waiter.submit(abs, -1, queue="held").result
+        elif wait == "follow":
+            with contextlib.closing(plesio.connect(folder=folder)) as other:
+                name = other.submit(abs, -1, queue="held").name
+                other.flush(WAIT_S)
+            call = waiter.follow([name])[0].result
+        wait_for(lambda: has_said(call), "the client names the paused queue", WAIT_S)
+    assert not any("unrelated" in line for line in said)

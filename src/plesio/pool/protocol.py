@@ -43,3 +43,11 @@ MAY_SEND: dict[str, tuple[type, ...]] = {
 # "to": messages to the coordinator; "from": messages that the coordinator sends
 _tables = MessageTables({"to": s.AnyStimulus | Query | ReleaseSegments, "from": e.AnyEffect | QueryReply}, MAY_SEND)
 encode, decode, check_role = _tables.encode, _tables.decode, _tables.check_role
+
+
+def paused_key(queue: str | None) -> tuple[tuple[str, float], ...]:
+    """Return the key of a paused queue in the answer to the query 'unmet'. None: the key for any paused queue of tasks.
+
+    The key has the form of a requirement that no task has, so a client that does not know it ignores it.
+    """
+    return (("@paused" if queue is None else f"@paused {queue}", 0.0),)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -22,7 +23,7 @@ from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.spares import explain_stall
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState
-from plesio.pool.protocol import Query, QueryReply
+from plesio.pool.protocol import Query, QueryReply, paused_key
 from plesio.pool.task_waits import explain_deadlock, explain_lock_waits
 
 MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
@@ -209,14 +210,28 @@ def _is_reserved(tags: Iterable[tuple[str, float]]) -> bool:
 def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     """Return the requirements of tasks that hang or that no worker can start, each with a message for the user.
 
-    `client`: a client's number, or ''. The answer then also has the locks that may delay this client's tasks.
+    `client`: a client's number, or ''. The answer then also has the paused queues, and the locks that may delay its tasks.
     """
     required = {ready.requires for ready in state.durable.tasks.ready_queues.values()}
     stall = explain_stall(state.volatile)
     unmet = [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
     unmet += [(task.recipe.requires, text) for task, text in explain_hung_tasks(state)]
     unmet += [(recipe.requires, text) for recipe, text in explain_blocked(state)]
-    return [*unmet, *(explain_lock_waits(state, int(client)) if client else ())]
+    return [*unmet, *_paused(state), *explain_lock_waits(state, int(client))] if client else unmet
+
+
+def _paused(state: PoolState) -> Iterator[tuple[Any, str]]:
+    """Yield a key and a message for each paused queue in which tasks or messages are ready."""
+    tasks = state.durable.tasks
+    for ready in tasks.ready_queues.values():
+        if ready.head() is not None and tasks.queues[ready.queue].settings.paused:
+            text = (
+                f"{'tasks' if ready.for_slots else 'messages'} wait, because queue {ready.queue!r} is paused; continue it "
+                f"with `plesio queue resume {shlex.quote(ready.queue)}`, or with client.set_queue(name, paused=False)"
+            )
+            yield paused_key(ready.queue), text
+            if ready.for_slots:
+                yield paused_key(None), text
 
 
 def _deadlock(state: PoolState, argument: str) -> str:

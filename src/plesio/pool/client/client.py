@@ -201,7 +201,7 @@ class Client(AsyncExecutor):
             if self._closing:
                 raise WireError(CLOSED)
             recipe = self._submitter.intern(recipe_of(fn, dict(zip(RECIPE_OPTIONS, options, strict=True))))
-            self._connection.requirements.required.add(recipe.requires)
+            self._connection.requirements.watch_tasks(recipe)
             if cache:
                 self._recipes[fn] = recipe
         if self._connection.address.in_task:
@@ -222,7 +222,6 @@ class Client(AsyncExecutor):
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
         A thread that has submitted since its last flush ignores other running threads, unless either is the main thread.
         """
-        check_timeout(timeout)
         self._submitter.confirm(timeout)
 
     def map(
@@ -309,6 +308,7 @@ class Client(AsyncExecutor):
         A pool with a new folder or database uses the same names for other tasks. So store a key, and call `follow_key`.
         """
         futures = self._submitter.follow(ids_of(names))
+        self._connection.requirements.watch_queue(None)
         with contextlib.suppress(TimeoutError):
             self.ask("waiting")  # the pool sends the outcomes that it knows before this answer
         return futures

@@ -163,6 +163,7 @@ class MessageQueue:
 
     def get_many(self, count: int, timeout: float | None = None) -> list[ReceivedMessage]:
         """Take up to `count` messages as soon as the queue has at least one. See `get` for the timeout."""
+        self._connection.requirements.watch_queue(self.name)
         return self._received(self._connection.consumer.take(self.name, count, timeout, float(self.hold_s)))
 
     async def get_async(self, timeout: float | None = None) -> ReceivedMessage | None:
@@ -171,6 +172,7 @@ class MessageQueue:
         return messages[0] if messages else None
 
     async def get_many_async(self, count: int, timeout: float | None = None) -> list[ReceivedMessage]:
+        self._connection.requirements.watch_queue(self.name)
         delivered = await self._connection.consumer.take_async(self.name, count, timeout, float(self.hold_s))
         if delivered is None or not segments_of(delivered.values):
             return self._received(delivered)

@@ -1,4 +1,4 @@
-"""Tells the user when tasks wait because no worker has what they require, or because a lock stays held."""
+"""Tells the user when tasks wait because no worker has what they require, a queue is paused, or a lock stays held."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import sys
 
 import msgspec
 
-from plesio.pool.protocol import Query
+from plesio.pool.core.options import Recipe
+from plesio.pool.protocol import Query, paused_key
 
 ASK_S = 3.0  # seconds between two queries
 LOCK_REPLIES = 4  # the client reports a wait for a lock when this many replies in a row have the same task and holders
@@ -15,19 +16,30 @@ Requirements = tuple[tuple[str, float], ...]
 
 
 class RequirementWatch:
-    """The requirements of one client's tasks. Owned by its connection."""
+    """The requirements of one client's tasks, and the queues that it uses. Owned by its connection."""
 
     def __init__(self) -> None:
-        self.required: set[Requirements] = set()
+        self._required: set[Requirements] = set()
+        self._queues: set[Requirements] = set()  # see `paused_key`
         self._unmet: set[str] = set()  # the messages in the last reply
         self._printed: set[str] = set()
         self._lock_waits: dict[str, int] = {}  # by message: how many replies in a row have had it
         self._printed_locks: set[str] = set()
         self._asked_s = 0.0
 
+    def watch_tasks(self, recipe: Recipe) -> None:
+        """From now on, tell the user why tasks with this recipe wait."""
+        self._required.add(recipe.requires)
+        may_move = recipe.origin.given is not None and "queue" not in recipe.origin.given  # see `with_defaults`
+        self.watch_queue(None if may_move else recipe.queue)
+
+    def watch_queue(self, name: str | None) -> None:
+        """From now on, tell the user if this queue is paused and not empty. None: any queue of tasks."""
+        self._queues.add(paused_key(name))
+
     def due(self, now_s: float, client: int) -> list[Query]:
         """Return the query that the caller must send now, if one is due. `client`: the client's number."""
-        if not self.required or now_s - self._asked_s < ASK_S:
+        if not self._queues or now_s - self._asked_s < ASK_S:
             return []
         self._asked_s = now_s
         return [Query(QUERY_NUMBER, "unmet", str(client))]
@@ -35,9 +47,10 @@ class RequirementWatch:
     def receive(self, body: bytes) -> None:
         """Handle a reply. Print a message once, and only after two replies, because a worker may be starting."""
         rows = msgspec.json.decode(body, type=list[tuple[Requirements | str, str]])
-        unmet = {text for requires, text in rows if requires in self.required}
+        unmet = {f"tasks wait, because {text}" for requires, text in rows if requires in self._required}
+        unmet |= {text for key, text in rows if key in self._queues}
         for text in (unmet & self._unmet) - self._printed:
-            print(f"plesio: tasks wait, because {text}", file=sys.stderr, flush=True)
+            print(f"plesio: {text}", file=sys.stderr, flush=True)
         self._unmet, self._printed = unmet, unmet & self._unmet
         locks = {text: lock for lock, text in rows if isinstance(lock, str) and lock not in self._printed_locks}
         self._lock_waits = {text: self._lock_waits.get(text, 0) + 1 for text in locks}

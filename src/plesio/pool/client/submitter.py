@@ -21,7 +21,7 @@ from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_submissions import ClientSubmissions, Group, is_message
-from plesio.pool.core.options import Recipe, name_of
+from plesio.pool.core.options import Recipe, check_timeout, name_of
 from plesio.pool.core.postponed import TOO_EARLY
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context, submitted
@@ -149,6 +149,7 @@ class TaskSubmitter:
 
     def confirm(self, timeout: float) -> None:
         """Wait until the pool has accepted or refused the tasks for which this thread is responsible. See Client.flush."""
+        check_timeout(timeout)
         waiting, thread = self.submissions, threading.get_ident()
         with self._lock:
             others = independent_threads() if thread in self._unflushed else set()
