@@ -386,7 +386,7 @@ def test_a_mistake_is_one_line_and_starts_no_pool(tmp_path: Path, typed_in: Call
     for words, message in (
         (["math:gcd", "missing.jsonl", "--out", "out"], "does not exist"),
         (["math:gcd", "in.jsonl", "--out", "full"], "thesis.tex"),
-        (["math:gcd", ".", "--out", "out"], "is inside the input"),
+        (["math:gcd", ".", "--out", "out", "--format", "files"], "is inside the input"),
         (["math:gcd", "in.jsonl", "--out", "out", "--on", "there:1"], "--token-file"),
         (["math:gcd", "in.jsonl", "--out", "out", "--token-file", "x"], "--on HOST:PORT"),
     ):
