@@ -74,15 +74,25 @@ def test_a_folder_with_files_of_one_format_gives_their_records_in_the_order_of_n
     assert read(find(str(tmp_path)), Position(3)) == found[3:]
 
 
-def test_the_records_of_any_other_folder_are_its_files(tmp_path: Path) -> None:
+@pytest.mark.parametrize("other", ["b.csv", "b.md"])
+def test_a_folder_with_different_kinds_of_files_needs_a_format(tmp_path: Path, other: str) -> None:
+    for name in ("a.jsonl", other, "c.jsonl"):
+        (tmp_path / name).write_text("1\n2\n")
+    with pytest.raises(UserError, match=f"such as a.jsonl and {other}; .* keep only one kind .* --format to files"):
+        find(str(tmp_path))
+    assert len(read(find(str(tmp_path), "files"))) == 3
+
+
+def test_the_records_of_a_folder_without_a_known_format_are_its_files(tmp_path: Path) -> None:
     (tmp_path / "one.png").write_bytes(b"1")
-    (tmp_path / "two.txt").write_bytes(b"22")
+    (tmp_path / "two.jpg").write_bytes(b"22")
     found = read(find(str(tmp_path)))
-    assert found == [{"path": "one.png", "data": b"1"}, {"path": "two.txt", "data": b"22"}]
+    assert found == [{"path": "one.png", "data": b"1"}, {"path": "two.jpg", "data": b"22"}]
     assert read(find(str(tmp_path)), Position(1)) == found[1:]
     (tmp_path / "one.png").unlink()
+    (tmp_path / "two.jpg").rename(tmp_path / "two.txt")
     assert read(find(str(tmp_path))) == ["22"]
-    assert read(find(str(tmp_path), "files")) == found[1:]
+    assert read(find(str(tmp_path), "files")) == [{"path": "two.txt", "data": b"22"}]
 
 
 def test_a_remote_file_is_read_like_a_local_one(tmp_path: Path) -> None:
@@ -178,3 +188,11 @@ def test_a_quote_that_is_never_closed_does_not_swallow_the_later_rows(tmp_path: 
     (tmp_path / "in.csv").write_text('id,text\n1,a\n2,"b\n3,c\n')
     with pytest.raises(UserError, match="row that begins in line 3"):
         read(find(str(tmp_path / "in.csv")))
+
+
+@pytest.mark.parametrize(("name", "error"), [("b.csv", UserError), ("b.txt", ValueError), ("b.jsonl", ValueError)])
+def test_a_file_in_latin_1_gets_advice_on_how_to_convert_it(tmp_path: Path, name: str, error: type[Exception]) -> None:
+    (tmp_path / name).write_text('"name"\n"café"\n', encoding="latin-1")
+    with pytest.raises(error, match=r"caf\\xe9.* is not UTF-8; .*iconv -f latin1") as raised:
+        read(find(str(tmp_path)))
+    assert error is ValueError or name in str(raised.value)  # a line fails alone, but a CSV file fails as a whole

@@ -30,7 +30,7 @@ from plesio.pool.client.periodic import PeriodicTask, check_call, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import LOCK, SEMAPHORE
-from plesio.pool.core.options import DEFAULT_QUEUE, RECIPE_OPTIONS, Recipe
+from plesio.pool.core.options import DEFAULT_QUEUE, RECIPE_OPTIONS, Recipe, check_timeout
 from plesio.pool.worker import context
 from plesio.values import Ref, Shares, encode_call
 
@@ -201,7 +201,7 @@ class Client(AsyncExecutor):
             if self._closing:
                 raise WireError(CLOSED)
             recipe = self._submitter.intern(recipe_of(fn, dict(zip(RECIPE_OPTIONS, options, strict=True))))
-            self._connection.requirements.required.add(recipe.requires)
+            self._connection.requirements.watch_tasks(recipe)
             if cache:
                 self._recipes[fn] = recipe
         if self._connection.address.in_task:
@@ -245,6 +245,7 @@ class Client(AsyncExecutor):
         if not iterables:
             raise UserError("map got no iterable; write client.map(function, items)")
         refuse_key("map", options)
+        check_timeout(timeout)
         until_s = None if timeout is None else time.monotonic() + timeout
         futures = (self.submit(fn, *items, **options) for items in zip(*iterables, strict=False))
         tasks = MappedTasks(self._submitter, futures, max(1, window))
@@ -307,6 +308,7 @@ class Client(AsyncExecutor):
         A pool with a new folder or database uses the same names for other tasks. So store a key, and call `follow_key`.
         """
         futures = self._submitter.follow(ids_of(names))
+        self._connection.requirements.watch_queue(None)
         with contextlib.suppress(TimeoutError):
             self.ask("waiting")  # the pool sends the outcomes that it knows before this answer
         return futures
@@ -334,6 +336,7 @@ class Client(AsyncExecutor):
         'tasks' returns only the newest 200 tasks, and 'locks' at most 200 rows. 'counts' counts all tasks.
         Raises UserError if the query or the task is unknown, and TimeoutError if the pool does not answer in time.
         """
+        check_timeout(timeout)
         return self._connection.ask(what, argument, timeout)
 
     def report_refusal(self, peer: str, reason: str) -> None:
