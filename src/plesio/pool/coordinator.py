@@ -372,4 +372,6 @@ class PoolCoordinator:
         if reason == NO_LISTS and not self.listed:
             self.listed = True
             self.say(f"warning: a client on {peer} was refused: {reason}")
+        elif peer == serving.NEW_PEERS:
+            self.say(f"warning: the coordinator's {reason}")
         self._receive(s.refused(str(peer), reason))

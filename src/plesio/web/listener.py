@@ -6,18 +6,20 @@ import contextlib
 import socket
 from typing import Any
 
+from plesio.wire.listening_socket import ListeningSocket
+
 # The largest number of connections that have not sent the token: half of the usual limit of 1024 open files.
 MAX_STRANGERS = 512
 
 
-class HttpListener(socket.socket):
+class HttpListener(ListeningSocket):
     """If too many connections have not sent the token, closes the oldest of them.
 
     The listener does this itself, because the HTTP server learns of a connection only after its TLS handshake.
     """
 
     def __init__(self, fileno: int) -> None:
-        super().__init__(fileno=fileno)
+        super().__init__(fileno)
         self._strangers: dict[socket.socket, tuple[str, int]] = {}  # connection -> the peer's address; oldest first
 
     def accept(self) -> tuple[socket.socket, Any]:

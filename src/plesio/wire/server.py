@@ -28,9 +28,11 @@ from plesio.wire.handshake import (
     proof,
     read_greeting,
 )
+from plesio.wire.listening_socket import SharedListeningSocket
 from plesio.wire.tls import Tls
 from plesio.wire.tls_listener import IncomingConnection, TlsListener
 
+NEW_PEERS = "a new connection"  # the peer in `on_refused` when the process has no resources to accept one
 MAX_SILENT = 256  # limit for connections without any message yet, so that file descriptors are left for the others
 
 
@@ -182,7 +184,11 @@ class Server:
     async def listen_also(self, listener: socket.socket) -> None:
         """Serve on a Unix socket too. It needs no TLS, because only this user can connect to it."""
         loop = asyncio.get_running_loop()
-        self.local = await loop.create_unix_server(self.accept, sock=listener)
+        self.local = await loop.create_unix_server(self.accept, sock=self.guarded(listener))
+
+    def guarded(self, listener: socket.socket) -> socket.socket:
+        """Return a socket that accepts the listener's connections, and reports a lack of file descriptors."""
+        return SharedListeningSocket(listener, lambda reason: self.on_refused(NEW_PEERS, reason))
 
     async def close(self) -> None:
         """Send the queued messages for at most CLOSE_S, then close all connections."""
@@ -235,24 +241,21 @@ async def serve(
     server = Server(token, on_channel, on_message, on_close, on_refused, max_connections, auth_deadline_s)
     server.role_tokens, server.epoch, server.ticket_secret = role_tokens or {}, epoch, ticket_secret
     server.no_lists = no_lists
-    loop = asyncio.get_running_loop()
     if isinstance(where, socket.socket):
         start_listening(where)
-        server.listener = _tls_listener(where, server, tls) or await loop.create_server(server.accept, sock=where)
-        return server
-    host, port = where
+    sock, loop = server.guarded(where if isinstance(where, socket.socket) else _bind(*where)), asyncio.get_running_loop()
+    server.listener = _tls_listener(sock, server, tls) or await loop.create_server(server.accept, sock=sock)
+    return server
+
+
+def _bind(host: str, port: int) -> socket.socket:
     try:
-        if tls is not None:
-            where = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-            server.listener = _tls_listener(where, server, tls)
-        else:
-            server.listener = await loop.create_server(server.accept, host, port)
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
         advice = "choose another with --listen HOST:PORT"
         if error.errno == errno.EADDRINUSE:
             raise PortInUse(f"{host}:{port} is already in use; {advice}") from error
         raise UserError(f"cannot listen on {host}:{port}: {error}; {advice}") from error
-    return server
 
 
 def _tls_listener(listener: socket.socket, server: Server, tls: Tls | None) -> TlsListener | None:

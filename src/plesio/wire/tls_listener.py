@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import socket
 import ssl
 from typing import Protocol
 
 from plesio.wire import tls
+from plesio.wire.listening_socket import OUT_OF_RESOURCES
 
-OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 RESOURCES_PAUSE_S = 1.0
 
 
