@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 import torch
 
+from plesio.errors import WireError
 from plesio.records import Contribution, Version
 from plesio.training import protocol
 from plesio.training.core import effects as e
@@ -20,6 +23,8 @@ from plesio.training.core import stimuli as s
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums
 from plesio.training.regions.client import RegionClient
+from plesio.training.regions.process import RegionalSynchronizer
+from plesio.training.regions.topology import CHUNK_BYTES
 from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.subscribers import Subscriber
 from plesio.wire import calls, server
@@ -127,3 +132,34 @@ def test_a_learner_ignores_absurd_shared_work(reply: bytes, used: bool, capsys: 
 
     assert asyncio.run(asyncio.wait_for(main(), WAIT_S)) == [reply] * 2 * used
     assert capsys.readouterr().err.count("ignores the shared work") == (not used)
+
+
+@pytest.mark.parametrize(("step", "size_bytes"), [(1, CHUNK_BYTES), (CHUNK_BYTES, CHUNK_BYTES), (CHUNK_BYTES, 1 << 20)])
+def test_invented_chunks_of_a_version_take_no_more_memory_than_a_real_version(step: int, size_bytes: int) -> None:
+    own, layout = RegionalSynchronizer("home", TOKEN, None, ""), mock.Mock(numel=2)
+    own.tensors = sums.RegionalSums("x", layout), sums.RegionalWork(layout)
+    own.root = mock.Mock(call=mock.AsyncMock(return_value=bytes(size_bytes)))
+
+    async def main() -> None:
+        for index in range(100):
+            with contextlib.suppress(WireError):
+                await own._handle(mock.Mock(), m.FetchChunk("invented", index * step, ()), b"")
+
+    asyncio.run(main())
+    assert sum(len(task.result()) for chunks in own._versions.values() for task in chunks.values()) < 2 << 20
+
+
+def test_invented_ranges_of_a_sum_take_no_more_memory_than_a_few_models(monkeypatch: pytest.MonkeyPatch) -> None:
+    size, made = 1 << 18, list[weakref.ref[torch.Tensor]]()
+    own = sums.RegionalSums("x", mock.Mock(numel=size, dtype=torch.float32))
+
+    def watched(tensor: torch.Tensor) -> torch.Tensor:
+        made.append(weakref.ref(tensor))
+        return tensor
+
+    monkeypatch.setattr(sums, "zeros", lambda size, _: watched(torch.zeros(size)))
+    monkeypatch.setattr(sums, "encode", lambda *_: mock.Mock())
+    monkeypatch.setattr(sums.codecs, "encoding_error", lambda codec, packet, total: watched(total.clone()))
+    for start in range(20):
+        own.chunk(m.SumChunk(Version(1, 1), m.Subtree(site("x"), (), ()), (start, size), (start, size), "int8", "s"), ())
+    assert len(made) == 40 and sum(tensor() is not None for tensor in made) <= 6

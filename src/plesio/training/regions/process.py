@@ -21,6 +21,7 @@ from plesio.processes.launcher import inherited_socket
 from plesio.training.core.names import PROOF_VARIABLE
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums
+from plesio.training.regions.topology import CHUNK_BYTES
 from plesio.training.tensors.flat import Layout
 from plesio.wire import calls
 from plesio.wire import channel as wire
@@ -81,8 +82,12 @@ class RegionalSynchronizer:
     def _on_channel(self, channel: wire.Channel) -> None:
         if channel.role != m.ROLE or self.tensors is None or len(self.links) >= MAX_PEERS:
             raise WireError("this regional synchronizer is not ready, or the connection is not for it")
-        channel.accept_frames(Limits(calls.BODY_BYTES, 16 * self.tensors[0].layout.numel + calls.BODY_BYTES))
+        channel.accept_frames(Limits(calls.BODY_BYTES, self._largest_bytes()))
         self.links[channel] = CallLink(channel, m.CALLS, self._handle)
+
+    def _largest_bytes(self) -> int:
+        """Return a size that no push and no version exceeds."""
+        return 0 if self.tensors is None else 16 * self.tensors[0].layout.numel + calls.BODY_BYTES
 
     def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
         if (link := self.links.pop(channel, None)) in self.learners:
@@ -126,12 +131,20 @@ class RegionalSynchronizer:
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *args)
 
     async def _fetch(self, request: m.FetchChunk) -> Buffer:
-        """Return a chunk of a version. All who ask for it share one download."""
+        """Return a chunk of a version. All who ask for it share one download.
+
+        The caller names the source, so it can invent chunks. An invented version gets no more room than a real one.
+        """
+        if request.offset % CHUNK_BYTES or request.offset >= self._largest_bytes():
+            raise WireError(f"no version of this model has a chunk at offset {request.offset}")
 
         async def download() -> Buffer:
             link = await self._peer(request.above[0]) if request.above else self.root
             assert link is not None
-            return await link.call(msgspec.structs.replace(request, above=request.above[1:]))
+            chunk = await link.call(msgspec.structs.replace(request, above=request.above[1:]))
+            if len(chunk) > CHUNK_BYTES:
+                raise WireError(f"a chunk of a version has {len(chunk)} bytes, but the limit is {CHUNK_BYTES}")
+            return chunk
 
         chunks = self._versions.setdefault(request.digest, {})
         if len(self._versions) > VERSIONS:
@@ -154,8 +167,13 @@ class RegionalSynchronizer:
                 raise WireError(f"this regional synchronizer is connected to {MAX_PEERS} others already")
             assert self.root is not None
             address = site.address(self.root.channel.peer)
-            self._peers[site] = asyncio.create_task(calls.connect(*address, self.token, self.tls, m.CALLS))
+            self._peers[site] = asyncio.create_task(self._connect(*address))
         return await asyncio.shield(self._peers[site])
+
+    async def _connect(self, host: str, port: int) -> CallLink:
+        link = await calls.connect(host, port, self.token, self.tls, m.CALLS)
+        link.channel.accept_frames(Limits(calls.BODY_BYTES, self._largest_bytes()))
+        return link
 
 
 def address_towards(host: str) -> str:

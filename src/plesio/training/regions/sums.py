@@ -19,6 +19,7 @@ from plesio.training.tensors.flat import Layout, Range
 from plesio.training.tensors.updates import Update
 
 MAX_LEARNERS = 256
+TENSOR_COST = 256  # an empty tensor takes about as much memory as this many values
 CODECS = ("none", "int8", "int4")
 
 
@@ -61,6 +62,27 @@ def zeros(size: int, layout: Layout) -> Tensor:
     return torch.zeros(size, dtype=torch.promote_types(layout.dtype, torch.float32))
 
 
+class RangeCache:
+    """Tensors for ranges of the model, which are valid for one `key`. Peers can invent ranges, so the size is limited.
+
+    Real ranges do not overlap, so they fit. A full cache begins anew.
+    """
+
+    def __init__(self, key: Hashable, layout: Layout) -> None:
+        self.key = key
+        self.tensors: dict[Range, Tensor] = {}
+        self._limit = 2 * layout.numel + 1024 * TENSOR_COST
+        self._used = 0
+
+    def put(self, span: Range, values: Tensor) -> None:
+        if span not in self.tensors:
+            cost = values.numel() + TENSOR_COST
+            if self._used + cost > self._limit:
+                self.tensors, self._used = {}, 0
+            self._used += cost
+        self.tensors[span] = values
+
+
 class RegionalSums:
     """Keeps the newest pushes of each learner, and adds them up. Owned by one thread."""
 
@@ -68,8 +90,8 @@ class RegionalSums:
         self.name = name
         self.layout = layout
         self._pushes: dict[str, dict[str, Update]] = {}  # learner -> digest -> push; oldest first
-        self._sums: tuple[Version | None, dict[Range, Tensor]] = None, {}  # the sums of the newest round
-        self._errors: tuple[str, dict[Range, Tensor]] = "", {}  # a stream, and the codec's error in each of its chunks
+        self._sums = RangeCache(None, layout)  # the sums of the newest round
+        self._errors = RangeCache("", layout)  # the codec's error in each chunk of the newest stream
 
     def store(self, learner: str, data: bytes | memoryview) -> m.StoredPush:
         """Check a push, and keep it. Raises CodecError."""
@@ -89,18 +111,18 @@ class RegionalSums:
         (first, last), (start, stop) = request.span, request.chunk
         if not first <= start < stop <= last <= self.layout.numel:
             raise CodecError("the requested chunk lies outside of the model")
-        if self._sums[0] != request.version:
-            self._sums = request.version, {}
-        if self._errors[0] != request.stream:
-            self._errors = request.stream, {}
-        if request.span not in self._sums[1]:
-            self._sums[1][request.span] = self._sum(request)
-        total = self._sums[1][request.span][start - first : stop - first] + self._errors[1].get(request.chunk, 0.0)
+        if self._sums.key != request.version:
+            self._sums = RangeCache(request.version, self.layout)
+        if self._errors.key != request.stream:
+            self._errors = RangeCache(request.stream, self.layout)
+        if request.span not in self._sums.tensors:
+            self._sums.put(request.span, self._sum(request))
+        total = self._sums.tensors[request.span][start - first : stop - first] + self._errors.tensors.get(request.chunk, 0.0)
         for data in below:
             add_packet(data, total)
         data = (packet := encode(total, request.codec)).to_bytes()
         if request.codec != "none":
-            self._errors[1][request.chunk] = codecs.encoding_error(codecs.parse(request.codec), packet, total)
+            self._errors.put(request.chunk, codecs.encoding_error(codecs.parse(request.codec), packet, total))
         return data
 
     def _sum(self, request: m.SumChunk) -> Tensor:
