@@ -157,6 +157,10 @@ class LearnerStatus(msgspec.Struct, frozen=True, array_like=True):
     removed: bool = False  # whether a fault has ended this generation
 
 
+# The synchronizer's work while it repeats a call that the storage of a run at a URL has refused.
+STORAGE_FULL, STORAGE_FAILS = "waiting for space in the shared folder", "waiting for the shared folder"
+
+
 class SynchronizerStatus(msgspec.Struct, frozen=True, array_like=True):
     """The synchronizer's oldest unfinished work, or 'starting', or 'silent'. `number` differs for each piece of work."""
 

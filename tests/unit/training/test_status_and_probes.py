@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import socket
 import threading
@@ -22,7 +23,8 @@ from plesio.training.coordinator import RunCoordinator
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
-from plesio.training.launch.waits import WaitReporter
+from plesio.training.launch.waits import WaitReporter, describe_synchronizer
+from plesio.training.remote import files, uploads
 from plesio.training.reports.events import read_events
 from plesio.training.reports.follow import RunFolder
 from plesio.training.reports.history import fold
@@ -150,3 +152,25 @@ def test_the_live_number_of_faults_equals_the_summary_after_restarts(
         assert coordinator.board.faults == fold(read_events(tmp_path)).fault_count == faults
         if faults < 3:
             assert (followed := RunFolder(tmp_path).status(0.0)) is not None and followed.faults == faults
+
+
+@pytest.mark.parametrize(("number", "advice"), [(errno.ENOSPC, "is full, so free some space"), (errno.EIO, "check that")])
+def test_a_shared_folder_that_fails_is_named_instead_of_the_synchronizer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, advice: str
+) -> None:
+    server, told, said = Synchronizer(tmp_path, "token", "y"), list[Any](), list[str]()
+    server.control = mock.Mock(send=lambda body: told.append(m.decode("to", body)))
+    origin = mock.Mock(url=f"file://{tmp_path}/shared", owner=None)
+    folder = server.writer.folder = uploads.RemoteSnapshots(tmp_path, server.writer.folder.keep, origin)
+    folder.files = files.RemoteFiles(origin.url, said.append, patience_s=60.0)
+    folder.files.before_change = server._tell_metrics
+    monkeypatch.setattr(files, "RETRY_S", 0.0)
+    monkeypatch.setattr(files, "_put", mock.Mock(side_effect=[OSError(number, os.strerror(number)), None]))
+    with server.writer.activities.doing("writing a snapshot"):
+        folder.files.write("snapshot", b"x")
+        server._tell_metrics()
+    before, during, after = (
+        describe_synchronizer(m.SynchronizerStatus(x.phase, x.steps, x.pid), 10.0)["synchronizer"] for x in told
+    )
+    assert "shared folder" in during and advice in during and "kill" not in during
+    assert advice in said[0] and before == after and "writing a snapshot" in after

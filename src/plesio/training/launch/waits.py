@@ -33,6 +33,10 @@ LEFT_OUT = (
     "{names} {have} delivered nothing for over {for_s:.0f} s, and the run goes on; "
     "check the link to the synchronizer with `plesio doctor` on the learner's machine"
 )
+STORAGE_ADVICE = {  # a restart of the synchronizer would not help
+    m.STORAGE_FULL: "; the disk of that folder is full, so free some space there",
+    m.STORAGE_FAILS: "; check that its storage works and is mounted",
+}
 
 
 class Reason(msgspec.Struct, frozen=True):
@@ -171,6 +175,7 @@ def _busy_synchronizer(x: m.SynchronizerStatus) -> Reason:
     work = "".join(c for c in x.work if c.isalnum() or c == " ")
     what = "nothing was heard from the synchronizer" if work == "silent" else f"the synchronizer has been {work}"
     advice = f"; if it hangs, kill process {x.pid} on the run's machine, and plesio restarts it" if x.pid else ""
+    advice = STORAGE_ADVICE.get(work, advice)
     return Reason("", f"synchronizer {work}", what + " for {for_s:.0f} s" + advice, 10.0 if x.pid else 30.0, x.number)
 
 

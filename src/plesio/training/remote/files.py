@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import secrets
@@ -58,6 +59,7 @@ class RemoteFiles:
         self.patience_s = patience_s
         self.marker = marker
         self.before_change: Callable[[], object] = lambda: None  # may block or raise; precedes each attempt of a change
+        self.failure: BaseException | None = None  # why the newest attempt has failed, if its call is repeated
         self._opened: tuple[Any, str] | None = None
 
     def sizes(self, folder: str = "") -> dict[str, int]:
@@ -120,6 +122,7 @@ class RemoteFiles:
             limit_s = ANSWER_S + size_bytes / SLOWEST_BYTES_PER_S
             answered = wait([result], limit_s - NOTICE_S).done
             error = result.exception() if answered else TimeoutError(f"no answer within {limit_s:.0f} s")
+            self.failure = None
             if error is None:
                 if until_s is not None:
                     self.say(f"{self.url} works again")
@@ -132,6 +135,7 @@ class RemoteFiles:
                 self.say(f"{trouble}; the run waits, and retries for {self.patience_s:.0f} s")
             if until_s is None or time.monotonic() > until_s:
                 raise StoreError(trouble) from error
+            self.failure = error
             time.sleep(RETRY_S)
 
     def _attempt(self, result: Future[T], name: str, work: Callable[[Any, str], T]) -> None:
@@ -196,11 +200,17 @@ def _put_on_mount(temporary: Path, path: Path, data: bytes, exclusive: bool) -> 
         temporary.unlink(missing_ok=True)
 
 
+def is_full(error: BaseException) -> bool:
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
 def _explain(error: BaseException) -> str:
     """Return an error and the advice for it. Passwords and queries, which may contain signatures, are removed from URLs."""
     reason = re.sub(r"(?<=://)[^/\s]*@|\?[^\s\"']+", "", str(error)).rstrip(".") or type(error).__name__
     if isinstance(error, StoreError):
         return reason
+    if is_full(error):
+        return f"{reason}; the disk of this folder is full, so free some space there"
     if isinstance(error, PermissionError) or "Credential" in type(error).__name__:
         return f"{reason}; check the credentials (for S3: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY) and their rights"
     if isinstance(error, NotADirectoryError | FileExistsError):

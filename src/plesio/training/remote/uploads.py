@@ -19,7 +19,7 @@ from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.remote import journal_copies, owners
-from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.files import RemoteFiles, is_full
 from plesio.training.remote.working_copy import NOTICES, Origin, origin_of
 from plesio.training.reports.files import append
 from plesio.training.synchronizer import snapshots
@@ -66,6 +66,10 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
         self.owner = origin.owner
         self._committed = m.Committed("")
         self._last_s = 0.0  # how long the last upload took
+
+    def obstacle(self) -> str:
+        failure = self.files.failure
+        return "" if failure is None else m.STORAGE_FULL if is_full(failure) else m.STORAGE_FAILS
 
     def wait_for_lease(self) -> int:
         if self.owner is None:

@@ -368,6 +368,7 @@ class Synchronizer:
         received = self.closed_bytes[1] + sum(c.bytes_received for c in self.channels)
         timings = report((self.work, self.sends))
         number, work = self.writer.activities.oldest()
+        work = self.writer.folder.obstacle() or work
         metrics = m.Metrics("synchronizer", 0, up_bytes=sent, down_bytes=received, timings=timings)
         self._tell(msgspec.structs.replace(metrics, phase=work, steps=number, pid=os.getpid()))
 

@@ -47,6 +47,10 @@ class SnapshotFolder:
         self.path = path
         self.keep = keep
 
+    def obstacle(self) -> str:
+        """Return what a call waits for because the storage fails, as the `work` of a status; or ''. For any thread."""
+        return ""
+
     def wait_for_lease(self) -> int:
         """Block until this machine leads the run. Return its epoch; 0 if the run cannot have a standby."""
         return 0
