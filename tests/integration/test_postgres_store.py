@@ -163,3 +163,38 @@ def test_a_leader_whose_election_was_lost_cannot_write_with_the_epoch_of_another
             assert await new.append(1, 0, b"") == 1
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("table", ["heads", "blobs", "notes"])
+def test_a_table_that_a_restore_has_left_without_its_key_is_refused(postgres: Postgres, table: str) -> None:
+    postgres.sql(f"CREATE DATABASE keyless_{table}")
+    url = f"{postgres.url.rpartition('/')[0]}/keyless_{table}"
+
+    async def scenario() -> None:
+        async with asyncio.timeout(60), AsyncExitStack() as stack:
+            leader, empty = await opened(stack, url, "x"), await opened(stack, url, "empty")
+            await leader.append(await leader.elect("a", 0), 0, b"blob")
+            await leader.put_note(1, "key", b"note")
+            with psycopg.connect(url) as restore:
+                restore.execute(f"ALTER TABLE plesio_{table} DROP CONSTRAINT plesio_{table}_pkey CASCADE")
+                restore.execute(f"INSERT INTO plesio_{table} SELECT * FROM plesio_{table}")
+            for attempt in (leader.head, lambda: empty.elect("b", 0), lambda: opened(stack, url, "x")):
+                with pytest.raises(UserError, match=f"primary key of plesio_{table} is missing.*End all hosts.*DROP TABLE"):
+                    await attempt()
+
+    psycopg = pytest.importorskip("psycopg")
+    asyncio.run(scenario())
+
+
+def test_batches_that_a_restore_has_added_to_another_journal_are_refused(postgres: Postgres) -> None:
+    async def scenario() -> None:
+        async with asyncio.timeout(60), AsyncExitStack() as stack:
+            store = await opened(stack, postgres.url, "mixed")
+            await store.append(await store.elect("a", 0), 0, b"blob")
+            postgres.sql("INSERT INTO plesio_blobs VALUES ('mixed', 7, 'from the backup')")
+            with pytest.raises(UserError, match="its batch 1 is followed by a batch 7"):
+                await store.read(0)
+            with pytest.raises(UserError, match="is damaged: it has a batch 7"):
+                await opened(stack, postgres.url, "mixed")
+
+    asyncio.run(scenario())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any
 
 from plesio.errors import Fenced, UserError
@@ -37,8 +38,18 @@ DO $$ BEGIN
   ALTER TABLE plesio_heads ALTER snapshot SET STORAGE EXTERNAL;
   ALTER TABLE plesio_blobs ALTER blob SET STORAGE EXTERNAL;
 END $$"""
-CREATE = f"INSERT INTO plesio_heads (name, layout) VALUES (%(name)s, {LAYOUT}) ON CONFLICT DO NOTHING"
-HEAD = f"SELECT epoch, holder, expires_s, last_seq, snapshot_seq, {NOW}, xmin::text FROM plesio_heads WHERE name = %(name)s"
+# With its column named, the conflict clause fails in a table without a key, instead of adding a second row.
+CREATE = f"INSERT INTO plesio_heads (name, layout) VALUES (%(name)s, {LAYOUT}) ON CONFLICT (name) DO NOTHING"
+# A restore drops the primary keys first, and adds them last. If a host writes in between, they can stay missing.
+WITHOUT_KEY = """
+SELECT string_agg(wanted, ', ') FROM unnest(ARRAY['plesio_heads', 'plesio_blobs', 'plesio_notes']) AS wanted
+WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = to_regclass(wanted) AND indisprimary)"""
+HEAD = f"""
+SELECT ({WITHOUT_KEY}), plesio_heads.xmin::text, {NOW}, epoch, holder, expires_s, last_seq, snapshot_seq
+FROM (SELECT) AS always_one_row LEFT JOIN plesio_heads ON name = %(name)s"""
+STRAY_BLOB = """
+SELECT seq FROM plesio_blobs
+WHERE name = %(name)s AND seq > coalesce((SELECT max(last_seq) FROM plesio_heads WHERE name = %(name)s), 0) LIMIT 1"""
 # Each write of the leader changes `xmin`, the version of the row. So an election fails if it has waited for such a write.
 # A repeated attempt elects nobody. It only waits until the database can write again, which is when the grace must begin.
 ELECT = """
@@ -99,13 +110,22 @@ class PostgresStore:
     async def open(self) -> None:
         await self._session.open()
         await self._session.run(SCHEMA)
+        try:
+            await self._check_tables()
+        except UserError:
+            await self.close()
+            raise
+
+    async def _check_tables(self) -> None:
         for (layout,) in await self._run("SELECT layout FROM plesio_heads WHERE name = %(name)s"):
             if layout != LAYOUT:
-                await self.close()
                 raise UserError(
                     f"the journal {self.name!r} was written by another version of plesio (layout {layout} instead of "
                     f"{LAYOUT}); finish its work with that version, or add ?journal=NAME with a new name to the URL"
                 )
+        await self._read_head()
+        if stray := await self._run(STRAY_BLOB):
+            raise self._damaged(f"it has a batch {stray[0][0]} that its row in plesio_heads does not count")
 
     async def head(self) -> Head:
         return (await self._read_head())[0]
@@ -157,7 +177,11 @@ class PostgresStore:
             (await self._check_leads(epoch)).check_append(epoch, expected_seq)
 
     async def read(self, from_seq: int, most: int = -1) -> list[tuple[int, bytes]]:
-        return await self._run(READ, seq=from_seq, most=None if most < 0 else most)
+        blobs = await self._run(READ, seq=from_seq, most=None if most < 0 else most)
+        for (before, _), (seq, _) in pairwise(blobs):
+            if seq != before + 1:
+                raise self._damaged(f"its batch {before} is followed by a batch {seq}")
+        return blobs
 
     async def last_seq(self) -> int:
         return (await self.head()).last_seq
@@ -198,12 +222,26 @@ class PostgresStore:
         await self._renewals.close()
 
     async def _read_head(self) -> tuple[Head, float, str]:
-        """Return the head, the date on the database's clock, and the version of the row; '' if there is no row."""
+        """Return the head, the date on the database's clock, and the version of the row; '' if there is no row.
+
+        Raises UserError if a table lacks its primary key, because it may then contain a row twice.
+        """
         asked_s = time.monotonic()
         rows = await self._run(HEAD)
         if time.monotonic() - asked_s > LEASE_S / 2:
             self._session.troubled_s = time.monotonic()
-        return (Head(*rows[0][:-2]), rows[0][-2], rows[0][-1]) if rows else (Head(), 0.0, "")
+        without_key, version, clock_s, *fields = rows[0]
+        if without_key:
+            raise self._damaged(f"the primary key of {without_key} is missing, so rows may exist twice")
+        return (Head(*fields), clock_s, version) if version else (Head(), 0.0, "")
+
+    def _damaged(self, reason: str) -> UserError:
+        return UserError(
+            f"the journal {self.name!r} is damaged: {reason}. This happens if the database is restored while hosts run. "
+            "End all hosts, and let a running restore finish. If this error stays, run "
+            "`DROP TABLE IF EXISTS plesio_heads, plesio_blobs, plesio_notes`, which deletes all journals in this database, "
+            "and restore a backup from before the damage"
+        )
 
     async def _check_leads(self, epoch: int) -> Head:
         own, head = self._own, await self.head()
