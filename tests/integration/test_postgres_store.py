@@ -10,7 +10,7 @@ import pytest
 
 from chaos.postgres import Postgres
 from chaos.waiting import wait_for
-from plesio.errors import Fenced, UserError
+from plesio.errors import Fenced, StoreError, UserError
 from plesio.journal.store import Store
 from plesio.journal.urls import open_store
 from plesio.training.failover import checks
@@ -198,3 +198,25 @@ def test_batches_that_a_restore_has_added_to_another_journal_are_refused(postgre
                 await opened(stack, postgres.url, "mixed")
 
     asyncio.run(scenario())
+
+
+def test_the_connection_limit_of_the_primary_is_named_although_a_standby_answers(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("plesio.journal.postgres_session.SAY_S", 0.0)
+
+    async def scenario(database: Postgres, url: str) -> None:
+        async with asyncio.timeout(60), AsyncExitStack() as stack:
+            store = await opened(stack, url, "x")  # this takes the user's only connection
+            with pytest.raises(StoreError, match=r"too many connections for role.*CONNECTION LIMIT"):
+                await opened(stack, url, "x")
+            renewing = asyncio.create_task(store.renew(await store.elect("a", 0), 1))  # this needs a second one
+            while "CONNECTION LIMIT" not in capsys.readouterr().err:
+                await asyncio.sleep(0.02)
+            database.sql("ALTER USER few CONNECTION LIMIT -1")
+            await renewing
+
+    with Postgres(standby=True) as database:
+        database.sql("CREATE USER few PASSWORD 'few' CONNECTION LIMIT 1; GRANT CREATE ON SCHEMA public TO few")
+        wait_for(lambda: database.sql("SELECT count(*) FROM pg_roles WHERE rolname = 'few'", 1), "the standby has the user")
+        asyncio.run(scenario(database, f"postgresql://few:few@{database.url.partition('@')[2]}"))

@@ -32,6 +32,8 @@ SELECT set_config('lock_timeout', '{LEASE_S:g}s', false), set_config('client_min
   CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', false) END
 """
 REFUSALS = ("authentication failed", "does not exist", "no password supplied", "pg_hba.conf", "invalid ")
+LIMITS = ("too many clients", "too many connections", "remaining connection slots")
+LIMIT_ADVICE = "close other connections to it, or raise max_connections or the CONNECTION LIMIT of its user or database"
 TRANSIENT = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
 Rows = list[tuple[Any, ...]]
@@ -62,7 +64,8 @@ class PostgresSession:
         except psycopg.Error as error:
             if any(part in str(error) for part in REFUSALS):
                 raise UserError(f"{self._problem(error)}; check the user, password and database of --store") from None
-            raise StoreError(f"{self._problem(error)}; check that its primary runs at this address") from None
+            advice = LIMIT_ADVICE if _is_limit(_reason(error)) else "check that its primary runs at this address"
+            raise StoreError(f"{self._problem(error)}; {advice}") from None
 
     async def run(self, statement: str, **values: Any) -> Rows:
         """Run a statement and return its rows. Repeats it until the database answers, so it must be idempotent.
@@ -95,6 +98,8 @@ class PostgresSession:
                         advice = "check its primary, its disk and its synchronous standby"
                         if any(part in reason for part in REFUSALS):
                             advice = "check that the user and the password of --store are still valid"
+                        elif _is_limit(reason):
+                            advice = LIMIT_ADVICE
                         print(f"{WAITING} {redact(self._url)}: {reason}; {advice}", file=sys.stderr, flush=True)
                 again = True
                 await asyncio.sleep(PAUSE_S)
@@ -153,9 +158,15 @@ class PostgresSession:
 
 
 def _reason(error: psycopg.Error) -> str:
+    """Return the most telling line. An error has a line for each server, and a standby's says nothing of the primary."""
     lines = str(error).splitlines() or [type(error).__name__]
-    reason = next((line for line in lines if any(part in line for part in REFUSALS)), lines[0]).rpartition("failed: ")[2]
+    telling = (line for parts in (REFUSALS, LIMITS, ("FATAL:",)) for line in lines if any(part in line for part in parts))
+    reason = next(telling, lines[0]).rpartition("failed: ")[2]
     return reason.replace("session is read-only", "only a standby or a read-only server answers")
+
+
+def _is_limit(reason: str) -> bool:
+    return any(part in reason for part in LIMITS)
 
 
 def _break(connection: psycopg.AsyncConnection[Any]) -> None:
