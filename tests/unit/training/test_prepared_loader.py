@@ -52,7 +52,8 @@ class Engine:
         self.data_part, self.check_batch = (0, 1), lambda batch: None
         self.meter = SimpleNamespace(phase="", backwards=0, steps=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
-        self.participant.edits, self.ignore_step = SimpleNamespace(held=None, resume=lambda: None), lambda: None
+        self.participant.edits = SimpleNamespace(held=None, resume=lambda: None, checksums=dict)
+        self.participant.came_late, self.ignore_step = base > 0, lambda: None
         self.participant.units.seed, self.participant.announce_cap = 5, lambda: None
         self.push_log = SimpleNamespace(
             base=SimpleNamespace(number=base), unsent=SimpleNamespace(steps=0), in_flight={}
@@ -61,9 +62,10 @@ class Engine:
             spec=SimpleNamespace(learners=LEARNERS, epochs=None), steps=base * LEARNERS, run_over=False
         )
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
+        optimizers.searching = ""
         self.replica = SimpleNamespace(
             optimizers=optimizers, kind="local", drop_gradients=lambda: None, reset_buffers=lambda: None, parameters=[],
-            buffers={}, base_buffers={}, layout=SimpleNamespace(places=()),
+            buffers={}, base_buffers={}, layout=SimpleNamespace(places=(), names=()),
         )  # fmt: skip
 
     def next_unit(self, dataset: Any, steps: int, epoch: int, *, wait: bool = True) -> tuple[int, int] | None:
@@ -298,8 +300,9 @@ def test_a_script_that_asks_for_too_many_batches_is_told_why_there_are_none() ->
 
 
 def test_the_loader_that_shuffles_is_dealt_and_others_are_split() -> None:
-    for learner in learners(lambda: [DataLoader(numbers(9), 3), DataLoader(numbers(), BATCH, shuffle=True)]):
-        assert [type(loader).__name__ for loader in learner.loaders] == ["SplitLoader", "DealtLoader"]
+    fast, _ = learners(lambda: [DataLoader(numbers(12), 3), DataLoader(numbers(), BATCH, shuffle=True)])
+    assert sorted(trained(fast, 1)) == list(range(SAMPLES))  # it takes over the batches of the idle learner
+    assert list(trained(fast, 0)) == [0, 1, 2, 6, 7, 8]
 
 
 def test_lengths_are_those_of_the_last_pass() -> None:

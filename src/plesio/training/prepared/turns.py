@@ -6,6 +6,7 @@ import inspect
 import weakref
 from collections.abc import Generator
 from contextlib import closing
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -48,7 +49,8 @@ class TurnLoader(DealtLoader, SplitLoader):
                 with closing(DealtLoader._part(self)) as self._dealing:
                     yield from self._dealing
             if not self._deals:  # the main loader can take the turn back after the first batch
-                yield from SplitLoader._part(self)
+                with closing(SplitLoader._part(self)) as split:
+                    yield from islice(split, self._got[0], None)
         finally:
             self._dealing = None
 
