@@ -69,8 +69,9 @@ def train_from_start(folder: Path, strategy: str, learners: int, case: str) -> t
     return load_file(folder / "model.safetensors")["weight"].item(), "\n".join(said)
 
 
-def test_a_restarted_learner_does_not_initialize_the_runs_model_again(tmp_path: Path) -> None:
-    assert train_from_start(tmp_path, "localsgd(every=2)", 1, "dies")[0] == pytest.approx(100 + 12)
+@pytest.mark.parametrize("strategy", ["localsgd(every=2)", "sync"])
+def test_a_restarted_learner_does_not_initialize_the_runs_model_again(tmp_path: Path, strategy: str) -> None:
+    assert train_from_start(tmp_path, strategy, 1, "dies")[0] == pytest.approx(100 + 12)
 
 
 @pytest.mark.parametrize("case", ["alike", "different"])
