@@ -91,12 +91,12 @@ def test_a_nack_with_a_wrong_delay_leaves_the_message_unsettled(client: Client) 
     message.wait_settled(WAIT_S)
 
 
-@pytest.mark.parametrize("wait", ["submit", "follow", "get"])
+@pytest.mark.parametrize("wait", ["submit", "follow", "get", "put"])
 def test_a_client_says_that_it_waits_for_a_paused_queue(
     client: Client, folder: Path, wait: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(requirements, "ASK_S", 0.0)
-    said, kind = list[str](), "messages" if wait == "get" else "tasks"
+    said, kind = list[str](), "messages" if wait in ("get", "put") else "tasks"
 
     def has_said(call: Callable[[float], object]) -> bool:
         with contextlib.suppress(TimeoutError):
@@ -108,11 +108,16 @@ def test_a_client_says_that_it_waits_for_a_paused_queue(
         for name in ("held", "unrelated"):
             stack.callback(client.remove_queue, name)
             client.set_queue(name, paused=True)
-            client.queue(name).put(1).result(WAIT_S)
+            with contextlib.closing(plesio.connect(folder=folder)) as other:
+                other.queue(name).put(1).result(WAIT_S)
+        capsys.readouterr()  # the clients above may have named both queues
         waiter = stack.enter_context(contextlib.closing(plesio.connect(folder=folder)))
         call: Callable[[float], object] = waiter.queue("held").get
         if wait == "submit":
             call = waiter.submit(abs, -1, queue="held").result
+        elif wait == "put":
+            waiter.queue("held").put(2)
+            call = waiter.queue("empty").get
         elif wait == "follow":
             with contextlib.closing(plesio.connect(folder=folder)) as other:
                 name = other.submit(abs, -1, queue="held").name

@@ -139,6 +139,7 @@ class MessageQueue:
         cancelled, the message is still sent. Raises CannotSend if the value cannot be sent.
         """
         check_type(int, priority=priority)
+        self._connection.requirements.watch_queue(self.name)
         submitter, delay_s = self._connection.submitter, seconds_of(delay_s) if delay_s else 0.0
         recipe = submitter.intern(Recipe(MESSAGE, self.name, priority))
         return submitter.submit(recipe, encode(value, submitter.shares), (), "", delay_s, block, on_durable)
