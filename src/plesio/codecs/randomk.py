@@ -69,7 +69,7 @@ class RandomK(Picks):
 
 
 def _random_indices(seed: int, numel: int, of: int) -> Tensor:
-    """Return one random index from each group. of: a group's size. The same seed gives the same indices on every machine."""
+    """Return one random index from each group of `of` neighbours. A seed gives the same indices on every machine."""
     groups = np.arange(-(-numel // of), dtype=np.uint64)
     with np.errstate(over="ignore"):
         start = np.uint64(seed % (1 << 64)) * np.uint64(0xD1342543DE82EF95)

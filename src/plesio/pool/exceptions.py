@@ -50,7 +50,7 @@ def _module_name(name: str) -> str:
 
 
 def pack(error: BaseException) -> bytes:
-    """Return an exception as bytes, without the attributes that cannot be sent. Return b'' if that is impossible."""
+    """Encode an exception, but skip attributes that cannot be sent. Return b'' if the exception itself cannot be sent."""
     try:
         values = {name: value for name in BUILT_IN if (value := getattr(error, name, None)) is not None} | vars(error)
         if isinstance(error, TaskFailed):  # a child task failed; its kind and traceback do not describe this task

@@ -28,7 +28,7 @@ STATES = {  # state in which a learner takes no steps -> (what to print, after h
 }
 LEFT = "{names} {have} left the run; waiting for the end of the script"
 REMOVED = "the run has removed {names} after a fault; waiting for the script to join again or to end"
-COMPILES = "the first run after an installation can need this long, because it compiles its codec"
+COMPILES = "this can take long on a busy machine, or in the first run after an installation, which compiles its codec"
 LEFT_OUT = (
     "{names} {have} delivered nothing for over {for_s:.0f} s, and the run goes on; "
     "check the link to the synchronizer with `plesio doctor` on the learner's machine"

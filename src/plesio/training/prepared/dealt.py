@@ -88,9 +88,9 @@ class DealtLoader(PreparedLoader):
 
     @property
     def last(self) -> bool:
-        """Whether this learner has no further batch for now, after the one that the loader has yielded.
+        """Whether the batch just yielded is this learner's last one for now.
 
-        The pass can still go on: if another learner dies, its batches are free again.
+        More can follow in this pass: if another learner dies, its batches are dealt again.
         """
         self.accumulation.finds_last = True
         if self._divided and self._has_share():

@@ -1,4 +1,4 @@
-"""Sorts and checks the objects that a script gives to `run.prepare`."""
+"""Checks the arguments of `run.prepare`, and groups them into models, optimizers and loaders."""
 
 from __future__ import annotations
 
