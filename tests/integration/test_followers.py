@@ -209,6 +209,19 @@ def test_fifty_followers_share_one_connection_and_private_files(start: Start) ->
     assert not folder.exists()
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_process_is_told_that_its_follower_gets_no_new_versions(start: Start) -> None:
+    weights = start(build()).follow(build())
+    if (pid := os.fork()) == 0:
+        try:
+            with pytest.raises(UserError, match="after a fork"):
+                weights.pinned()
+            os._exit("after a fork" not in weights.trouble)
+        finally:
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0 and not weights.trouble
+
+
 def test_a_folder_that_others_can_read_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(shared.VARIABLE, str(tmp_path))
     shared.private_root().chmod(0o755)

@@ -185,6 +185,24 @@ def test_a_folder_has_one_pool_and_ctrl_c_loses_no_task(tmp_path: Path) -> None:
     assert code == 0 and second.members() == [], second.said()
 
 
+def test_a_pool_that_ends_does_not_requeue_the_running_task_of_another_machine(tmp_path: Path) -> None:
+    (tmp_path / "work.py").write_text(MODULE)
+    folder, gate = tmp_path / "runs" / "pool", tmp_path / "gate"
+    pool = Command(tmp_path, "up", "--listen", "127.0.0.1:0", "--workers", "0")
+    pool.says("joined the pool")
+    worker = Command(tmp_path, "worker", "--join", url(tmp_path), "--token-file", "runs/pool/token", "--slots", "1")
+    try:
+        with attach(folder) as client:
+            client.submit("work:held", str(gate), "x")
+            begins(gate)
+        assert pool.end()[0] == 0
+        log = run(tmp_path, "log", "runs/pool")
+        assert "leased to" in log and "requeued" not in log
+    finally:
+        pool.end(signal.SIGKILL)
+        worker.end(signal.SIGKILL)
+
+
 def test_a_killed_pool_leaves_no_process_and_loses_no_task(tmp_path: Path) -> None:
     (tmp_path / "work.py").write_text(MODULE)
     folder, gate = tmp_path / "runs" / "pool", tmp_path / "gate"

@@ -65,3 +65,9 @@ def test_a_restarted_learner_skips_the_missed_steps_only_once_if_streams_take_tu
     trained, _, said = train(tmp_path, "localsgd(every=1)", 1, "streams", script=STAGES)
     assert trained == [True] * 144
     assert any("ended (signal SIGKILL)" in line for line in said)
+
+
+@pytest.mark.parametrize("made", ["before", "later"])
+def test_the_schedule_of_a_second_phase_keeps_its_pace_after_a_restart(tmp_path: Path, made: str) -> None:
+    _, samples, said = train(tmp_path, "localsgd(every=1)", 1, made, script=SCRIPT.with_name("two_phases.py"))
+    assert samples == 80 and any("ended (signal SIGKILL)" in line for line in said)

@@ -88,7 +88,7 @@ def up(
 ) -> None:
     """Start a pool that runs tasks, until Ctrl-C.
 
-    On Ctrl-C or SIGTERM, running tasks get 30 s to finish.
+    On Ctrl-C or SIGTERM, tasks that run on this machine get 30 s to finish. Workers that have joined go on with theirs.
     Waiting tasks are kept until the pool is started again.
     Example: plesio up --listen 0.0.0.0:7710 --workers 4
     """

@@ -363,6 +363,8 @@ class PoolCoordinator:
         if self.peers.get(channel.role, {}).get(name) is not channel:
             return
         del self.peers[channel.role][name]
+        if self.stopping.is_set():  # the peer may be healthy, and go on with its tasks under the next coordinator
+            return
         if channel.role == "slot":
             self._receive(s.SlotLost(name, incarnation))
         else:

@@ -35,6 +35,10 @@ from plesio.wire import token_file as tokens
 
 SAY_S = 5.0  # after waiting this long, a follower prints the reason
 RECEIPT_S = 5.0
+FORKED = (
+    "this follower belongs to the parent process, and gets no new versions after a fork; call plesio.follow in each "
+    "process, for example in gunicorn's post_fork hook, or start gunicorn without --preload"
+)
 
 
 class Follower:
@@ -89,6 +93,8 @@ class Follower:
         """Why new versions cannot arrive now, or why the run's result is missing; '' if all is well."""
         if self._label.final:
             return f"{self._run.name} {REPLACED}" if self.replaced else ""
+        if self._pid != os.getpid():
+            return FORKED
         if self._shared.head(MISSED):
             return "the run ended before its result had arrived; copy model.safetensors from the run's folder"
         return self._shared.head(TROUBLE).decode(errors="replace") or self._gate.trouble
@@ -120,6 +126,8 @@ class Follower:
 
         In a coroutine, write `async with`. Otherwise, overlapping blocks of several coroutines can keep every update out.
         """
+        if self._pid != os.getpid() and not self._label.final:
+            raise UserError(FORKED)
         return loading.Pin(self._gate, lambda: self.version)
 
     def log(self, **values: Any) -> bool:
@@ -179,8 +187,10 @@ class Follower:
         return stream
 
     def _check(self) -> None:
-        if not self._close.alive or self._pid != os.getpid():
-            raise UserError("this follower is closed, or belongs to the parent process; call plesio.follow again")
+        if self._pid != os.getpid():
+            raise UserError(FORKED)
+        if not self._close.alive:
+            raise UserError("this follower is closed; call plesio.follow again")
         if self._downloader.error is not None:
             raise self._downloader.error
 

@@ -138,9 +138,15 @@ class DealtLoader(PreparedLoader):
         script, (merged, own) = self._script, self._steps_before
         if not (self._passing and self._got[0]) or script.equal_parts:
             return steps
+        return min(steps, merged + self._dealt() * (script.own_steps - own) // self._got[0])
+
+    def _dealt(self) -> int:
         units = self._dataset().units
-        dealt = (script.engine.participant.units.dealt - self._epoch * units) * self._epoch_batches // units
-        return min(steps, merged + dealt * (script.own_steps - own) // self._got[0])
+        return (self._script.engine.participant.units.dealt - self._epoch * units) * self._epoch_batches // units
+
+    def dealt_batches(self) -> int:
+        """Return how many batches of the pass under way all learners have got."""
+        return max(0, min(self._dealt(), self._epoch_batches)) if self._passing and self._got[0] else 0
 
     def _part(self) -> Generator[Any, None, None]:
         self._review_last_pass()
@@ -206,7 +212,7 @@ class DealtLoader(PreparedLoader):
             seen: set[int] = set()  # the batches that the script has got
             yield from self._deal(seen, lambda: script.activity == before and not self.trains)
             if script.activity != before or (self.trains and self._epoch_batches):
-                self._epoch += 1
+                self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
                 script.missed = min(script.missed, self._missed - self._share)
                 return
             script.put_back([], untrained=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
@@ -15,6 +15,14 @@ from plesio.processes import logs
 SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
 
 
+class Moment(NamedTuple):
+    """A point in a script's training, at which a later phase can begin."""
+
+    steps: int | None = 0  # of all learners; None in a replay, because the run had passed this point long before
+    own_steps: int = 0
+    batches: int = 0  # of all learners
+
+
 class RunProgress(Protocol):
     """What schedules need to know about a script and its run; see PreparedScript."""
 
@@ -22,6 +30,9 @@ class RunProgress(Protocol):
     own_steps: int
     between_passes: bool
     late: bool
+
+    @property
+    def moment(self) -> Moment: ...
 
     @property
     def steps(self) -> int: ...
@@ -53,6 +64,7 @@ class Following:
         self.done = 0  # how many steps the scheduler has taken to follow the run
         self.zero_since: int | None = None  # the value of `done` since which all learning rates are 0
         self.warned = False
+        self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
 
     def called(self) -> int:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
@@ -86,8 +98,12 @@ class Following:
 
     def due(self) -> int:
         """Return how often the scheduler must step to reach the position of the run."""
-        script = self.script
-        wanted = position(script.steps // self.scale, script.own_steps, self.calls, self.early)
+        script, (before, own_before, batches) = self.script, self.origin
+        if before is None:  # assume that each batch took equally many steps; the share is final when the replay has ended
+            now = script.moment
+            before = script.steps * batches // max(1, now.batches)
+            self.origin = self.origin if now.steps is None else self.origin._replace(steps=before)
+        wanted = position((script.steps - before) // self.scale, script.own_steps - own_before, self.calls, self.early)
         due, self.done = max(0, wanted - self.done), max(wanted, self.done)
         return due
 
@@ -161,6 +177,13 @@ def _follow(scheduler: LRScheduler, script: RunProgress, scale: int) -> None:
     for outer in list(_following):
         for inner in getattr(outer, "_schedulers", ()):
             _following.pop(inner, None)  # `outer` steps `inner`, so only `outer` follows the run
+
+
+def begin_phase(optimizer: Optimizer, origin: Moment) -> None:
+    """Let the schedules of an optimizer count from `origin`, because earlier steps belong to another optimizer."""
+    for scheduler, following in _following.items():
+        if unwrap(getattr(scheduler, "optimizer", None)) is optimizer:
+            following.origin = origin
 
 
 def catch_up() -> None:

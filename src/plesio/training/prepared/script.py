@@ -28,7 +28,7 @@ from plesio.training.prepared.losses import GuessedLoss, LossFinder
 from plesio.training.prepared.plateaus import Plateaus
 from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.restarts import StaleCopies
-from plesio.training.prepared.schedules import call_for_new, catch_up, follow, parameters_of
+from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow, parameters_of
 from plesio.training.prepared.step_numbers import estimate, next_number
 
 MOST_OPTIMIZERS = 16  # the largest number of optimizers that a script may create for the run's models after it has joined
@@ -47,6 +47,8 @@ class DealtSource(BatchSource, Protocol):
     def check_step(self) -> None: ...
     def limit_steps(self, steps: int) -> int: ...
     def at_exit(self) -> None: ...
+
+    def dealt_batches(self) -> int: ...
 
 
 class PreparedScript:
@@ -77,7 +79,8 @@ class PreparedScript:
         self.optimizers_made = 0  # how many optimizers for the run's models the script has made since it joined
         self._trained = {id(p) for p in engine.replica.parameters}
         self._made: list[Optimizer] = []  # new optimizers; the next loop over training data adds them to the run
-        self.own_steps = 0
+        self.own_steps = self.passed = 0  # `passed`: how many batches all learners had in the epochs that this one has ended
+        self._pass_began, self._used = Moment(), set[int]()  # `_used`: the ids of the optimizers that have stepped
         self.optimizer_steps = 0  # unlike `own_steps`, this counts each optimizer of an iteration
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = False
@@ -151,6 +154,14 @@ class PreparedScript:
         return self._known_steps
 
     @property
+    def moment(self) -> Moment:
+        """Where the script is now. In a replay without tracked batches, that is unknown, and the result is the start."""
+        if self.replaying and (self.dealt is None or self.equal_parts or not self.passed):
+            return Moment()
+        dealt = 0 if self.dealt is None else self.dealt.dealt_batches()
+        return Moment(None if self.replaying else self.steps, self.own_steps, self.passed + dealt)
+
+    @property
     def step(self) -> int:
         """The number of the step that the script takes next; see Run.step. It changes only when this learner steps."""
         if self._step is None or self._step[1] != self.own_steps:
@@ -180,7 +191,9 @@ class PreparedScript:
         while self._made:  # add new optimizers now, because other learners may already have stepped theirs
             self._hooked.adopt(self._made.pop(0))
         if not self.passes:
-            self.samples = 0
+            self.samples, self._pass_began = 0, self.moment
+            if self.replaying and self.passed and not self.late:  # a replay's batches do not end iterations
+                self._end_iteration()
         self.passes += 1
         self.between_passes, self.kept.due, self._changes.due = False, True, True
         self.engine.meter.phase = "training"
@@ -310,6 +323,9 @@ class PreparedScript:
         if not (self.passes and self._batches_end_iterations) and any(optimizer is o for o in self._stepped):
             self._end_iteration()
         self._adversaries.on_step(optimizer, self._stepped if self.passes else [], self.activity, self.engine.arrivals.spec)
+        if id(optimizer) not in self._used and not self._stepped and 0 < self._pass_began.own_steps == self.own_steps:
+            begin_phase(optimizer, self._pass_began)
+        self._used.add(id(optimizer))
         self._stepped.append(optimizer)
         if closure_loss is not None:
             self._loss = closure_loss
