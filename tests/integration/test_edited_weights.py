@@ -83,3 +83,9 @@ def test_learners_that_initialize_their_models_differently_after_prepare_are_war
 def test_a_last_step_of_lbfgs_is_saved_and_a_strategy_that_merges_it_badly_is_named(tmp_path: Path) -> None:
     weight, said = train_from_start(tmp_path, "diloco(every=2, lr=1, momentum=0.01)", 1, "lbfgs")
     assert abs(weight) < 50 and "LBFGS moves the model far" in said
+
+
+@pytest.mark.parametrize("case", ["pruned", "rounded"])
+def test_a_script_that_prunes_between_epochs_is_warned_of_local_steps(tmp_path: Path, case: str) -> None:
+    _, said = train_from_start(tmp_path, "localsgd(every=2)", 1, case)
+    assert ("has changed 'weight' between two epochs" in said) == (case == "pruned")

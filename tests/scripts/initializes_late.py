@@ -1,7 +1,8 @@
 """Initializes its weight after `run.prepare`. Each batch adds 1 to the weight.
 
 Arguments: a folder, and a case. 'dies': the learner dies once. 'different': each learner chooses another first weight.
-'lbfgs': the script ends with a step of LBFGS.
+'lbfgs': the script ends with a step of LBFGS. 'pruned': it sets the weight to 0 after each epoch. 'rounded': it changes only
+the weight's last digits then.
 """
 
 import os
@@ -28,6 +29,7 @@ for epoch in range(3):
         (-model(batch).sum()).backward()
         optimizer.step()
         optimizer.zero_grad()
+    model.weight.data.mul_({"pruned": 0, "rounded": 1 + 1e-6}.get(case, 1))
 
 
 def closure() -> torch.Tensor:

@@ -75,7 +75,7 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
     """Return the weighted mean of numbers, arrays or tensors, or of dicts or lists of them."""
     first = values[0]
     if len({_form(value) for value in values}) > 1:
-        raise UserError("the callers of `average` gave values with different shapes or keys; all must give the same structure")
+        raise UserError("the callers of `average` gave values with different shapes or keys; they must be alike")
     if isinstance(first, dict):
         return {key: _mean([value[key] for value in values], weights) for key in first}
     if isinstance(first, list | tuple):

@@ -1,9 +1,11 @@
-"""Handles weights that a script changes between `run.prepare` and its first step, as `nn.init` or ActNorm does."""
+"""Handles weights that a script changes before its first step, as `nn.init` or ActNorm does, or between two epochs."""
 
 from __future__ import annotations
 
 import sys
 from zlib import crc32
+
+import torch
 
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
@@ -16,6 +18,11 @@ DIFFERENT = (
 UNDONE = (
     "the script has changed {!r} between run.prepare(...) and its first step. This learner has joined a run that had "
     "begun, so it keeps the run's weights instead"
+)
+BETWEEN_EPOCHS = (
+    "the script has changed {!r} between two epochs, for example to prune or reset it. With local steps, such a change is "
+    "merged like training, so it does not stay exact: pruned weights do not stay zero. Apply a mask in the forward pass, "
+    "use `--strategy sync`, or start a new run for each stage"
 )
 SHARED_NAME = "early edits"
 
@@ -62,3 +69,33 @@ class EarlyEdits:
             first = self._engine.ask_part(SHARED_NAME, 1)
             if first is not None and first.part is None and first.sums != (checksum,):
                 logs.warn(DIFFERENT.format(name))
+
+
+class EpochEdits:
+    """Warns once if the script changes trained weights between two passes over its data, and learners take local steps.
+
+    It compares norms, because a change that is undone can leave rounding errors, as with schedule-free optimizers.
+    """
+
+    def __init__(self, engine: LearnerEngine) -> None:
+        self._replica, self._warned = engine.replica, False
+        self._norms: dict[str, torch.Tensor] = {}  # at the end of the last pass; empty if plesio has written since
+        self._steps = 0
+
+    def _measure(self) -> dict[str, torch.Tensor]:
+        layout, parameters = self._replica.layout, self._replica.parameters
+        return {x: parameters[i].detach().norm(1) for i, x in enumerate(layout.names) if x not in layout.untrained}
+
+    def after_pass(self, steps: int) -> None:
+        """Call this after a pass in which the script has trained. `steps`: how often its optimizers have stepped so far."""
+        if self._replica.kind == "local" and not (self._warned or self._replica.layout.places):
+            self._norms, self._steps = self._measure(), steps
+            self._replica.on_written = self._norms.clear
+
+    def before_pass(self, steps: int) -> None:
+        for name, norm in self._measure().items() if self._norms and steps == self._steps else ():
+            if (norm - self._norms[name]).abs() > max(1e-4, 2 * torch.finfo(norm.dtype).eps) * norm:
+                self._warned = True
+                logs.warn(BETWEEN_EPOCHS.format(name))
+                break
+        self._norms.clear()

@@ -22,7 +22,7 @@ from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import refuse_undivided
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import KeepState, LoadedWeights, is_of_this_run
-from plesio.training.prepared.early_edits import EarlyEdits
+from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossFinder
 from plesio.training.prepared.plateaus import Plateaus
@@ -105,7 +105,7 @@ class PreparedScript:
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
-        self.checkpoints = KeepState(lambda: self.late)
+        self.checkpoints, self._epoch_edits = KeepState(lambda: self.late), EpochEdits(engine)
         self.loaded_weights = LoadedWeights(engine, models, optimizers)
         self._copies = StaleCopies(models if self.late else [])
         if self.late:
@@ -192,11 +192,12 @@ class PreparedScript:
             self._hooked.adopt(self._made.pop(0))
         if not self.passes:
             self.samples, self._pass_began = 0, self.moment
+            self._epoch_edits.before_pass(self.optimizer_steps)
             if self.replaying and self.passed and not self.late:  # a replay's batches do not end iterations
                 self._end_iteration()
         self.passes += 1
         self.between_passes, self.kept.due, self._changes.due = False, True, True
-        self.engine.meter.phase = "training"
+        self.engine.meter.phase, steps = "training", self.own_steps
         try:
             yield
         finally:
@@ -204,6 +205,8 @@ class PreparedScript:
             if not self.passes:
                 self.between_passes = True
                 self.engine.meter.phase = "between epochs"
+                if self.own_steps > steps + 1 and not self.replaying:  # a pass for each step would make this too slow
+                    self._epoch_edits.after_pass(self.optimizer_steps)
 
     def use_equal_parts(self, reason: str, *, skips_missed: bool = False) -> None:
         """Give this learner `len(loader)` batches in each pass from now on, and tell the user.
