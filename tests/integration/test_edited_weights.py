@@ -89,3 +89,14 @@ def test_a_last_step_of_lbfgs_is_saved_and_a_strategy_that_merges_it_badly_is_na
 def test_a_script_that_prunes_between_epochs_is_warned_of_local_steps(tmp_path: Path, case: str) -> None:
     _, said = train_from_start(tmp_path, "localsgd(every=2)", 1, case)
     assert ("has changed 'weight' between two epochs" in said) == (case == "pruned")
+
+
+@pytest.mark.parametrize("strategy", ["localsgd(every=1)", "sync"])
+@pytest.mark.parametrize("killed_at", [8, 10, 13], ids=["at the reset", "after the reset", "an epoch later"])
+def test_a_restarted_learner_resets_the_model_once_for_each_stage(tmp_path: Path, strategy: str, killed_at: int) -> None:
+    script = str(SCRIPT.with_name("resets.py"))
+    spec = RunSpec(run="r", learners=1, schedule=parse(strategy), script=script, argv=(str(tmp_path), str(killed_at)))
+    supervisor = Supervisor(Plan(spec=spec, run_dir=tmp_path, token="0" * 32), lambda _: None, lambda _: None)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 180))
+    assert (tmp_path / "died").exists()
+    assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(100 + 2 * 8)

@@ -53,7 +53,7 @@ class GrantUnits(ToLearner, frozen=True):
     `over`: a version that contains all units up to your `until_epoch`; do not wait for more units. If `over` is None and
     `spans` is empty, push your unsent work, and wait. `seed`: the seed with which all learners shuffle the samples.
     `dealt`: how many units of all data epochs have been leased so far. `capped`: true once any learner has sent
-    `AskUnits.capped`.
+    `AskUnits.capped`. `pushed`: how many of the dealt units are in a push that the run has accepted.
     """
 
     request: int
@@ -62,6 +62,7 @@ class GrantUnits(ToLearner, frozen=True):
     seed: int = 0
     dealt: int = 0
     capped: bool = False
+    pushed: int = 0
 
 
 class EvaluatePart(ToLearner, frozen=True):

@@ -6,6 +6,7 @@ import math
 
 import msgspec
 
+from plesio.core.task_states import TaskState
 from plesio.records import Span, Version
 from plesio.training.core import commits, hangs, ledger, rounds
 from plesio.training.core import effects as e
@@ -82,7 +83,9 @@ def grant_waiting(tx: RunTransaction) -> None:
         dataset = tx.durable.dataset
         assert dataset is not None
         dealt = tx.durable.data_epoch * dataset.units + tx.durable.cursor
-        tx.order(e.GrantUnits(name, asked.generation, asked.request, spans, over, dataset.seed, dealt, tx.volatile.capped))
+        pushed = dealt - sum(x.state in (TaskState.READY, TaskState.LEASED) for x in tx.durable.unit_table.units.values())
+        progress = dealt, tx.volatile.capped, pushed
+        tx.order(e.GrantUnits(name, asked.generation, asked.request, spans, over, dataset.seed, *progress))
 
 
 def _choose(tx: RunTransaction, asked: s.AskUnits) -> tuple[Span, ...]:

@@ -24,7 +24,7 @@ class LeasedUnits:
         self.over: Version | None = None  # a version trained on all units up to the requested epoch; None: unknown
         self.seed = 0  # the seed with which all learners shuffle the samples
         self.epochs = 0  # if not 0, a late learner's script must end after this many epochs; see SetFirst
-        self.dealt = 0  # see GrantUnits
+        self.dealt = self.pushed = 0  # see GrantUnits
         self.group = 1  # see AskUnits
         self.capped = False  # whether this learner or another one is capped; see AskUnits
         self.open_request: int | None = None
@@ -41,7 +41,7 @@ class LeasedUnits:
         if message.request != self.open_request:
             return False
         self.seed, self.over, self.dealt = message.seed, message.over, max(self.dealt, message.dealt)
-        self.none_free, self.capped = not message.spans, self.capped or message.capped
+        self.none_free, self.capped, self.pushed = not message.spans, self.capped or message.capped, message.pushed
         if self.none_free and self.over is None:
             return False
         self.open_request = None

@@ -64,24 +64,32 @@ def _call_before_loads(model: nn.Module, hook: Callable[..., Any]) -> None:
 class KeepState:
     """A hook for `load_state_dict`. A learner that joins late keeps the run's state, and ignores the checkpoint.
 
-    `ignored`: whether the script has tried to load a model's checkpoint. Its loop then does not begin with epoch 0.
+    A model's state alone is no sign of a checkpoint, because scripts also load pretrained or initial weights.
+    An optimizer's state alone is none either, because accelerate reloads every optimizer's own state.
     """
 
     def __init__(self, late: Callable[[], bool]) -> None:
         self.late = late
-        self.ignored = False
+        self._model = self._optimizer = False  # whether the script has tried to load such a state
+
+    @property
+    def ignored(self) -> bool:
+        """Whether the script has tried to load a checkpoint. Its loop then does not begin with epoch 0."""
+        return self._model and self._optimizer
 
     def __call__(self, owner: Any, state: dict[str, Any], prefix: str = "", *_: Any) -> Any:
         if not self.late():
             return None
-        if isinstance(owner, Optimizer):  # this is no sign of a checkpoint: accelerate reloads every optimizer's own state
+        if isinstance(owner, Optimizer):
+            stateless = isinstance(owner, torch.optim.SGD) and not owner.defaults["momentum"]
+            self._optimizer |= bool(state.get("state")) or stateless
             # load the learning rate, because the script also loads the schedule's position from the checkpoint
             own = Optimizer.state_dict(owner)  # `state` has torch's format, even if a wrapper saves another one
             groups = zip(own["param_groups"], state["param_groups"], strict=True)
             return {**own, "param_groups": [{**saved, "params": group["params"]} for group, saved in groups]}
-        if not self.ignored:
+        if not self._model:
             print("plesio: this learner continues with the run's model, not the checkpoint's", file=sys.stderr)
-        self.ignored = True
+        self._model = True
         state.update({prefix + name: value for name, value in owner.state_dict().items()})
         return None
 

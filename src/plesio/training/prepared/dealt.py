@@ -237,6 +237,7 @@ class DealtLoader(PreparedLoader):
         if not self._epoch_batches:  # the epoch's units remain for the next pass
             engine.participant.units.put_back([] if unit is None else [unit])
             return
+        script.replayed_edits.settle(due=engine.participant.units.pushed <= self._epoch * dataset.units)
         finished = unit is None and engine.participant.units.dealt >= (self._epoch + 1) * dataset.units
         if finished and script.replaying and not script.resumed:
             self._tell_replay(True)

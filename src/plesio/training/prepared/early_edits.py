@@ -9,6 +9,7 @@ import torch
 
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
+from plesio.training.tensors import buffers
 
 DIFFERENT = (
     "the script has changed {!r} between run.prepare(...) and its first step, and not alike in all learners. So their "
@@ -99,3 +100,41 @@ class EpochEdits:
                 logs.warn(BETWEEN_EPOCHS.format(name))
                 break
         self._norms.clear()
+
+
+class ReplayedEdits:
+    """Undoes changes of the weights between the epochs of a replay, such as a reset. The run's model has had them already.
+
+    Only a change before an epoch that no learner has trained on is still due.
+    """
+
+    def __init__(self, engine: LearnerEngine) -> None:
+        self._replica = engine.replica
+        self._kept: dict[str, torch.Tensor] = {}  # the model at the end of the last pass; empty if plesio has written since
+        self._undone: dict[str, torch.Tensor] = {}  # the model with the script's changes
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        return {**dict(zip(self._replica.layout.names, self._replica.parameters, strict=False)), **self._replica.buffers}
+
+    def _copy(self) -> dict[str, torch.Tensor]:
+        frozen = buffers.frozen(self._replica.buffers)
+        return {name: x.detach().to("cpu", copy=True) for name, x in self._tensors().items() if name not in frozen}
+
+    def after_pass(self) -> None:
+        """Call this after each pass of a replay."""
+        if not self._replica.layout.places:  # the ranks of a learner could disagree
+            self._kept = self._copy()
+            self._replica.on_written = self._kept.clear
+
+    def undo(self) -> None:
+        """Call this before each pass, before the learner handles any message."""
+        if self._kept:
+            self._undone = self._copy()
+            buffers.write(self._kept, self._tensors())
+            self._kept.clear()
+
+    def settle(self, *, due: bool) -> None:
+        """Call this when a pass knows its epoch. `due`: whether the changes that `undo` has undone must be made again."""
+        undone, self._undone = self._undone, {}
+        if due:
+            buffers.write(undone, self._tensors())

@@ -5,16 +5,20 @@ from __future__ import annotations
 import functools
 import re
 import sys
+import time
 import weakref
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+from plesio.training.core.same_data import COMPARED_STEPS
+from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.batches import size_of, tokens_in
 
 # Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
 SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
+FIRST_LOSSES = 2 * COMPARED_STEPS
 
 
 class GuessedLoss:
@@ -117,3 +121,23 @@ class LossFinder:
 
     def __reduce__(self) -> Any:
         return functools.partial, (sys.audit, "plesio.forward")  # in a pickled copy, the hook does nothing
+
+
+class LossCopier:
+    """Copies at most one loss a second from a GPU, because each copy waits for the GPU.
+
+    But it copies all of the first losses, because the coordinator compares them between the learners.
+    """
+
+    def __init__(self) -> None:
+        self._copied_s = 0.0
+
+    def to_number(self, loss: Any, own_steps: int) -> float | None:
+        """Return a step's loss as a number; None if there is none, or if it stays on the GPU."""
+        if not isinstance(loss, Tensor):
+            return None if loss is None else float(loss)
+        if loss.device.type != "cpu":
+            if own_steps > FIRST_LOSSES and time.monotonic() - self._copied_s < COPY_S:
+                return None
+            self._copied_s = time.monotonic()
+        return float(loss.detach().mean())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
@@ -14,17 +13,15 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from plesio.errors import UserError
-from plesio.training.core.same_data import COMPARED_STEPS
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
-from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import refuse_undivided
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import KeepState, LoadedWeights, is_of_this_run
-from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits
+from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
-from plesio.training.prepared.losses import GuessedLoss, LossFinder
+from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
 from plesio.training.prepared.plateaus import Plateaus
 from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.restarts import StaleCopies
@@ -34,7 +31,6 @@ from plesio.training.prepared.step_numbers import estimate, next_number
 MOST_OPTIMIZERS = 16  # the largest number of optimizers that a script may create for the run's models after it has joined
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 # The number of first steps whose losses are all copied from the GPU. Later, at most one loss per second is copied.
-FIRST_LOSSES = 2 * COMPARED_STEPS
 
 
 class BatchSource(Protocol):
@@ -99,14 +95,14 @@ class PreparedScript:
         self._batches_end_iterations = False
         self._weight = 1  # number of samples (for texts: tokens) in the last step that `own_steps` counts
         self._loss: Any = None
-        self._loss_s = 0.0  # when a loss was last copied from a GPU
+        self._losses = LossCopier()
         self.late = self.replaying = engine.participant.came_late
         self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
         self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
         self.checkpoints, self._epoch_edits = KeepState(lambda: self.late), EpochEdits(engine)
-        self.loaded_weights = LoadedWeights(engine, models, optimizers)
+        self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
         self._copies = StaleCopies(models if self.late else [])
         if self.late:
             self.checkpoints.watch(models, optimizers)
@@ -193,11 +189,12 @@ class PreparedScript:
         if not self.passes:
             self.samples, self._pass_began = 0, self.moment
             self._epoch_edits.before_pass(self.optimizer_steps)
+            self.replayed_edits.undo()
             if self.replaying and self.passed and not self.late:  # a replay's batches do not end iterations
                 self._end_iteration()
         self.passes += 1
         self.between_passes, self.kept.due, self._changes.due = False, True, True
-        self.engine.meter.phase, steps = "training", self.own_steps
+        self.engine.meter.phase, steps, passed = "training", self.own_steps, self.passed
         try:
             yield
         finally:
@@ -205,7 +202,9 @@ class PreparedScript:
             if not self.passes:
                 self.between_passes = True
                 self.engine.meter.phase = "between epochs"
-                if self.own_steps > steps + 1 and not self.replaying:  # a pass for each step would make this too slow
+                if self.replaying and self.passed > passed and not self.equal_parts:
+                    self.replayed_edits.after_pass()
+                elif self.own_steps > steps + 1 and not self.replaying:  # a pass for each step would make this too slow
                     self._epoch_edits.after_pass(self.optimizer_steps)
 
     def use_equal_parts(self, reason: str, *, skips_missed: bool = False) -> None:
@@ -366,27 +365,13 @@ class PreparedScript:
         if counts and not self.resumed:
             self._copies.check(self.kept.addresses)
         if counts:
-            self.engine.step(weight, self._number(), ends_unit=True)
+            loss, self._loss = self._loss, None
+            self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True)
             self._early.compare()
         elif self.engine.replica.kind != "local":
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:
             self._end()
-
-    def _number(self) -> float | None:
-        """Return the last loss as a number; None if there is none, or if it stays on the GPU.
-
-        At most one loss a second is copied from a GPU, because each copy waits for the GPU. But all of the first losses
-        are copied, because the coordinator compares them between the learners.
-        """
-        loss, self._loss = self._loss, None
-        if not isinstance(loss, Tensor):
-            return None if loss is None else float(loss)
-        if loss.device.type != "cpu":
-            if self.own_steps > FIRST_LOSSES and time.monotonic() - self._loss_s < COPY_S:
-                return None
-            self._loss_s = time.monotonic()
-        return float(loss.detach().mean())
 
     def _end(self) -> None:
         """The run is over. Keep the final model, and end a loop that would not end by itself."""
