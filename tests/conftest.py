@@ -84,10 +84,10 @@ def stop_being_a_worker() -> Iterator[None]:
     """Undo what a worker's code has done to the imports of this process, because later tests use it as a client."""
     yield
     if modules := sys.modules.get("plesio.pool.worker.modules"):
-        sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, permissions.MetadataGuard)]
+        sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, permissions.ImportGuard)]
         modules.record_imports.cache_clear()
         modules._loaded.clear()
-        vars(modules).update(_own_folders=(), _task_folders=())
+        vars(modules).update(_own_folders=(), _task_folders=(), _left_out=())
 
 
 @pytest.hookimpl(wrapper=True)

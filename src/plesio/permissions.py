@@ -6,14 +6,17 @@ folder of a pool or a run decide which code plesio runs, so plesio refuses such 
 
 from __future__ import annotations
 
+import abc
 import contextlib
+import functools
 import os
 import pwd
 import stat
 import sys
 from collections.abc import Sequence
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
+from types import CodeType, ModuleType
 from typing import BinaryIO
 
 from plesio.errors import UserError
@@ -63,17 +66,29 @@ def import_from(folder: str) -> None:
     """Search this folder first for modules. If it is public, importing another user's file from it raises UserError."""
     with contextlib.suppress(OSError):
         if os.stat(folder).st_mode & stat.S_IWOTH:
-            sys.meta_path.insert(sys.meta_path.index(PathFinder), _ImportGuard(folder))
+            _FolderGuard(folder).install()
     sys.path.insert(0, folder)
 
 
-class MetadataGuard:
-    """The base of an import finder that hides the packages' metadata in folders such as /tmp.
+class ImportGuard(abc.ABC):
+    """An entry of `sys.meta_path` that checks each module that Python finds in a folder."""
 
-    Libraries such as torch call the entry points that they find there, and another user can add these at any time.
-    """
+    def install(self) -> None:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+        _check_each_search()
+
+    @abc.abstractmethod
+    def check(self, spec: ModuleSpec, file: Path) -> None:
+        """Raise UserError to refuse a module, or FileNotFoundError if its file is gone. May replace `spec.loader`."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
+        return None  # Python's own finder searches; see `_check_each_search`
 
     def find_distributions(self, context: object = None) -> tuple[()]:
+        """Hide the packages' metadata in folders such as /tmp.
+
+        Libraries such as torch call the entry points that they find there, and another user can add these at any time.
+        """
         if context is not None:  # Python passes the same object to the later finders
             vars(context).setdefault("path", [x for x in sys.path if str(x).endswith("-packages") or not _is_shared(x)])
         return ()
@@ -85,17 +100,49 @@ def _is_shared(folder: str) -> bool:
     return False
 
 
-class _ImportGuard(MetadataGuard):
-    """Checks a module of a public folder, and its bytecode. It leaves the import to the other finders."""
+@functools.cache
+def _check_each_search() -> None:
+    """Let Python's own finder pass each result to the guards.
+
+    A separate finder would not do. If it found nothing, Python would search again, and could find a file that is new.
+    """
+    search = PathFinder.find_spec
+
+    def find_spec(fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        spec = search(fullname, path, target)
+        try:
+            for guard in sys.meta_path:
+                if isinstance(guard, ImportGuard) and spec is not None and spec.origin is not None:
+                    guard.check(spec, Path(spec.origin))
+        except FileNotFoundError:
+            return None
+        return spec
+
+    PathFinder.find_spec = staticmethod(find_spec)  # type: ignore[method-assign]
+
+
+class SourceOnlyLoader(SourceFileLoader):
+    """Neither reads nor writes .pyc files."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        return self.source_to_code(self.get_data(self.path), self.path)
+
+
+class _FolderGuard(ImportGuard):
+    """Checks the modules of a public folder, and their bytecode."""
 
     def __init__(self, folder: str) -> None:
         self.folder = folder
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> None:
-        spec = PathFinder.find_spec(name, path)
-        if spec is not None and spec.origin is not None and Path(spec.origin).is_relative_to(self.folder):
-            check_way(Path(spec.origin))
-            check_way(Path(spec.cached or spec.origin))
+    def check(self, spec: ModuleSpec, file: Path) -> None:
+        if not file.is_relative_to(self.folder):
+            return
+        check_way(file, must_exist=True)
+        try:
+            check_way(Path(spec.cached or file), must_exist=True)
+        except FileNotFoundError:  # in a public folder, another user could create the bytecode right after this check
+            if type(spec.loader) is SourceFileLoader and file.parent.stat().st_mode & stat.S_IWOTH:
+                spec.loader = SourceOnlyLoader(spec.name, str(file))
 
 
 def open_lock(path: Path) -> BinaryIO:

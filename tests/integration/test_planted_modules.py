@@ -17,6 +17,7 @@ from plesio import permissions
 from plesio.cli.placers import PlacerOptions
 from plesio.errors import UserError
 from plesio.pool.placers.placed_worker import PlacedWorker, WorkerOrder
+from plesio.pool.worker import modules
 from plesio.processes import child
 from plesio.processes.launcher import ProcessSpec
 
@@ -134,3 +135,84 @@ def test_a_file_that_is_planted_right_after_its_check_is_not_read(public: Path, 
     monkeypatch.setattr(Path, "read_bytes", lambda path: plant(path) or read_bytes(path))
     with pytest.raises(FileNotFoundError):
         permissions.read(public / "token")
+
+
+RACE = """
+import os, sys
+from importlib.machinery import FileFinder, SourceFileLoader
+from plesio import permissions
+from plesio.errors import UserError
+from plesio.pool.worker import modules
+
+def after_first(owner, name, module, action):
+    original, pending = getattr(owner, name), [action]
+    def call(self, wanted, *more):
+        result = original(self, wanted, *more)
+        if wanted == module and self.path.startswith(os.getcwd()) and pending:
+            pending.pop()()
+        return result
+    setattr(owner, name, call)
+
+def appear():
+    os.rename("hidden", "bait.py")
+    sys.path_importer_cache.clear()
+
+{guard}
+{race}
+try:
+    import {module}
+except (ImportError, UserError):
+    pass
+"""
+RACES = {
+    "appears after a search": "os.rename('bait.py', 'hidden'); after_first(FileFinder, 'find_spec', 'bait', appear)",
+    "is away during its check": (
+        "after_first(FileFinder, 'find_spec', 'bait', lambda: os.rename('bait.py', 'hidden'))\n"
+        "SourceFileLoader.create_module = lambda _, spec: appear() if spec.name == 'bait' else None"
+    ),
+}
+
+
+@as_root
+@pytest.mark.parametrize("race", RACES)
+@pytest.mark.parametrize("guard", ["modules.use_current_folder()", "permissions.import_from(os.getcwd())"])
+def test_a_module_that_a_stranger_renames_during_its_import_does_not_run(guard: str, race: str, public: Path) -> None:
+    program = RACE.format(guard=guard, race=RACES[race], module="bait")
+    subprocess.run([sys.executable, "-P", "-c", program], cwd=public, check=True, timeout=120)
+    assert not (public / "ran").exists()
+
+
+@as_root
+def test_bytecode_that_is_planted_right_after_its_check_does_not_run(public: Path) -> None:
+    name = f"own_module.{sys.implementation.cache_tag}.pyc"
+    unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
+    py_compile.compile(str(public / "bait.py"), str(public / "hidden" / name), invalidation_mode=unchecked)
+    os.chown(public / "hidden", STRANGER, STRANGER)
+    race = "sys.pycache_prefix = None; SourceFileLoader.create_module = lambda *_: os.rename('hidden', '__pycache__')"
+    program = RACE.format(guard="permissions.import_from(os.getcwd())", race=race, module="own_module")
+    (public / "own_module.py").write_text("")
+    subprocess.run([sys.executable, "-P", "-c", program], cwd=public, check=True, timeout=120)
+    assert (public / "__pycache__").exists() and not (public / "ran").exists()
+
+
+@as_root
+def test_a_worker_searches_no_missing_folder_and_no_target_of_a_planted_link(
+    public: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A task's child processes get its `sys.path`, and check nothing."""
+    project, theirs = public / "project", public.parent / "theirs"
+    (public / "own.py").write_text("import sys\ndef path(): return sys.path")
+    for folder in (project, theirs):
+        folder.mkdir()
+    (theirs / "job.py").write_text("def f(): ...")
+    (public / "link").symlink_to(theirs)
+    os.lchown(public / "link", STRANGER, STRANGER)
+    with plesio.connect(folder=public.parent / "pool", workers=1) as client:
+        assert "belongs to the user" in str(client.submit(f"{public}/link/job.py:f").exception(120))
+        assert str(theirs) not in client.submit(f"{public}/own.py:path").result(120)
+        monkeypatch.syspath_prepend(project)
+        assert str(project) in modules.user_folders()  # the client remembers it, as if only its machine had the folder
+        project.rmdir()
+        assert str(project) not in client.submit(f"{public}/own.py:path", retries=0).result(120)
+        project.mkdir()
+        assert str(project) in client.submit(f"{public}/own.py:path", retries=0).result(120)

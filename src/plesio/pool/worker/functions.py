@@ -100,7 +100,7 @@ class Functions:
         if module.endswith(".py"):
             if digest and not os.path.exists(module) and os.path.exists(Path(module).name):
                 module = Path(module).name  # another machine has a copy of the script in the worker's folder
-            folders = tuple(dict.fromkeys((str(Path(module).resolve().parent), *folders)))
+            folders = modules.with_script_folder(module, folders)
         try:
             for folder in folders:  # on this machine, another user may have created the client's folder
                 permissions.check_way(Path(folder))
@@ -221,7 +221,7 @@ def find_in(module: ModuleType, path: str) -> Any:
 def call_problem(function: str | Callable[..., Any], count: int, keywords: list[str]) -> str:
     """Return why a function cannot be called with `count` arguments and these keywords, or ''. It may run as a task."""
     if isinstance(function, str) and (script := function.rpartition(":")[0]).endswith(".py"):
-        modules.use_folders(tuple(dict.fromkeys((str(Path(script).resolve().parent), *modules.user_folders()))))
+        modules.use_folders(modules.with_script_folder(script, modules.user_folders()))
     try:
         found = _load(function) if isinstance(function, str) else function
     except NotImportable as error:

@@ -19,9 +19,9 @@ import inspect
 import os
 import sys
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import NamedTuple
@@ -52,6 +52,7 @@ task_helpers: ContextVar[bytes] = ContextVar("task_helpers", default=b"")  # tho
 _loaded: dict[str, LoadedFile] = {}  # by module name
 _own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
 _task_folders: tuple[str, ...] = ()  # the folders of the program that submitted the latest task
+_left_out: tuple[str, ...] = ()  # the task's folders that are not on `sys.path`; see `_is_searchable`
 
 
 class _RecordingLoader(SourceFileLoader):
@@ -66,16 +67,14 @@ class _RecordingLoader(SourceFileLoader):
         return self.source_to_code(source, self.path)
 
 
-class _RecordingFinder(permissions.MetadataGuard):
-    """Finds modules as Python does, and gives the user's modules to a _RecordingLoader. Refuses another user's file."""
+class _RecordingGuard(permissions.ImportGuard):
+    """Gives the user's modules to a _RecordingLoader. Refuses another user's file."""
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target)
-        if spec is not None and spec.origin is not None and not is_installed(spec.origin):
-            permissions.check_way(Path(spec.origin))
-            if type(spec.loader) is SourceFileLoader:
-                spec.loader = _RecordingLoader(name, spec.loader.path)
-        return spec
+    def check(self, spec: ModuleSpec, file: Path) -> None:
+        if not is_installed(str(file)):
+            permissions.check_way(file, must_exist=True)
+            if type(spec.loader) in (SourceFileLoader, permissions.SourceOnlyLoader):
+                spec.loader = _RecordingLoader(spec.name, str(spec.origin))
 
 
 @functools.cache
@@ -83,7 +82,7 @@ def record_imports() -> None:
     """From now on, record the user's modules that this worker imports. Idempotent."""
     global _own_folders
     _own_folders = user_folders()
-    sys.meta_path.insert(sys.meta_path.index(PathFinder), _RecordingFinder())
+    _RecordingGuard().install()
 
 
 def use_current_folder() -> None:
@@ -213,10 +212,27 @@ def _imported_names(source: bytes, package: str) -> list[str]:
 
 def use_folders(folders: tuple[str, ...]) -> None:
     """Search the folders of a task's program first, and then the worker's own folders."""
-    global _task_folders
-    if folders != _task_folders:
-        _task_folders = folders
-        _search_first((*folders, *_own_folders))
+    global _task_folders, _left_out
+    if folders != _task_folders or any(map(_is_searchable, _left_out)):
+        _task_folders, _left_out = folders, tuple(x for x in folders if not _is_searchable(x))
+        sys.path[:] = [x for x in sys.path if x not in _left_out]
+        _search_first(tuple(x for x in (*folders, *_own_folders) if x not in _left_out))
+
+
+def _is_searchable(folder: str) -> bool:
+    """May this folder be on `sys.path`? Another user could create a missing one, and child processes check no import."""
+    try:
+        permissions.check_way(Path(folder), must_exist=True)
+    except (UserError, FileNotFoundError):
+        return False
+    return True
+
+
+def with_script_folder(script: str, folders: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a script's folder, followed by `folders`. Leave it out if `import_script` would not accept the path."""
+    if not _is_searchable(script):  # the resolved path would not show that another user's link leads there
+        return folders
+    return tuple(dict.fromkeys((str(Path(script).resolve().parent), *folders)))
 
 
 def _search_first(folders: tuple[str, ...]) -> None:
@@ -263,7 +279,7 @@ def _unload() -> None:
 
 def import_script(path: str) -> ModuleType:
     """Import a script as a module. The part under `if __name__ == "__main__"` does not run."""
-    permissions.check_way(Path(path))
+    permissions.check_way(Path(path), must_exist=True)
     file = Path(path).resolve()
     _search_first((str(file.parent),))
     name = SCRIPT + file.stem
