@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import pika
 import pytest
 
 from chaos.processes import children, log_file
@@ -183,6 +184,19 @@ def test_a_publisher_cannot_choose_functions_or_queues_or_stop_the_ingress(pool:
     assert (body, properties.expiration, set(properties.headers)) == (b"\xff{", None, {"tenant", "plesio-error"})
     assert broker.state("private")[0] == 1, "only the copy that the publisher itself has sent"
     assert not (pool / "owned").exists()
+
+
+def test_a_body_above_the_limit_of_pika_fails_only_its_own_message(pool: Path, broker: Broker) -> None:
+    size_bytes = pika.ConnectionParameters().max_inbound_message_body_size + 1
+    broker.declare("huge")
+    broker.publish("huge", [(bytes(size_bytes), {"message_id": "huge"}), *numbered(1)])
+    with ingress(pool, broker, "huge jobs:work") as running:
+        wait_for(lambda: broker.state("huge.replies")[0] == 2 or str(size_bytes) in running.text(), "both are answered")
+        assert str(size_bytes) not in running.text(), "pika has closed the connection"
+        replies = by_id(broker.take("huge.replies", 2))
+        stop(running)
+    assert replies["0"] == {"result": 0} and "larger than 16 MiB" in replies["huge"]["error"]["message"]
+    assert broker.state("huge.failed")[0] == 1
 
 
 class RepeatedHeader(dict[str, Any]):

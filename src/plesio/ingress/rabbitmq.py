@@ -23,13 +23,17 @@ RECONNECT_S = 1.0
 NOTE_S = 30.0  # the least time between two notes on one topic
 REFUSED = re.compile("ACCESS_REFUSED|NOT_ALLOWED|CERTIFICATE_VERIFY_FAILED")
 NOT_FOUND = 404
+BROKER_MAX_BYTES = 512 << 20  # no setting lets RabbitMQ accept a larger body
 
 
 def read_url(url: str) -> Any:
     """Return pika's parameters for a URL. Raises a UserError that shows no part of the URL, which contains a password."""
     try:
         if re.fullmatch(r"amqps?://([^/?#]*@)?[^@#]+", url):
-            return pika.URLParameters(url)
+            parameters = pika.URLParameters(url)
+            # pika closes the connection at a larger body, and the broker would deliver that message again for ever.
+            parameters.max_inbound_message_body_size = BROKER_MAX_BYTES
+            return parameters
     except (ValueError, TypeError, SyntaxError):
         pass
     raise UserError(
