@@ -43,6 +43,27 @@ def test_a_reader_can_follow_the_guide_and_the_local_cluster_ends_with_the_pool(
     wait_for(lambda: not site.processes("trainer"), "all processes of Ray end")
 
 
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_an_actor_imports_nothing_from_the_pools_folder(site: Site, has_cluster: bool) -> None:
+    """On another node, another user may have created a folder with this name."""
+    if has_cluster:
+        start_head(site)
+    (site.folder / "msgspec.py").write_text(f"open({str(site.folder / 'ran')!r}, 'w')")
+    up = site.up("--ray 1 --listen 0.0.0.0:0")
+    wait_for(lambda: (site.folder / "ran").exists() or "ray-0: " in up.text(), "the actor starts", 300)
+    assert not (site.folder / "ran").exists() and "Ray cannot run" not in up.text()
+
+
+def start_head(site: Site) -> int:
+    """Start a cluster with one node, and return its port."""
+    port = free_port()
+    site.environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)}
+    head = f"{NODE} --head --port {port} --ray-client-server-port {port + 1} --include-dashboard false"
+    printed(site.start(head, "head"), "Ray runtime started")
+    site.environment["RAY_ADDRESS"] = f"127.0.0.1:{port}"
+    return port
+
+
 def test_a_local_cluster_with_too_few_gpus_is_refused(site: Site) -> None:
     up = site.up("--ray 1 --gpus-per-worker 99 --listen 127.0.0.1:0")
     assert up.process.wait(150) == 2 and "the workers need 99" in up.text()
@@ -57,11 +78,7 @@ def test_a_wrong_address_is_refused(site: Site) -> None:
 
 @pytest.mark.timeout(900)
 def test_a_map_and_a_training_run_each_survive_the_death_of_a_node(site: Site) -> None:
-    port = free_port()
-    site.environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)}
-    head = f"{NODE} --head --port {port} --ray-client-server-port {port + 1} --include-dashboard false"
-    printed(site.start(head, "head"), "Ray runtime started")
-    site.environment["RAY_ADDRESS"] = f"127.0.0.1:{port}"
+    port = start_head(site)
     up = site.up("--ray 2 --gpus-per-worker 1 --listen 0.0.0.0:0")
     site.wait_for_slots(1)  # only now add a node: Ray would attach the command to any node of this machine
     with site.client() as client:

@@ -94,7 +94,10 @@ class RayPlacer:
 
         try:
             try:
-                ray.init(num_cpus=self.count, object_store_memory=OBJECT_STORE_BYTES, include_dashboard=False)
+                ray.init(
+                    num_cpus=self.count, object_store_memory=OBJECT_STORE_BYTES, include_dashboard=False,
+                    job_config=_job_config(),
+                )  # fmt: skip
             except ValueError as error:  # Ray has no public function that tells whether a cluster exists
                 if "existing cluster" not in str(error):
                     raise
@@ -102,7 +105,7 @@ class RayPlacer:
                 where = f"at {address}" if address else "of the last `ray start` (if it has crashed, run `ray stop`)"
                 self.say(f"connecting to the Ray cluster {where}")
                 _check_head(address, ray.util.get_node_ip_address())
-                ray.init()
+                ray.init(job_config=_job_config())
                 return
         except (OSError, RuntimeError, ValueError, ray.exceptions.RayError) as error:
             reason = " ".join(str(error).split()).rstrip(".")
@@ -148,6 +151,19 @@ class RayPlacer:
             f"{unplaced} of {self.count} workers wait for a node with {needs} free; "
             "add nodes, or wait for Ray's autoscaler; see `ray status`"
         )
+
+
+def _job_config() -> Any:
+    """Return settings with which Ray adds no folder of this process to the `sys.path` of its actors.
+
+    On another node, another user may have created a folder with the same name. Ray has no public option for this.
+    """
+    from ray.job_config import JobConfig
+
+    class WithoutFolders(JobConfig):  # type: ignore[misc,unused-ignore]
+        _py_driver_sys_path: Any = property(lambda _: [], lambda *_: None)
+
+    return WithoutFolders()
 
 
 def _check_head(address: str, here: str) -> None:
