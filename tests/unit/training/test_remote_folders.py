@@ -197,7 +197,8 @@ def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyP
     "value",
     [
         "amqp://u:first@a;amqp://u:second@b", "db://u:first@h/db?user=me@corp db://u:second@h",
-        "Server=h;Password=first;Key=second;Encrypt=yes",
+        "Server=h;Password=first;Key=second;Encrypt=yes", "smtp://alice@example.com:first@h,db://me@server:second@h:5432",
+        "amqp://u:first@a;amqp://b;amqp://u:second@c",
     ],
 )  # fmt: skip
 def test_each_password_in_a_list_is_removed(value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

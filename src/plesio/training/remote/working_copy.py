@@ -30,7 +30,7 @@ COPIED = re.compile(
     r"(run|summary|trace)\.json|(events|metrics|followers|spans|spans\.1)\.jsonl|report\.html|logs/[\w.-]+\.log(\.1)?"
 )
 SECRET_NAME = re.compile(r"(SECRET|TOKEN|PASSWORD|KEY)$", re.I)  # of environment variables that are removed from logs
-URL_PASSWORD = re.compile(r"://[^/:@\s]*:(?=(\S+@))")  # in the value of any environment variable
+URL_PASSWORD = re.compile(r"://(?=[^/:\s]*:(\S+@))")  # in any environment variable; a user's name can contain @
 URL_OPTION = re.compile(r"(?:SECRET|TOKEN|PASSWORD|KEY)=(?=([^&\s]+))", re.I)  # the same, as in `?password=...`
 # A log can have lines from an earlier command. This command does not know those secrets, but can find them by their names.
 PRINTED_SECRET = re.compile(rb"(PLESIO_\w{1,40}\W{1,80})[0-9a-f]{32,}( [0-9a-f]{32,})*")
