@@ -34,9 +34,10 @@ from plesio.training.strategies.text import parse
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.snapshots import digest
-from plesio.training.tensors.flat import pack_state
+from plesio.training.tensors.flat import Layout, pack_state
 from plesio.training.tensors.optimizers import MeanStep
 from plesio.training.tensors.served import rule_of
+from plesio.training.tensors.shards import Place
 from plesio.wire import blocking
 from plesio.wire.resumable import MessagePart
 from tests.followed_by_hand import TOKEN, HandRun
@@ -242,3 +243,14 @@ def test_the_runs_first_own_learner_declares_the_model() -> None:
     run.give(s.Join(GUEST, "x", "false", 1), s.Join(OWN, "x", "true", 2), s.Join("learner-1", "x", "false", 1))
     assert run.state.durable.signature == "true" and [x.name for x in run.state.durable.live_members] == [OWN]
     assert [x.to for x in run.of(e.RefuseJoin)] == [GUEST, "learner-1"]
+
+
+def test_the_part_of_a_tensor_that_no_rank_has_is_zero_and_not_old_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.Tensor, "new_empty", lambda self, shape: self.new_full(shape, 7))  # as if it was used before
+    layout = Layout(["weight"], [(2,)], torch.float32, places={"weight": Place((0,), (2,), (4,))})
+    data = pack_state(layout, torch.ones(2), {})
+    OuterState("none").check_state(data)
+    (tmp_path / "snapshot").write_bytes(saved.header([len(data)]) + data)
+    assert saved.SavedFragments(tmp_path / "snapshot").whole("weight").tolist() == [1, 1, 0, 0]

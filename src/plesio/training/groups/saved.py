@@ -101,7 +101,7 @@ class SavedFragments:
             if (place := layout.places.get(name)) is not None and place not in seen:
                 seen.add(place)
                 part = read(file, layout)
-                whole = part.new_empty(place.whole) if whole is None else whole
+                whole = part.new_zeros(place.whole) if whole is None else whole  # hostile ranks can leave gaps
                 whole[place.slices] = part
         release_pages(self._map)
         if whole is None:
