@@ -30,6 +30,7 @@ class RunProgress(Protocol):
     own_steps: int
     between_passes: bool
     late: bool
+    replaying: bool
 
     @property
     def moment(self) -> Moment: ...
@@ -63,14 +64,14 @@ class Following:
         self.early = 0
         self.done = 0  # how many steps the scheduler has taken to follow the run
         self.zero_since: int | None = None  # the value of `done` since which all learning rates are 0
-        self.warned = False
+        self.warned = self.used = False  # `used`: whether the script has stepped the scheduler outside of a replay
         self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
 
     def called(self) -> int:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
         if self.script.between_passes:
             return 1  # the script steps its schedule once an epoch
-        self.calls += 1
+        self.calls, self.used = self.calls + 1, not self.script.replaying
         if self.script.own_steps == 0:
             self.early = 1
         return self.due()
@@ -87,7 +88,7 @@ class Following:
         end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None) or self.zero_since
         if not end or self.calls >= end:
             return None
-        if not self.warned and end < 0.95 * self.done - SLACK:
+        if self.used and not self.warned and end < 0.95 * self.done - SLACK:
             self.warned = True
             logs.warn(
                 f"{type(scheduler).__name__} reached its end after {end} steps of all learners together, and the script "
