@@ -48,12 +48,14 @@ class Run:
         found = [event["contribution"] for event in self.events("ContributionAccepted")]
         return [push for push in found if push["contributor"] == name]
 
-    def join(self, name: str, *words: str, token: Path | None = None, lost_s: float = 0.0) -> subprocess.Popen[str]:
+    def join(
+        self, name: str, *words: str, token: Path | None = None, lost_s: float = 0.0, script: Path = SCRIPT
+    ) -> subprocess.Popen[str]:
         """lost_s: how long the command waits for a run that does not answer; 0: as long as it usually does."""
         plesio = [sys.executable, "-c", IMPATIENT.format(lost_s)] if lost_s else PLESIO
         command = [*plesio, "join", f"127.0.0.1:{self.port}", "--token-file", str(token or self.token), "--name", name]
         return subprocess.Popen(
-            [*command, *words, str(SCRIPT)], cwd=self.folder, stderr=subprocess.PIPE, text=True
+            [*command, *words, str(script)], cwd=self.folder, stderr=subprocess.PIPE, text=True
         )  # fmt: skip
 
     def end(self) -> dict[str, Any]:
@@ -178,3 +180,20 @@ def test_a_run_commits_its_work_if_all_of_its_processes_get_sigterm(run: Run) ->
     summary = run.end()
     assert [event["reason"] for event in run.events("MemberEnded")] == ["left"]
     assert 0 < summary["tokens"] == sum(push["tokens"] for push in run.pushes_of("learner-0")) < UNITS * 8
+
+
+@pytest.mark.slow
+def test_the_run_takes_the_units_of_a_learner_that_reaches_only_the_coordinator(run: Run) -> None:
+    wait_for(lambda: len(run.events("RoundClosed")) > 3, "the run starts")
+    guest = run.join("cut", script=SCRIPT.with_name("loses_synchronizer.py"))
+    try:
+        wait_for(lambda: run.pushes_of("cut"), "the guest pushes")
+        (run.folder / "cut").touch()
+        wait_for(lambda: not (run.folder / "cut").exists(), "the guest loses its link")
+        run.hold.unlink()
+        units = run.end()["units"]
+    finally:
+        for pid in (guest.pid, *descendants(guest.pid)):
+            send_signal(pid, signal.SIGKILL)
+        guest.communicate(timeout=60)
+    assert units["applied"] + units["partial"] == UNITS and units["lost"] == units["duplicated"] == 0

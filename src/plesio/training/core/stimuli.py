@@ -60,7 +60,7 @@ class Beat(FromLearner, frozen=True):
     """A learner's heartbeat. Never journaled."""
 
     incarnation: str = ""  # proves the learner's identity
-    pause_s: float = 0.0  # for how long the script has not called plesio
+    pause_s: float = 0.0  # for how long the script has not called plesio; see also `connection.CUT_SHARE`
     longest_s: float = 0.0  # the longest such pause that has ended
     proof: str = ""  # see Join
 

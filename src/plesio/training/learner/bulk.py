@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -41,6 +42,7 @@ class BulkTransfer:
         self.spans = spans
         self.subscribe = subscribe
         self.channel: wire.Channel | None = None
+        self._lost_s = math.inf  # when the connection broke; inf: it works, or it was never made
         self.unacknowledged: dict[str, OutgoingMessage] = {}  # key: the message's id; in the order of sending
         self.queue: list[str] = []  # ids of the messages that were not sent on this connection yet
         self.have: PartialMessage | None = None  # how much of an unfinished message the synchronizer has; None: unknown
@@ -52,12 +54,17 @@ class BulkTransfer:
 
     def on_connected(self, channel: wire.Channel) -> None:
         """Subscribe to versions. Send nothing else until the synchronizer has answered which messages it already has."""
-        self.channel, self.have = channel, None
+        self.channel, self.have, self._lost_s = channel, None, math.inf
         channel.receive_into(self.incoming.buffer_for)
         channel.send(m.encode(self.subscribe(self.incoming.arrived)))
 
     def on_lost(self) -> None:
-        self.channel = None
+        if self.channel is not None:
+            self.channel, self._lost_s = None, time.monotonic()
+
+    def cut_s(self) -> float:
+        """Return for how long the connection has been broken. Any thread may call this."""
+        return max(0.0, time.monotonic() - self._lost_s)
 
     def send(self, id: str, message: msgspec.Struct, payload: bytes, detour: Detour | None = None) -> None:
         """Send a message, and resend it on each new connection until it is acknowledged. id: different for each message.

@@ -36,6 +36,9 @@ from plesio.wire.resumable import PartialMessage
 from plesio.wire.tls import Tls
 
 METRICS_S = 1.0  # seconds between two Metrics messages
+# Without its link to the synchronizer, a learner can deliver nothing. So this share of such a time counts as a pause of its
+# script, and the run goes on without it; see core/hangs.py.
+CUT_SHARE = 0.5
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -200,7 +203,9 @@ class LearnerConnection:
 
     def _heartbeat(self) -> s.Beat | None:
         me = self.identity  # read once, because the main thread can replace it at any time
-        return s.Beat(me.name, me.generation, me.incarnation, *self.meter.pause(), me.proof) if me.generation else None
+        pause_s, longest_s = self.meter.pause()
+        pause_s = max(pause_s, CUT_SHARE * self._bulk.cut_s())
+        return s.Beat(me.name, me.generation, me.incarnation, pause_s, longest_s, me.proof) if me.generation else None
 
     def _connect_control(self) -> Coroutine[Any, Any, None]:
         return keep_connected(
