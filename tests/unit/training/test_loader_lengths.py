@@ -61,7 +61,7 @@ class Claims(Repeated):
 
 def test_loaders_that_keep_one_endless_iterator_are_divided_in_each_epoch() -> None:
     both = learners(lambda: [Infinite(numbers(), BATCH), Infinite(numbers(), BATCH, shuffle=True)])
-    assert [type(loader).__name__ for loader in both[0].loaders] == ["SplitLoader", "DealtLoader"]
+    assert both[0].script.dealt is both[0].loaders[1]
     for number in (1, 1, 0):
         seen = [value for pair in zip(*(trained(one, number) for one in both), strict=True) for value in pair]
         assert sorted(seen) == list(range(SAMPLES))
