@@ -136,6 +136,15 @@ def run(client: Client, folder: Path) -> Callable[..., plesio.Future]:
     return lambda name, *args, **options: client.submit(f"{folder}/careless.py:{name}", *args, **options)
 
 
+@pytest.mark.usefixtures("pool")
+def test_a_program_that_connects_for_each_request_and_never_closes_is_warned_once(folder: Path) -> None:
+    code = "import plesio\nfor _ in range(60):\n    plesio.connect(folder='pool'){}"
+    for end, warnings in (("", 1), (".close()", 0)):
+        command = [sys.executable, "-c", code.format(end)]
+        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=WAIT_S, check=True)
+        assert done.stderr.count("open clients") == warnings
+
+
 def test_flush_raises_an_unread_refusal_once_so_that_the_message_is_not_acked(client: Client) -> None:
     orders = client.queue("orders")
     orders.put(7)

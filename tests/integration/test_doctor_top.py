@@ -327,13 +327,16 @@ def test_doctor_names_the_mtu_if_only_large_messages_get_lost(
 # -- top
 
 
-def test_doctor_recognises_a_pool(tmp_path: Path) -> None:
+@pytest.mark.parametrize("here", [VERSION, "9.9"])
+def test_doctor_recognises_a_pool_and_compares_its_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, here: str) -> None:
+    monkeypatch.setattr(doctor, "VERSION", here)
     with plesio.connect(folder=tmp_path, workers=1):
         pool = running_pool(tmp_path)
         assert pool is not None
         checks: list[c.Check] = []
         asyncio.run(doctor.check_connection(pool.host, pool.port, Path(pool.token_file), checks.append, print))
-    assert checks[-1].name == "pool" and {check.state for check in checks} == {"ok"}
+    assert checks[-1].name == "pool"
+    assert [x.found for x in checks if x.state != "ok"] == [f"9.9 here, {VERSION} there"] * (here != VERSION)
 
 
 def test_doctor_checks_the_leader_of_several_addresses(

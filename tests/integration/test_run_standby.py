@@ -24,6 +24,7 @@ from chaos.waiting import free_port, wait_for
 from plesio.clock import SystemClock
 from plesio.errors import TokenRefused
 from plesio.journal.journal import Compaction
+from plesio.journal.postgres import PostgresStore
 from plesio.journal.urls import remember_store
 from plesio.training import coordinator
 from plesio.training import protocol as m
@@ -265,6 +266,23 @@ def test_a_take_over_by_a_machine_with_a_wrong_clock_does_not_change_how_long_a_
     asyncio.run(lead("b", skew_s))
     history = fold(read_events(tmp_path / "b"))
     assert history.jumped_s == pytest.approx(86400.0 + skew_s, abs=60) and 0 < history.wall_s < 3600
+
+
+def test_a_database_whose_clock_is_set_back_does_not_shorten_a_run(
+    postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lead(name: str, skew_s: float) -> None:
+        async def now_s(_: PostgresStore) -> float:
+            return time.time() + skew_s
+
+        monkeypatch.setattr(PostgresStore, "now_s", now_s)
+        async with leading(postgres, tmp_path / name) as (leader, _):
+            leader.inbox.put_nowait(s.Join(name, "x", "model", 1))
+            await until(lambda: name in leader.state.durable.members and leader.events.written == leader.journal.seq)
+
+    asyncio.run(lead("a", 0.0))
+    asyncio.run(lead("b", -7200.0))
+    assert fold(read_events(tmp_path / "b")).wall_s > 0
 
 
 def test_after_a_resume_a_learner_that_has_survived_must_join_again(postgres: Postgres, tmp_path: Path) -> None:

@@ -187,7 +187,7 @@ def advertised(host: str, address: tuple[str, int] | None) -> Check:
 
 
 def plesio_version(here: str, there: str) -> Check:
-    """Compare the versions of plesio on this machine (`here`) and on the run's machine (`there`)."""
+    """Compare the versions of plesio on this machine (`here`) and on the machine of the run or pool (`there`)."""
     if here != there:
         mend = f"{SAME_PLESIO}: pip install plesio=={there} here"
         return Check("plesio version", "failed", f"{here} here, {there} there", mend)

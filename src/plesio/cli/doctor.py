@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import json
 import os
-import secrets
 import shutil
 import subprocess
 import sys
@@ -21,10 +20,10 @@ import msgspec
 
 from plesio.cli import checks as c
 from plesio.cli.output import print_json
-from plesio.errors import AccessRefused, UserError, WireError
+from plesio.errors import AccessRefused, PlesioError, UserError, WireError
 from plesio.pool.address import usable_cores
-from plesio.pool.client.dial import Address, dial
-from plesio.pool.core.stimuli import ClientUp
+from plesio.pool.client.client import open_client
+from plesio.pool.client.dial import Address
 from plesio.training import probe
 from plesio.training.viewer import Target, connect
 from plesio.version import VERSION
@@ -172,20 +171,20 @@ async def _check_run(target: Target, report: Report, on_link: Callable[[probe.Li
     except (WireError, OSError) as error:
         if answer is not None:
             report(c.cannot_measure(error))
+        elif version := await asyncio.to_thread(_version_of_pool, target):
+            _report_all(report, [c.plesio_version(VERSION, version), c.is_pool()])
         else:
-            report(c.is_pool() if await asyncio.to_thread(_pool_answers, target) else c.cannot_probe(error))
+            report(c.cannot_probe(error))
     finally:
         prober.close()
 
 
-def _pool_answers(target: Target) -> bool:
-    hello = ClientUp(secrets.token_hex(16))
-    with contextlib.suppress(WireError, AccessRefused):
-        welcome = dial(Address(target.host, target.port, target.token, target.tls), lambda: hello, lambda: False, 0.0)
-        assert welcome is not None
-        welcome[0].close()
-        return True
-    return False
+def _version_of_pool(target: Target) -> str:
+    """Return the version of plesio in the pool at this address; '' if no pool answers."""
+    address = Address(target.host, target.port, target.token, target.tls)
+    with contextlib.suppress(PlesioError, TimeoutError), open_client(address) as client:
+        return str(client.ask("version"))
+    return ""
 
 
 async def _check_synchronizer(target: Target, report: Report) -> None:

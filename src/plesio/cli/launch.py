@@ -383,7 +383,8 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, url: str = "") -> lis
     lines += [f"warning: {text}" for text in (*of_data, *summary["incidents"][-1:])]
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
-    lines += [f"model:    {url or run_dir}/{name}" for name in (MODEL, INDEX) if (run_dir / name).exists()]
+    others = sorted(path.name for path in run_dir.glob("model-*.safetensors") if path.stem[len("model-") :].isdecimal())
+    lines += [f"model:    {url or run_dir}/{name}" for name in (MODEL, INDEX, *others) if (run_dir / name).exists()]
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:

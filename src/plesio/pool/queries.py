@@ -25,6 +25,7 @@ from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query, QueryReply, paused_key
 from plesio.pool.task_waits import explain_deadlock, explain_lock_waits
+from plesio.version import VERSION
 
 MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
 MAX_SEARCHED = 50_000  # a search reads only the newest tasks, because the pool does nothing else meanwhile
@@ -37,10 +38,8 @@ def answer(state: PoolState, query: Query, embedded: bool, shared: bool = False,
     """
     if query.what == "stranded":
         return QueryReply(query.number, json.encode(_unfinished(state) if embedded and programs == 1 else 0))
-    if query.what == "embedded":
-        return QueryReply(query.number, json.encode(embedded))
-    if query.what == "shared":
-        return QueryReply(query.number, json.encode(shared))
+    if query.what in (known := {"embedded": embedded, "shared": shared, "version": VERSION}):
+        return QueryReply(query.number, json.encode(known[query.what]))
     view = _VIEWS.get(query.what)
     if view is None:
         return QueryReply(query.number, b"", f"query {query.what!r} is unknown; use one of {', '.join(_VIEWS)}")

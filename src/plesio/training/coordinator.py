@@ -124,6 +124,8 @@ class RunCoordinator:
         commit, ends = journal_copies.pending(self.run_dir, self.state.durable)
         if self.journal.store.shared:
             ends.append(s.AllowStandbys(self.leader.moved))
+        if batches:  # if the database's clock was set back, the jump seems to be longer than the time since the last batch
+            jump_s = min(jump_s, time.time() - batches[-1][1])
         if abs(jump_s) > JUMP_S and not self.gather:  # the pause before a resume does not count anyway
             ends.append(s.ClockSet(jump_s))
         await self._handle([*commit, s.TakeLead(self.journal.epoch), s.StartRun(self.spec, self.gather), *ends])

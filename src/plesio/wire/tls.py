@@ -84,7 +84,9 @@ def load(text: str, *, serves: bool = False) -> Tls:
 
     `serves`: true for a server, whose certificate must be valid for servers. Raises UserError for unusable files.
     """
-    parts = [part.strip() for part in text.split(",")]
+    if not isinstance(text, str | Path):
+        raise UserError(f"tls={text!r} must be one string that names the files: 'CERT,KEY,CA', or only 'CERT'")
+    parts = [part.strip() for part in str(text).split(",")]
     if not 1 <= len(parts) <= 3 or not parts[0]:
         raise UserError(
             f"--tls {text!r} is not CERT,KEY or CERT,KEY,CA; the names of the files must not contain commas"
@@ -282,6 +284,8 @@ def _must_be_readable(path: Path) -> None:
 
 
 def _must_be_private(key: Path) -> None:
+    if b"CERTIFICATE-----" in (content := key.read_bytes()) and b"PRIVATE KEY-----" not in content:
+        raise UserError(f"{key} is a certificate, but the second file in --tls must be a key; the order is CERT,KEY,CA")
     if stat.S_IMODE(key.stat().st_mode) & 0o077:
         raise UserError(f"other users of this machine may read the key {key}; run `chmod 600 {key}`")
 

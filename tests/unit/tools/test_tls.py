@@ -128,6 +128,14 @@ def test_errors_name_missing_swapped_and_mismatching_files(made: Path, tmp_path:
         tls.load(f"{made}/trainer.pem,,{made}/ca.pem")
 
 
+def test_a_wrong_type_and_a_wrong_order_are_explained(made: Path) -> None:
+    for wrong in (True, files(made, "gpu1").split(",")):
+        with pytest.raises(UserError, match="must be one string"):
+            tls.load(wrong)  # type: ignore[arg-type]
+    with pytest.raises(UserError, match="the order is CERT,KEY,CA"):
+        tls.load(f"{made}/gpu1-key.pem,{made}/gpu1.pem,{made}/ca.pem")
+
+
 def test_a_key_that_other_users_may_read_is_refused(made: Path, tmp_path: Path) -> None:
     shutil.copytree(made, tmp_path / "c")
     (tmp_path / "c" / "gpu1-key.pem").chmod(0o640)

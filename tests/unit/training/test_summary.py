@@ -38,6 +38,13 @@ def test_a_run_whose_script_took_no_step_does_not_look_like_a_success(tmp_path: 
     assert any("has not called `optimizer.step()`" in line for line in _closing_lines(summary, tmp_path))
 
 
+def test_the_last_lines_name_the_file_of_each_model(tmp_path: Path) -> None:
+    for name in ("model", "model-1", "model-00001-of-00002"):
+        (tmp_path / f"{name}.safetensors").touch()
+    lines = _closing_lines(summarise(fold([joined(1, "x")]), []), tmp_path)
+    assert [Path(x).stem for x in lines if x.startswith("model:")] == ["model", "model-1"]
+
+
 def test_the_last_lines_name_a_learner_with_other_samples_and_the_mend(tmp_path: Path) -> None:
     summary = summarise(fold([joined(1, "x"), {"type": "OtherSamples", "unix_s": 2.0, "learners": ["a"]}]), [])
     (line,) = (line for line in _closing_lines(summary, tmp_path) if line.startswith("warning: a and the first learner"))

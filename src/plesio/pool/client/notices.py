@@ -17,6 +17,7 @@ from plesio.pool.core.stimuli import Submit
 from plesio.pool.worker import context
 
 BLOCKED_S = 1.0  # the client warns if one call blocks an event loop for this long
+MANY_CLIENTS = 50  # a process warns when it has this many open clients
 STRANDED_S = 2.0  # how long a closing client waits for the number of unfinished tasks
 IN_COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 GATHER = "write `await asyncio.gather(*futures)`, with futures from submit"
@@ -37,6 +38,13 @@ def _say_once(subject: object, text: str) -> None:
     if subject not in _said:
         _said.add(subject)
         say(text)
+
+
+def note_open_clients(count: int) -> None:
+    """Warn once if this process has many open clients. A client that the program drops stays connected."""
+    if count >= MANY_CLIENTS:
+        advice = "call plesio.connect() once and share the client, or write `with plesio.connect() as client:`"
+        _say_once("clients", f"this process has {count} open clients, each with a thread and a socket; {advice}")
 
 
 def note_blocking(waited_s: float) -> None:
