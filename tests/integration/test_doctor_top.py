@@ -328,7 +328,7 @@ def test_doctor_names_the_mtu_if_only_large_messages_get_lost(
 
 
 @pytest.mark.parametrize("here", [VERSION, "9.9"])
-def test_doctor_recognises_a_pool_and_compares_its_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, here: str) -> None:
+def test_doctor_compares_the_version_of_a_pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, here: str) -> None:
     monkeypatch.setattr(doctor, "VERSION", here)
     with plesio.connect(folder=tmp_path, workers=1):
         pool = running_pool(tmp_path)

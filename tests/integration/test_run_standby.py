@@ -285,6 +285,26 @@ def test_a_database_whose_clock_is_set_back_does_not_shorten_a_run(
     assert fold(read_events(tmp_path / "b")).wall_s > 0
 
 
+def test_the_status_says_that_the_coordinator_waits_for_its_database(
+    postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def check() -> None:
+        async with leading(postgres, tmp_path / "a") as (leader, _):
+            answers, append = asyncio.Event(), PostgresStore.append
+
+            async def late(*args: Any, **kwargs: Any) -> Any:
+                await answers.wait()
+                return await append(*args, **kwargs)
+
+            monkeypatch.setattr(PostgresStore, "append", late)
+            leader.inbox.put_nowait(s.Join("a", "x", "model", 1))
+            await until(lambda: leader._status().journal_wait_s > 0.2)
+            answers.set()
+            await until(lambda: leader._status().journal_wait_s == 0)
+
+    asyncio.run(check())
+
+
 def test_after_a_resume_a_learner_that_has_survived_must_join_again(postgres: Postgres, tmp_path: Path) -> None:
     """A restored database may lack pushes that the learner has forgotten. Their units would stay leased forever."""
 

@@ -51,8 +51,8 @@ from plesio.wire import token_file as tokens
 from plesio.wire.addresses import is_loopback
 from plesio.wire.tls import load as load_tls
 
-SPEC_FILE, MODEL = "run.json", "model.safetensors"
-INDEX = f"{MODEL}.index.json"  # of a model in several files
+SPEC_FILE, MODEL, INDEX = "run.json", "model.safetensors", "model.safetensors.index.json"  # INDEX: of a model in parts
+MODEL_FILES = (MODEL, INDEX, "model-?.safetensors", "model-??.safetensors")  # the last two: of a run with several models
 UNUSUAL = {  # key of `units` in summary.json -> words to print after its count, if the count is not 0
     "reissued": "were given to another learner", "partial": "were only partly merged", "lost": "were lost",
     "duplicated": "were merged twice",
@@ -383,8 +383,7 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, url: str = "") -> lis
     lines += [f"warning: {text}" for text in (*of_data, *summary["incidents"][-1:])]
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
-    others = sorted(path.name for path in run_dir.glob("model-*.safetensors") if path.stem[len("model-") :].isdecimal())
-    lines += [f"model:    {url or run_dir}/{name}" for name in (MODEL, INDEX, *others) if (run_dir / name).exists()]
+    lines += [f"model:    {url or run_dir}/{file.name}" for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:

@@ -97,6 +97,10 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
         finally:
             self._waits_s.remove(began_s)
 
+    def waited_s(self) -> float:
+        """Return for how long the coordinator has been waiting for the store; 0 if it does not wait."""
+        return self._now_s() - min(self._waits_s) if self._waits_s else 0.0
+
     def check_stall(self) -> float:
         """Return the current time. After a stall of this process, also postpone its peers' heartbeat deadlines."""
         now_s = self._now_s()

@@ -114,7 +114,7 @@ class RunCoordinator:
             await self.leader.close()
 
     async def _lead(self, batches: list[Batch[Fact]], listener: socket.socket, secret: str, name: str) -> None:
-        jump_s = await self.leader.begin(name, listener, self.token)
+        jump_s = await self.leader.begin(name, listener, self.token, batches[-1][1] if batches else 0.0)
         self.proofs.secrets, self.leader.own_secret = (secret, self.leader.secret), secret
         self.events.open(batches, self.journal.seq, self.gather)
         for _, unix_s, facts in batches:
@@ -124,8 +124,6 @@ class RunCoordinator:
         commit, ends = journal_copies.pending(self.run_dir, self.state.durable)
         if self.journal.store.shared:
             ends.append(s.AllowStandbys(self.leader.moved))
-        if batches:  # if the database's clock was set back, the jump seems to be longer than the time since the last batch
-            jump_s = min(jump_s, time.time() - batches[-1][1])
         if abs(jump_s) > JUMP_S and not self.gather:  # the pause before a resume does not count anyway
             ends.append(s.ClockSet(jump_s))
         await self._handle([*commit, s.TakeLead(self.journal.epoch), s.StartRun(self.spec, self.gather), *ends])
@@ -196,7 +194,7 @@ class RunCoordinator:
     def _status(self) -> m.Status:
         status = self.board.status(self.state, self.clock.now_s())
         return msgspec.structs.replace(
-            status, ranks=self.spec.ranks, parameters=self.state.durable.parameters,
+            status, ranks=self.spec.ranks, parameters=self.state.durable.parameters, journal_wait_s=self.driver.waited_s(),
             synchronizer=self.board.synchronizer(self.clock.now_s(), connected="synchronizer" in self.peers),
         )  # fmt: skip
 

@@ -195,6 +195,7 @@ class Status(WireMessage, frozen=True):
     owners: dict[str, str] = {}  # only in the answer to WatchStatus: the owners of its names whose learners are absent
     synchronizer: SynchronizerStatus = SynchronizerStatus()
     failed: bool = False  # whether an error is the reason for `stopping`
+    journal_wait_s: float = 0.0  # for how long the coordinator has been waiting for its journal, and handled nothing
 
 
 class SubscribeVersions(WireMessage, frozen=True):

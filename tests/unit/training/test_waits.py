@@ -144,6 +144,11 @@ def test_a_hung_coordinator_is_named_instead_of_the_learners_in_its_last_status(
     assert lines == [(10.5, "nothing was heard from the run's coordinator for 10 s")]
 
 
+def test_a_journal_that_does_not_answer_is_named_instead_of_the_learners() -> None:
+    lines = Waiting().printed(10, learner(0, "silent"), learner(1, "silent"), journal_wait_s=9.0)
+    assert ["check its database" in line for _, line in lines] == [True]
+
+
 def test_a_synchronizer_that_is_always_busy_with_new_work_is_not_named() -> None:
     run = Waiting()
     for number in range(20):

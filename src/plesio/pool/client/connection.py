@@ -24,7 +24,7 @@ from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
-from plesio.pool.client.notices import note_blocking, note_open_clients, note_stranded, note_unacked, say
+from plesio.pool.client.notices import note_blocking, note_stranded, note_unacked, say
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import effects as e
@@ -86,7 +86,6 @@ class PoolConnection:
         self._connect(None)
         self._heard_s = time.monotonic()
         self._thread.start()
-        note_open_clients(sum(thread.name == self._thread.name for thread in threading.enumerate()))
         self.submitter.confirms_each = forks.ends_by_signal()
         forks.call_at_exit(self.submitter.failures.report)  # runs after `close`
         forks.call_at_exit(self.close)  # sends the tasks that a script submitted just before its end

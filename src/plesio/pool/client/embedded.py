@@ -33,6 +33,7 @@ from plesio.pool.address import (
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
 from plesio.pool.client.in_task import connect_task
+from plesio.pool.client.notices import note_open_clients
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
 from plesio.pool.worker.functions import refuse_during_import
@@ -150,6 +151,7 @@ def _client(pool: RunningPool, folder: Path, restart: Callable[[], None] | None,
 
 def _open(address: Address, shares: Shares | None = None, patient: bool = True) -> Client:
     """Connect. A task may name its own pool by address or by folder."""
+    note_open_clients()
     own = context.in_slot() and address.token == context.slot().token
     own = own and (address.port == context.slot().port or is_list(context.slot().host))
     return open_client(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import sys
+import threading
 from collections.abc import Callable
 from types import FrameType
 
@@ -40,9 +41,9 @@ def _say_once(subject: object, text: str) -> None:
         say(text)
 
 
-def note_open_clients(count: int) -> None:
+def note_open_clients() -> None:
     """Warn once if this process has many open clients. A client that the program drops stays connected."""
-    if count >= MANY_CLIENTS:
+    if (count := sum(thread.name == "plesio-client" for thread in threading.enumerate())) >= MANY_CLIENTS:
         advice = "call plesio.connect() once and share the client, or write `with plesio.connect() as client:`"
         _say_once("clients", f"this process has {count} open clients, each with a thread and a socket; {advice}")
 

@@ -81,10 +81,11 @@ class RunLeader:
         self.moved = False  # whether another command has led the run before this coordinator
         self._note: LeaderNote | None = None
 
-    async def begin(self, name: str, listener: socket.socket, token: str) -> float:
+    async def begin(self, name: str, listener: socket.socket, token: str, last_unix_s: float) -> float:
         """After the election, fetch the history and publish this leader's address. Raises Fenced.
 
-        Returns by how many seconds this machine's clock is ahead of the former leader's clock.
+        Returns by how many seconds this machine's clock is ahead of the former leader's clock. Both are compared with
+        the database's clock, which may have been set. So the result is at most the time since `last_unix_s`, the last batch.
         """
         if not self.journal.store.shared:
             if name:  # only a command with --store names its coordinators
@@ -103,7 +104,9 @@ class RunLeader:
             host = await asyncio.to_thread(own_host, url_of(self.run_dir))
         ahead_s = await self._ahead_s()
         await self._publish(LeaderNote(name, host, port, self.secret, token_digest(token, self.secret), ahead_s))
-        return 0.0 if former is None or former.ahead_s is None else ahead_s - former.ahead_s
+        if former is None or former.ahead_s is None:
+            return 0.0
+        return min(ahead_s - former.ahead_s, time.time() - last_unix_s)
 
     def with_ticket(self, message: msgspec.Struct, to: Channel, token: str) -> msgspec.Struct:
         """Add a new ticket to a message that names servers, if its receiver outlives them and has only the run's token."""

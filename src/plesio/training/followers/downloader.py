@@ -129,7 +129,7 @@ class Downloader(threading.Thread):
                 self._say("the run has closed the connection")
         except (OSError, WireError, AccessRefused) as error:
             if self.followed.folder is None and isinstance(error, AccessRefused):  # a folder's address can be outdated
-                advice = f"copy the file {TOKEN_FILE} of the run that listens there now, and start this program again with it"
+                advice = f"copy the file {TOKEN_FILE} of the run that listens there now, and restart this program with it"
                 refused = TokenRefused(f"the run at {self.followed.name} refused the token; {advice}")
                 reason = refused if isinstance(error, TokenRefused) else error
                 if is_final(error, self._accepted):

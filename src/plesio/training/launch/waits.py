@@ -16,7 +16,7 @@ from plesio.training.core import hangs
 
 AGAIN = 4.0  # print a line again when the wait is this many times as long as when it was last printed
 FORGET_S = 300.0  # a fault that was last seen this long ago is printed again as early as the first time
-FAULTS = ("silent", "coordinator", "merge", "left out", "removed")  # kinds of Reason
+FAULTS = ("silent", "coordinator", "journal", "merge", "left out", "removed")  # kinds of Reason
 SLOW = 5.0  # report a step when it takes this many times as long as usual
 STALE_S = 2.0  # the coordinator sends two statuses a second, so an older status says nothing about the present
 HUNG = (hangs.HANGS, hangs.STALLS, hangs.PAUSES)
@@ -28,6 +28,7 @@ STATES = {  # state in which a learner takes no steps -> (what to print, after h
 }
 LEFT = "{names} {have} left the run; waiting for the end of the script"
 REMOVED = "the run has removed {names} after a fault; waiting for the script to join again or to end"
+JOURNAL = "the run's coordinator has been waiting for its journal for over {for_s:.0f} s; check its database or its disk"
 COMPILES = "this can take long on a busy machine, or in the first run after an installation, which compiles its codec"
 LEFT_OUT = (
     "{names} {have} delivered nothing for over {for_s:.0f} s, and the run goes on; "
@@ -76,6 +77,8 @@ class WaitReporter:
         reasons = [*_find(starting, running, status, prepared), *self._left_out(status)]
         if (running and not starting) if status is None else (not status.finished and age_s > STALE_S):
             reasons = [Reason("", "coordinator", "nothing was heard from the run's coordinator for {for_s:.0f} s", 10.0)]
+        elif status is not None and status.journal_wait_s > STALE_S:  # the learners only seem to be silent
+            reasons = [Reason("", "journal", JOURNAL)]
         if self.region and status is not None and status.version and self.region not in status.regions:
             known = f"the run has {', '.join(sorted(set(status.regions))) or 'none'}"
             text = f"region {self.region} has no synchronizer ({known}), so its learners send to the run directly"
