@@ -91,7 +91,7 @@ def test_an_exception_on_the_pool_is_raised_in_the_learner(
             feed.batch(unit)
     assert (
         capsys.readouterr().err.count(
-            "could not prepare a batch; this learner prepares it: ValueError: this record is bad"
+            "could not prepare a batch (ValueError: this record is bad), so this learner prepares it"
         )
         == 1
     )

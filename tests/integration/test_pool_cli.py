@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import plesio
@@ -451,6 +452,16 @@ def test_a_users_mistake_prints_one_line_and_exits_with_2(
     said = typed_in(tmp_path, *words, code=2)
     assert hint in said and len(said.splitlines()) == 1, said
     assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize("options", [(), ("--json",)])
+def test_a_message_is_deleted_only_after_all_of_it_is_printed(tmp_path: Path, options: tuple[str, ...]) -> None:
+    command = [*PLESIO, "queue", "get", "--dir", str(tmp_path), "work", "--timeout-s", "60", *options]
+    with plesio.connect(folder=tmp_path, workers=1) as client, open("/dev/full", "w") as full:
+        client.queue("work").put(np.arange(5000)).result(60)
+        assert subprocess.run(command, stdout=full, stderr=subprocess.DEVNULL, timeout=120, check=False).returncode
+        printed = json.loads(subprocess.run(command, capture_output=True, timeout=120, check=True).stdout)
+    assert (printed["messages"][0] if options else printed) == list(range(5000))
 
 
 def test_messages_are_put_and_taken_and_the_log_shows_tasks_and_times(

@@ -48,8 +48,8 @@ STRATEGY_HELP = (
     "'auto' measures the script, and lets `plesio plan` choose."
 )
 CODEC_HELP = (
-    "Codec for changes of the model; `plesio codecs` lists all. Default: int8, or int4 if other machines can join; for "
-    "strategies that send gradients, none."
+    "Codec for changes of the model; `plesio codecs` lists plesio's own. Default: int8, or int4 if other machines can join; "
+    "for strategies that send gradients, none."
 )
 EVERY_HELP = "Local steps between two pushes. 'auto': steps and codec follow the link. Default: see `plesio strategies`."
 START_HELP = "Synchronous rounds before the local steps. Default: up to 60 for decoupled and streaming."

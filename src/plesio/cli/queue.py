@@ -147,26 +147,25 @@ def get(
     """
     from plesio.cli.submit import plain
 
-    taken: list[Any] = []
-    queue = client.queue(name)
-    wait_s = timeout_s
-    while not count or len(taken) < count:
-        messages = queue.get_many(count - len(taken) if count else MANY, wait_s)
-        if not messages:
-            break
-        for message in messages:
-            taken.append(plain(message.value))
-            if not as_json:
-                print(json.dumps(taken[-1]), flush=True)
-        try:
-            queue.ack_many(messages, wait=True)
-        except LeaseLost:
-            say("warning: the pool has requeued some of these messages before their ack arrived; it delivers them again")
-        wait_s = 0.0
-    if as_json:
-        print_json({"messages": taken})
+    taken, queue = 0, client.queue(name)
+    try:
+        while (not count or taken < count) and (messages := queue.get_many(count - taken if count else MANY, timeout_s)):
+            for message in messages:
+                text = json.dumps(plain(message.value))
+                print((", " if taken else '{"messages": [') + text if as_json else f"{text}\n", end="", flush=True)
+                taken += 1
+            try:
+                queue.ack_many(messages, wait=True)
+            except LeaseLost:
+                say("warning: the pool has requeued some of these messages before their ack arrived; it delivers them again")
+            timeout_s = 0.0
+    finally:
+        if as_json and taken:
+            print("]}", flush=True)
     if not taken:
-        if not as_json:
+        if as_json:
+            print_json({"messages": []})
+        else:
             print(f"plesio: no message is ready in the queue {name!r}; `plesio queue ls` lists the queues", file=sys.stderr)
         raise typer.Exit(1)
 

@@ -60,8 +60,12 @@ def _print(record: dict[str, Any], words: str, as_json: bool) -> None:
 
 
 def plain(value: Any) -> Any:
-    """Return a copy of the value for JSON. Replace each part that JSON cannot express by its repr."""
+    """Return a copy of the value for JSON. Arrays and tensors become lists; other parts that JSON lacks, their repr."""
     try:
-        return msgspec.json.decode(msgspec.json.encode(value, enc_hook=repr))
+        return msgspec.json.decode(msgspec.json.encode(value, enc_hook=_substitute))
     except (TypeError, ValueError, RecursionError):
         return repr(value)
+
+
+def _substitute(value: Any) -> Any:
+    return value.tolist() if hasattr(value, "tolist") else repr(value)

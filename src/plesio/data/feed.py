@@ -120,7 +120,7 @@ class Feed:
         if error is not None and not self.warned:
             self.warned = True
             reason = str(getattr(error, "message", error)).strip().rpartition("\n")[2]
-            print(f"plesio: the pool could not prepare a batch; this learner prepares it: {reason}", file=sys.stderr)
+            print(f"plesio: the pool could not prepare a batch ({reason}), so this learner prepares it", file=sys.stderr)
         return error is None
 
     def _cancel(self, futures: list[Future]) -> None:

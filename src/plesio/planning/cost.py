@@ -103,7 +103,7 @@ def slowest_exponential_s(mean_s: float, workers: int) -> float:
 
 @_checked
 def slowest_pareto_s(least_s: float, shape: float, workers: int) -> float:
-    """Return the expected maximum of independent Pareto times: x N! Gamma(1-1/a) / Gamma(N+1-1/a). Infinite if a <= 1."""
+    """Return the slowest worker's expected time. Times have a Pareto distribution from `least_s`; infinite if shape <= 1."""
     if shape <= 1:
         return math.inf
     return least_s * math.exp(math.lgamma(workers + 1) + math.lgamma(1 - 1 / shape) - math.lgamma(workers + 1 - 1 / shape))

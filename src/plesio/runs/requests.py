@@ -114,7 +114,7 @@ def show(client: Client, run: str) -> Row:
 
 
 def _with_state(client: Client, row: Row) -> Row:
-    """Correct the state in a run's row. It may be outdated, if the process that supervised the run was killed."""
+    """Update the row's state from the run's task. The stored state is outdated if the run's supervisor was killed."""
     if row["state"] in ("running", "submitted") and row["task"]:
         try:
             state = client.ask("task", row["task"])["state"]

@@ -111,7 +111,7 @@ def _holds_small_bytes(value: list[Any]) -> bool:
 
 
 def _holds_flat_tuples(value: list[Any]) -> bool:
-    """Does the list contain only tuples of scalars?"""
+    """Does the list contain only tuples of scalars and bytes?"""
     return _ONLY_TUPLES.issuperset(map(type, value)) and _FLAT.issuperset(map(type, chain.from_iterable(value)))
 
 

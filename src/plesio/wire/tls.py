@@ -72,7 +72,7 @@ class Tls:
         return self._newest
 
     def verify(self, connection: Any) -> None:
-        """Check the server's certificate after the handshake. `connection`: an SSLObject or SSLSocket. Raises TlsRefused."""
+        """Compare the server's certificate with the pinned one, if any. Raises TlsRefused."""
         if self.pinned and connection.getpeercert(binary_form=True) != self.pinned:
             raise TlsRefused(
                 "the server's certificate differs from the file in --tls; copy that file from the server again"

@@ -202,7 +202,10 @@ class Versions:
         return made, s.Merged(self.incarnation, order.version, seconds)
 
     def snapshot_due(self) -> Version | s.SnapshotWritten | None:
-        """Return the version to save, its SnapshotWritten if it is saved already, or None if only learners have it."""
+        """Return the newest version if it needs a snapshot, or its SnapshotWritten if it has one.
+
+        Returns None if this process does not hold the newest version.
+        """
         if self.newest is None or self.state_of != self.newest:
             return None
         if self.snapshot is not None and self.snapshot.version == self.newest:

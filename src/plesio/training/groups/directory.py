@@ -57,7 +57,7 @@ class Directory:
 
     @property
     def intact(self) -> bool:
-        """Whether all fragment synchronizers that hold the model are still connected."""
+        """Whether fragment synchronizers hold the model, and all of them are still connected."""
         return bool(self.owners) and all(link in self._offers and not link.closed.is_set() for link in self.owners)
 
     async def until(self, done: Callable[[], Any]) -> None:

@@ -211,7 +211,7 @@ class FragmentServer:
 
     def _on_channel(self, channel: wire.Channel) -> None:
         if channel.role != m.RANK or len(self.links) >= MAX_LINKS:
-            raise WireError(f"a fragment synchronizer accepts only ranks, and at most {MAX_LINKS}")
+            raise WireError(f"only ranks may connect to a fragment synchronizer, and at most {MAX_LINKS} of them")
         channel.accept_frames(Limits(calls.BODY_BYTES, self.fragment.largest_bytes))
         self.links[channel] = CallLink(channel, m.CALLS, self._for_rank, payloads=2)
 

@@ -37,7 +37,7 @@ class LocalRanks(msgspec.Struct, frozen=True):
         return owners + [f"{name}.{rank}" if rank else name for name in learners for rank in ranks]
 
     def adapt(self, spec: ProcessSpec) -> ProcessSpec:
-        """Return how to start a script or a synchronizer in a run with groups."""
+        """Return `spec` with the settings that a process needs in a run with ranks. With one rank, change nothing."""
         if self.size == 1:
             return spec
         member, _, rank = spec.name.partition(".")

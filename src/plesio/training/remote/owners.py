@@ -1,4 +1,4 @@
-"""Which command owns a run at a URL, if no database decides it.
+"""Decides which command owns a run whose folder is a URL, if the run has no database.
 
 Each command creates the next file in `owners/`. The file's number is the command's term, and the highest term owns the run.
 The owner rewrites its file as a heartbeat. Heartbeats only prevent a takeover by mistake: safety does not depend on time.
