@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -110,6 +111,20 @@ def test_workers_get_their_options_and_the_token_is_in_no_argument_environment_o
         assert token not in visible_text(pid)
     files = [path for path in site.folder.rglob("*") if path.is_file()]
     assert [path for path in files if token.encode() in path.read_bytes()] == [token_file]
+
+
+def test_a_task_gets_neither_the_users_agent_nor_control_of_the_terminal(site: Site) -> None:
+    config, agent = site.folder / "forwards", site.folder / "agent"
+    config.write_text(f"ForwardAgent {agent}\n" + (Path(site.environment["PATH"].split(":")[0]) / "config").read_text())
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(agent))
+        listener.listen()
+        up = site.up(f"--hosts gpu1=1 --workers 0 --listen 0.0.0.0:0 --ssh '{shutil.which('ssh')} -F {config}'")
+        with site.client() as client:
+            found, slot = client.submit("os:getenv", "SSH_AUTH_SOCK").result(150), client.submit("os:getpid").result(150)
+        Path(f"/proc/{parent(slot)}/fd/1").write_text("\x1b[2Jforged\n")
+        printed(up, "forged")
+    assert (found, "\x1b[2J" in up.text()) == (None, False)
 
 
 def test_each_host_that_fails_is_reported_once_with_advice(site: Site) -> None:

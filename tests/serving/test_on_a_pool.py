@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -52,6 +54,17 @@ def test_a_replica_of_a_low_priority_leaves_its_slot_and_the_command_says_why(tm
     with served_on_one_slot(tmp_path, "--priority 0") as (served, client):
         client.submit("os:getpid", priority=1).result(WAIT_S)
         wait_for(lambda: "higher priority" in served.terminal.text(), "the command names the cause", WAIT_S)
+
+
+@pytest.mark.slow
+def test_a_worker_that_lacks_the_models_folder_does_not_look_for_it_on_hugging_face(tmp_path: Path) -> None:
+    address, here = f"127.0.0.1:{free_port()}", tmp_path / "here"
+    (here / "models/tuned").mkdir(parents=True)
+    (here / "models/tuned/config.json").write_text("{}")
+    words = f"serve models/tuned --listen 127.0.0.1:0 --on {address} --token-file ../token".split()
+    with background.plesio(tmp_path, f"up --workers 1 --listen {address} --token-file token", "listens on"):
+        done = subprocess.run([sys.executable, "-m", "plesio", *words], cwd=here, capture_output=True, timeout=WAIT_S)
+    assert done.returncode == 2 and b"models/tuned does not exist on" in done.stderr
 
 
 @pytest.mark.parametrize(

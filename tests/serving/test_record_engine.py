@@ -123,6 +123,29 @@ def test_embeddings_are_pooled_as_the_folder_says_whatever_their_padding(tmp_pat
         engine_of(folder, ["a", "a" * 513], kind="embed")
 
 
+def test_embeddings_use_the_prompt_the_case_and_the_width_of_sentence_transformers(tmp_path: Path) -> None:
+    def embed(one: str) -> Any:
+        return np.frombuffer(run(engine_of(folder, [one], kind="embed"))[0][0].data, "f")
+
+    folder = tiny.save(tmp_path, "bert", kind="")
+    expected = embed("query: a text")[:8]
+    settings = {"prompts": {"query": "query: "}, "default_prompt_name": "query", "truncate_dim": 8}
+    (tmp_path / "config_sentence_transformers.json").write_text(json.dumps(settings))
+    (tmp_path / "sentence_bert_config.json").write_text('{"do_lower_case": true}')
+    assert embed("A Text") == pytest.approx(expected)
+    (tmp_path / "pooling").mkdir()
+    (tmp_path / "pooling/config.json").write_text('{"pooling_mode": "mean", "include_prompt": false}')
+    (tmp_path / "modules.json").write_text(json.dumps([{"type": x, "path": "pooling"} for x in ("Transformer", "Pooling")]))
+    with pytest.raises(UserError, match="cannot run the Pooling module"):
+        embed("a")
+
+
+def test_a_cross_encoder_of_sentence_transformers_classifies(tmp_path: Path) -> None:
+    folder = tiny.save(tmp_path, "bert", kind="ForSequenceClassification", id2label={0: "fits"})
+    (tmp_path / "modules.json").write_text('[{"type": "sentence_transformers.base.modules.transformer.Transformer"}]')
+    assert json.loads(text(run(engine_of(folder, "good"))[0]))["label"] == "fits"
+
+
 def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Path) -> None:
     options = {"kind": "ForSequenceClassification", "id2label": {0: "no", 1: "yes"}}
     found = json.loads(text(run(engine_of(tiny.save(tmp_path, "bert", **options), "good", "another text"))[0]))

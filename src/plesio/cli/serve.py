@@ -98,7 +98,7 @@ def serve(
         model=model, tokenizer=tokenizer, follow=follow or (model if _is_followed(model, stages) else ""), engine=engine,
         follow_token=tokens.read(follow_token_file) if follow_token_file else "", restart=on_update == "restart", int8=int8,
         prune=prune, samples=_read_samples(samples), batch_tokens=batch_tokens, max_batch=max_batch,
-        stages=stages, link=link,
+        stages=stages, link=link, folders=tuple(x for x in (model, tokenizer) if x and Path(x).is_dir()),
     )  # fmt: skip
     _check(settings)
     files, address = load(tls, serves=True) if tls else None, read_address(listen, "--listen")

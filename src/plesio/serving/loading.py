@@ -119,11 +119,11 @@ def _folder(settings: ReplicaSettings) -> Iterator[str]:
 def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
     import transformers
 
-    from plesio.serving.engines.encoders import TextEncoder, read_json, read_pooling
+    from plesio.serving.engines.encoders import TextEncoder, read_json, read_recipe
 
     transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call,unused-ignore]
     config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
-    kind = "" if read_json(folder, "modules.json") else kind_of(config)
+    kind = "" if len(read_json(folder, "modules.json") or ()) > 1 else kind_of(config)  # a CrossEncoder has one module
     if settings.engine == "vllm" and kind != "ForCausalLM":
         raise UserError(f"--engine vllm is for models that generate text, and {settings.model} is none; omit --engine")
     tokenizer = load_tokenizer(settings.tokenizer or folder, settings)
@@ -132,7 +132,7 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
         return _language_model(model, tokenizer, folder, settings)
     limits = (read_json(folder, "sentence_bert_config.json") or {}).get("max_seq_length"), tokenizer.model_max_length
     longest = min(x for x in (*limits, getattr(config, "max_position_embeddings", None), 1 << 17) if x)
-    encoder = TextEncoder(model, tokenizer, longest, *(("labels", False) if kind else read_pooling(folder)))
+    encoder = TextEncoder(model, tokenizer, longest, read_recipe(folder, classifies=bool(kind)))
     texts = [text[: longest // 2] for text in SAMPLES]
     return LoadedModel(
         [model], lambda: encoder.batch(texts), lambda name: RecordEngine(encoder, [model], name, settings)

@@ -23,7 +23,7 @@ ERRORS = ("invalid", "failed", "unavailable")
 class ReplicaSettings(WireMessage, frozen=True, kw_only=True):
     """The first message to a replica. The fields are the options of `plesio serve`. `samples`: records as JSON.
 
-    `stage`: which of the `stages` this process is.
+    `stage`: which of the `stages` this process is. `folders`: `model` and `tokenizer`, if the command has such folders.
     """
 
     model: str
@@ -40,6 +40,7 @@ class ReplicaSettings(WireMessage, frozen=True, kw_only=True):
     stages: int = 1
     stage: int = 0
     link: str = "none"
+    folders: tuple[str, ...] = ()
 
 
 class Sampling(msgspec.Struct, frozen=True, array_like=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 from pathlib import Path
 
 from plesio import permissions
@@ -24,6 +25,13 @@ def check_owners(*sources: str) -> None:
     """Raise UserError if another user has planted one of these folders. A source may also be empty, or no path."""
     for source in filter(os.path.exists, sources):
         permissions.check(Path(source))
+
+
+def check_present(folders: tuple[str, ...]) -> None:
+    """Raise UserError if this machine lacks a folder. transformers would otherwise download a model with its name."""
+    for folder in (x for x in folders if not Path(x).is_dir()):
+        where = f"{Path(folder).absolute()} does not exist on {socket.gethostname()}"
+        raise UserError(f"{where}; copy the folder there, or name one that all workers can read")
 
 
 def check_exists(model: str) -> None:

@@ -27,11 +27,13 @@ from plesio.training.core.state import ENDED_KEPT
 from plesio.training.core.transaction import RunState
 from plesio.training.groups import messages as groups
 from plesio.training.groups.directory import Directory
+from plesio.training.groups.ranks import Ranks
 from plesio.training.launch.joiner import Joiner, Joining
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.training.strategies.text import parse
 from plesio.wire import channel as wire
+from plesio.wire.server import serve
 
 TOKEN, OWN, WAIT_S = "t" * 16, "learner-0", 60.0
 SPEC = RunSpec(run="r", learners=1, schedule=parse("sync"))
@@ -169,5 +171,24 @@ def test_a_guest_cannot_take_a_rank_of_another_learner(tmp_path: Path, name: str
             replies.append(asyncio.create_task(directory._answer(directory.links[channel], message, b"")))
         meeting = msgspec.msgpack.decode(await replies[3], type=groups.Meeting)
         assert [port for _, port in meeting.addresses] == [10, 11]
+
+    asyncio.run(main())
+
+
+def test_a_rank_of_an_own_learner_tells_nothing_to_a_server_that_has_only_the_runs_token() -> None:
+    async def main() -> None:
+        first: asyncio.Queue[str] = asyncio.Queue()
+        guest = await serve(
+            ("127.0.0.1", 0), token="the run's", on_channel=lambda _: first.put_nowait("connected"),
+            on_message=mock.Mock(), on_close=mock.Mock(), on_refused=lambda *_: first.put_nowait("refused"),
+        )  # fmt: skip
+        secrets = LocalRanks(2, token="the fragments'").adapt(ProcessSpec(name=OWN, script="train.py")).secrets
+        rank = Ranks(OWN, 1, 2, guest.address, "the run's", None)
+        meeting = asyncio.create_task(rank._meet("127.0.0.1", secrets[groups.MEETING_VARIABLE]))
+        try:
+            assert await asyncio.wait_for(first.get(), 60) == "refused"
+        finally:
+            meeting.cancel()
+            await guest.close()
 
     asyncio.run(main())

@@ -14,8 +14,9 @@ from plesio.pool.placers import ssh_session
 from plesio.pool.placers.placed_worker import RestartedCommand, WorkerOrder
 from plesio.pool.placers.process import Messages
 
-# ssh must ask no questions, must not echo the token as a terminal does, and must notice a dead host.
-OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10", "-oServerAliveCountMax=3")
+# ssh must ask no questions, must not echo the token as a terminal does (-T), and must notice a dead host.
+# It must not forward the user's agent (-a) or display (-x), because each member of the pool could use them.
+OPTIONS = ("-Tax", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10", "-oServerAliveCountMax=3")
 ADVICE = {  # words in an error of ssh or of the host -> what the user can do
     "Permission denied (": "`ssh {host}` must work without a password; run `ssh-copy-id {host}`",
     "Host key verification failed": "run `ssh {host}` once, and check the host's key",

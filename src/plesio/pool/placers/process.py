@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
+from plesio.core.refusals import printable_lines
 from plesio.errors import UserError, WireError
 from plesio.journal.urls import url_of
 from plesio.pool.address import LEADER, reachable_host
@@ -126,4 +127,4 @@ class PlacerProcess:
 
     def _say(self, text: str) -> None:
         if self._terminal is not None:
-            self._terminal.write(f"plesio: {text}\n".encode())
+            self._terminal.write(f"plesio: {printable_lines(text)}\n".encode())  # a task can write to its session

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -26,8 +26,23 @@ def read_json(source: str, name: str) -> Any:
         return json.load(file)
 
 
-def read_pooling(source: str) -> tuple[str, bool]:
-    """Return how sentence-transformers would pool this model's states, and whether it would normalize the result."""
+class TextRecipe(NamedTuple):
+    """What sentence-transformers does before and after the model. `pooling`: 'labels' for a model that classifies.
+
+    `prompt`: is put before each text. `lowers`: whether texts are turned into lower case. `width`: cuts each vector.
+    """
+
+    pooling: str
+    normalizes: bool
+    prompt: str
+    lowers: bool
+    width: int | None
+
+
+def read_recipe(source: str, classifies: bool) -> TextRecipe:
+    """Return how sentence-transformers would use this model. Raises UserError if plesio cannot do the same."""
+    settings = read_json(source, "config_sentence_transformers.json") or {}
+    prompt = (settings.get("prompts") or {}).get(settings.get("default_prompt_name")) or ""
     pooling, normalizes = "mean", False
     for module in read_json(source, "modules.json") or ():
         kind = module["type"].rpartition(".")[2]
@@ -36,25 +51,31 @@ def read_pooling(source: str) -> tuple[str, bool]:
             config = read_json(source, f"{module['path']}/config.json")
             modes = [POOLINGS.get(key, key) for key, on in config.items() if key.startswith("pooling_mode_") and on]
             pooling = config.get("pooling_mode") or "+".join(modes)
+            if prompt and not config.get("include_prompt", True):
+                pooling += " without the prompt"
         if kind not in ("Transformer", "Pooling", "Normalize") or pooling not in POOLINGS.values():
             raise UserError(
                 f"plesio cannot run the {kind} module of {source}; serve a class that uses sentence-transformers"
             )
-    return pooling, normalizes
+    lowers = bool((read_json(source, "sentence_bert_config.json") or {}).get("do_lower_case"))
+    return TextRecipe("labels" if classifies else pooling, normalizes, prompt, lowers, settings.get("truncate_dim"))
 
 
 class TextEncoder:
     """Turns each text into a vector or, with the pooling 'labels', into the probabilities of the model's labels."""
 
-    def __init__(self, model: Any, tokenizer: Any, longest: int, pooling: str, normalizes: bool = False) -> None:
+    def __init__(self, model: Any, tokenizer: Any, longest: int, recipe: TextRecipe) -> None:
+        def tokenize(first: str, *others: str) -> Any:
+            texts = recipe.prompt + first, *others
+            return tokenizer(*(text.lower() if recipe.lowers else text for text in texts), verbose=False)
+
         self.model = model
         self.longest = longest
-        self.pooling = pooling
-        self.normalizes = normalizes
-        self.embeds = pooling != "labels"
+        self.recipe = recipe
+        self.embeds = recipe.pooling != "labels"
         self._device = model.device
         self._padding = getattr(model.config, "pad_token_id", None)
-        self._tokenize = functools.lru_cache(4096)(functools.partial(tokenizer, verbose=False))  # for `batch`
+        self._tokenize = functools.lru_cache(4096)(tokenize)  # for `batch`
 
     def tokens(self, record: Any) -> int:
         texts = _texts(record)
@@ -81,14 +102,14 @@ class TextEncoder:
         }
         mask = torch.arange(longest, device=self._device) < lengths  # (texts, longest)
         output = self.model(**inputs, attention_mask=mask.long())
-        if self.pooling == "labels":
+        if self.recipe.pooling == "labels":
             return self._labels(output.logits.float())
         states = output.last_hidden_state.float()  # (texts, longest, width)
-        if self.pooling == "mean":
+        if self.recipe.pooling == "mean":
             vectors = (states * mask[..., None]).sum(1) / lengths
         else:
-            vectors = states[:, 0] if self.pooling == "cls" else states[range(len(rows)), lengths[:, 0] - 1]
-        return torch.nn.functional.normalize(vectors) if self.normalizes else vectors
+            vectors = states[:, 0] if self.recipe.pooling == "cls" else states[range(len(rows)), lengths[:, 0] - 1]
+        return (torch.nn.functional.normalize(vectors) if self.recipe.normalizes else vectors)[:, : self.recipe.width]
 
     def _labels(self, logits: Tensor) -> list[dict[str, Any]]:
         config = self.model.config

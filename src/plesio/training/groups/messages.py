@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 from plesio.errors import CodecError
+from plesio.training.core import names
 from plesio.training.core.effects import CloseRound
 from plesio.training.strategies.base import Kind, Strategy
 from plesio.wire.calls import Buffer, CallProtocol
@@ -17,6 +18,7 @@ from plesio.wire.frames import Limits
 from plesio.wire.typed import WireMessage
 
 RANK, OWNER = "rank", "fragment"  # roles; a fragment synchronizer needs its own token, because it holds the model
+OWN_RANK = "own rank"  # the role of a rank of the run's own learners; no guest has its token, so none can pose as its server
 RANKS_VARIABLE, RANK_VARIABLE, HOST_VARIABLE = "PLESIO_RANKS", "PLESIO_RANK", "PLESIO_HOST"
 TOKEN_VARIABLE, TOKEN_FILE = "PLESIO_FRAGMENT_TOKEN", "synchronizer-token"
 MEETING_VARIABLE = "PLESIO_MEETING_SECRET"  # see Meet
@@ -30,6 +32,11 @@ Rank = Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)]
 Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 SNAPSHOT = "snapshot", 0, 0
 Key = tuple[str | int, ...]
+
+
+def own_ranks_token(fragment_token: str) -> str:
+    """Return the token of the role OWN_RANK. It is also the secret with which these ranks meet."""
+    return names.proof(fragment_token, "", names.OWN)
 
 
 class Meet(WireMessage, frozen=True):

@@ -188,6 +188,7 @@ class FragmentServer:
         await serving.serve(
             listener, token=token, on_channel=self._on_channel, on_close=self._on_close, tls=self.tls,
             on_message=lambda channel, *frame: self.links[channel].on_frame(channel, *frame),
+            role_tokens={m.OWN_RANK: m.own_ranks_token(own_token)},
         )  # fmt: skip
         accepted = told = False
         while True:
@@ -210,7 +211,7 @@ class FragmentServer:
             await asyncio.sleep(RETRY_S)
 
     def _on_channel(self, channel: wire.Channel) -> None:
-        if channel.role != m.RANK or len(self.links) >= MAX_LINKS:
+        if channel.role not in (m.RANK, m.OWN_RANK) or len(self.links) >= MAX_LINKS:
             raise WireError(f"only ranks may connect to a fragment synchronizer, and at most {MAX_LINKS} of them")
         channel.accept_frames(Limits(calls.BODY_BYTES, self.fragment.largest_bytes))
         self.links[channel] = CallLink(channel, m.CALLS, self._for_rank, payloads=2)

@@ -21,6 +21,7 @@ import torch
 from plesio.errors import UserError, WireError
 from plesio.processes import logs
 from plesio.processes.launcher import SEED_VARIABLE, succeeded
+from plesio.training.core.names import OWN
 from plesio.training.groups import messages as m
 from plesio.training.groups.activations import decode_tensors
 from plesio.training.groups.memory import return_freed_memory
@@ -46,7 +47,7 @@ class Ranks:
 
     def __init__(self, learner: str, rank: int, size: int, run: tuple[str, int], token: str, tls: Tls | None) -> None:
         self.learner, self.rank, self.size = learner, rank, size
-        self.run_address, self.token, self.tls = run, token, tls
+        self.run_address, self.role, self.token, self.tls = run, m.RANK, token, tls
         self.others = [other for other in range(size) if other != rank]
         self.links: dict[int, CallLink] = {}
         self.handle: Callable[[Any], Awaitable[Buffer]] | None = None
@@ -69,6 +70,8 @@ class Ranks:
         return self.thread.submit(self._meet(host, secret)).result()
 
     async def _meet(self, host: str, secret: str) -> m.Meeting:
+        if self.learner.startswith(OWN):
+            self.role, self.token = m.OWN_RANK, secret
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family)
         with socket.create_server((host, 0), family=family) as free:
@@ -134,7 +137,7 @@ class Ranks:
         while True:
             try:
                 if self._run_link is None or self._run_link.closed.is_set():
-                    self._run_link = await calls.connect(*self.run_address, self.token, self.tls, m.CALLS)
+                    self._run_link = await calls.connect(*self.run_address, self.token, self.tls, m.CALLS, role=self.role)
                 return await self._run_link.call(request)
             except WireError:
                 if self._run_link is not None and not self._run_link.closed.is_set():

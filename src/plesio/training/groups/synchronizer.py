@@ -50,6 +50,7 @@ class GroupSynchronizer(process.Synchronizer):
         self.ranks = int(os.environ[m.RANKS_VARIABLE])
         self.directory = Directory(self.run_dir, self.ranks, lambda: self.orders.put_nowait(CheckOwners()))
         self.role_tokens[m.OWNER] = os.environ.pop(m.TOKEN_VARIABLE)
+        self.role_tokens[m.OWN_RANK] = m.own_ranks_token(self.role_tokens[m.OWNER])
         self.receiver.on_push = self._on_push
         self._queued: Counter[wire.Channel] = Counter()  # how many TakePush orders each connection has
         self._parameter_bytes = 0
@@ -60,7 +61,7 @@ class GroupSynchronizer(process.Synchronizer):
         return self._parameter_bytes
 
     def _on_channel(self, channel: wire.Channel) -> None:
-        if channel.role in (m.RANK, m.OWNER):
+        if channel.role in (m.RANK, m.OWN_RANK, m.OWNER):
             self.channels.add(channel)
             self.directory.accept(channel)
         elif channel.role != "learner":

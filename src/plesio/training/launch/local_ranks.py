@@ -45,8 +45,9 @@ class LocalRanks(msgspec.Struct, frozen=True):
         if spec.script:
             setup = "plesio.training.groups.ranks:enter"
             # The run's own learners can have ranks in other commands, which share only the fragments' token with this one.
-            secret = self.token if member.startswith(names.OWN) else spec.secrets[names.PROOF_VARIABLE]
-            secrets = spec.secrets | {m.MEETING_VARIABLE: names.proof(secret, "", member)}
+            own = member.startswith(names.OWN)
+            secret = m.own_ranks_token(self.token) if own else names.proof(spec.secrets[names.PROOF_VARIABLE], "", member)
+            secrets = spec.secrets | {m.MEETING_VARIABLE: secret}
             return msgspec.structs.replace(spec, env=env | {"PLESIO_NAME": member}, secrets=secrets, setup=setup)
         target = spec.target if rank else "plesio.training.groups.synchronizer:main"
         return msgspec.structs.replace(spec, env=env, target=target, secrets=spec.secrets | {m.TOKEN_VARIABLE: self.token})
