@@ -117,9 +117,11 @@ def _with_state(client: Client, row: Row) -> Row:
     """Update the row's state from the run's task. The stored state is outdated if the run's supervisor was killed."""
     if row["state"] in ("running", "submitted") and row["task"]:
         try:
-            state = client.ask("task", row["task"])["state"]
+            task = client.ask("task", row["task"])
         except UserError:
-            state = "forgotten"
+            task = {"state": "forgotten"}
+        if (state := task["state"]) == "dead":
+            row["error"] = error_text(TaskFailed(task["kind"], task["message"]))
         row["state"] = STATES.get(state, row["state"])
         if state == "cancelled" and row["hosted"]:
             row["state"] = "stopping"
@@ -145,7 +147,7 @@ def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], No
     for name, size in files:
         on_file(name, size)
         path = (into / name).resolve()
-        if not path.is_relative_to(into.resolve()):
+        if not path.parent.is_relative_to(into.resolve()):
             raise UserError(f"the pool sent {name!r}, which is outside of the run's folder; the copy is incomplete")
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = path.with_name(f"{path.name}.part")

@@ -39,7 +39,11 @@ class Reach(msgspec.Struct, frozen=True):
 async def host_run(run: str) -> dict[str, Any]:
     """Supervise a run until it ends, and return its final state. Raises PlesioError with the reason if the run fails."""
     async with storage.hosted.setdefault(run, asyncio.Lock()):  # Wait if an earlier task of this run is still stopping.
-        return await _host(run, storage.folder_of(run))
+        try:
+            return await _host(run, folder := storage.folder_of(run))
+        except OSError as error:
+            mend = f"repair that, and continue with `plesio runs resume {run}`"
+            raise PlesioError(f"run {run}: the pool's machine cannot use {folder}: {error.strerror}; {mend}") from error
 
 
 async def _host(run: str, folder: Path) -> dict[str, Any]:

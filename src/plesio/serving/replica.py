@@ -118,8 +118,8 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
 
         try:
             settings = m.decode("down", bodies[0])
-            sources.check_owners(settings.model, settings.tokenizer, settings.follow)  # this may be another machine
-            sources.check_present(settings.folders)
+            sources.check_present(settings.folders)  # this may be another machine
+            sources.check_owners(settings.model, settings.tokenizer, settings.follow)
             if settings.stages > 1:
                 engine, versions = stage_loading.load(settings, send, say), None
                 send(m.ReplicaContents({contents.WEIGHTS: engine.versions[-1]}))

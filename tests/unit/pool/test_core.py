@@ -11,6 +11,7 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import failures, retention
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, QueueChange, Recipe, task_id
+from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.state import freeze
 from tests.pool_by_hand import ANN, FN, Bench, encode, results, runs
 
@@ -269,6 +270,18 @@ def test_a_repeated_report_of_a_failure_counts_once() -> None:
     assert runs(effects) == {"x": [1]}, "the slot may not have received the second attempt"
     pool.fail("x", 1, attempt=1)
     assert pool.task(1).state is TaskState.DEAD
+
+
+def test_the_slot_of_a_stopped_worker_gets_no_tasks_until_the_worker_continues() -> None:
+    pool = Bench("x")
+    for _ in range(100):
+        pool.now_s += 0.1
+        pool.handle(s.Tick())
+    assert not pool.state.durable.slots
+    pool.handle(s.SlotUp("x", "node of x", "1"))
+    assert runs(pool.submit(1)) == {}
+    assert "node of x is stopped or hangs" in explain_unmet(pool.state.volatile, ())
+    assert runs(pool.handle(s.NodeUp("node of x", (("x", "1"),)))) == {"x": [1]}
 
 
 @pytest.mark.parametrize("attempts", [100, 5000])

@@ -40,8 +40,11 @@ def room(use: Use, slot: SlotSchedule, recipe: Recipe) -> float:
 
 
 def explain_unmet(volatile: VolatilePool, requires: tuple[tuple[str, float], ...]) -> str:
-    """Return a message if no connected worker could ever meet these requirements, otherwise ''."""
+    """Return a message if no connected worker can meet these requirements, otherwise ''."""
     tags = [f"{tag}={amount:g}" for tag, amount in requires if not tag.startswith(RESERVED)]
-    if not tags or any(slot.offers(requires) for slot in volatile.slots.values()):
+    nodes = {slot.node for slot in volatile.slots.values() if slot.offers(requires)} if tags or volatile.silent_nodes else ()
+    if nodes and volatile.silent_nodes.issuperset(nodes):
+        return f"the `plesio worker` of {min(nodes)} is stopped or hangs; continue or restart that command"
+    if nodes or not tags:
         return ""
     return f"no worker has {' and '.join(tags)}; start one with `plesio worker --tag {' --tag '.join(tags)}`"

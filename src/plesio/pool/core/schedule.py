@@ -171,9 +171,13 @@ def _may_run_coroutines(slot: SlotSchedule) -> bool:
     return 0.0 in slot.tasks.values()
 
 
+def _stays(tx: PoolTransaction, slot: SlotSchedule) -> bool:
+    return not slot.leaving and slot.node not in tx.volatile.silent_nodes
+
+
 def _is_open(tx: PoolTransaction, slot: SlotSchedule) -> bool:
-    """Can the slot receive any tasks now? Not if it is full, stuck or about to end."""
-    return not slot.leaving and len(slot.tasks) < WINDOW and not _is_stuck(tx, slot)
+    """Can the slot receive any tasks now? Not if it is full, stuck or about to end, or if its node is silent."""
+    return _stays(tx, slot) and len(slot.tasks) < WINDOW and not _is_stuck(tx, slot)
 
 
 def _is_stuck(tx: PoolTransaction, slot: SlotSchedule) -> bool:
@@ -237,7 +241,7 @@ def may_copy(tx: PoolTransaction, slot: SlotSchedule, task: TaskRecord) -> bool:
 
 def start_copy(tx: PoolTransaction, task: TaskRecord) -> None:
     """Send a second copy of a task to the fastest idle slot that can run it, if there is one."""
-    idle = [slot for slot in tx.volatile.slots.values() if not slot.tasks and not slot.leaving]
+    idle = [slot for slot in tx.volatile.slots.values() if not slot.tasks and _stays(tx, slot)]
     if able := [slot for slot in idle if fits(tx, slot, task.recipe)]:
         slot = max(able, key=lambda slot: slot.speed)
         tx.volatile.copies[task.id] = slot.name

@@ -125,6 +125,7 @@ class VolatilePool:
         self.slots: dict[str, SlotSchedule] = {}  # slot name -> schedule, for connected slots
         self.absent: dict[str, SlotSchedule] = {}  # slots that run a task, and reconnect only after it; see hangs.py
         self.node_heartbeats: dict[str, Heartbeats] = {}  # node name -> heartbeats, for connected nodes
+        self.silent_nodes: set[str] = set()  # their slots get no tasks, because the pool would soon remove them again
         self.slot_heartbeats: dict[str, Heartbeats] = {}  # slot name -> heartbeats
         self.online: set[str] = set()  # session ids of connected clients
         self.postponed: dict[str, PostponedGroups] = {}  # by session, for connected clients that have such groups

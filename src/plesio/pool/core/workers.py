@@ -30,6 +30,7 @@ WEIGHT = 0.3  # weight of the newest measurement in a function's average cost; a
 def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
     """Record a heartbeat of a node and of its living slots. Remove disconnected slots that the node no longer has."""
     alive = dict(stimulus.slots)
+    tx.volatile.silent_nodes.discard(stimulus.node)
     tx.volatile.node_heartbeats.setdefault(stimulus.node, Heartbeats(tx.now_s)).beat(tx.now_s)
     for record in _slots_of(tx, stimulus.node):
         if alive.get(record.name) == record.incarnation:
@@ -62,6 +63,7 @@ def _slots_of(tx: PoolTransaction, node: str) -> list[SlotRecord]:
 def node_lost(tx: PoolTransaction, stimulus: s.NodeLost) -> None:
     """Remove the slots of a node that disconnected, except slots whose own connection to the pool still exists."""
     tx.volatile.node_heartbeats.pop(stimulus.node, None)
+    tx.volatile.silent_nodes.discard(stimulus.node)
     for record in _slots_of(tx, stimulus.node):
         if record.name not in tx.volatile.slots:
             end_slot(tx, record, "its node is gone")
@@ -337,6 +339,7 @@ def end_suspected(tx: PoolTransaction) -> None:
     for record in list(tx.durable.slots.values()):
         if tx.heartbeats(record.name).suspected(tx.now_s):
             if record.name in tx.volatile.slots:
+                tx.volatile.silent_nodes.add(record.node)
                 tx.order(e.Disconnect(record.name))
             end_slot(tx, record, "silent")
 

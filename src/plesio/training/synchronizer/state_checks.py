@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -28,6 +29,18 @@ def check_files(tensors: Mapping[str, Tensor]) -> None:
         if name.startswith(FILE) and (name not in allowed or tensors[name].dtype != torch.uint8):
             file = name[len(FILE) :][:80]
             raise CodecError(f"the uploaded state contains the file {file!r}, which is not a configuration file")
+    for name in allowed:
+        try:
+            json.loads(tensors[name].numpy().tobytes(), object_pairs_hook=_refuse_kernels)
+        except (ValueError, RecursionError):
+            raise CodecError(f"the uploaded {name[len(FILE) :]} is no valid JSON, or names code on Hugging Face") from None
+
+
+def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
+    """Raise ValueError for a setting such as "attn_implementation": "owner/name". transformers would run that repository."""
+    if any("_implementation" in key and "/" in repr(value) for key, value in pairs):
+        raise ValueError
+    return pairs
 
 
 def check_buffers(uploaded: Mapping[str, Tensor], known: Mapping[str, Tensor]) -> None:

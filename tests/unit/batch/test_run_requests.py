@@ -1,0 +1,42 @@
+"""What a user gets from the slot that manages a pool's runs, if that slot is in trouble or lies."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from plesio.errors import PlesioError, UserError
+from plesio.runs import requests, run_task, storage
+
+
+@pytest.fixture(autouse=True)
+def any_pool_hosts_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "check_host", mock.Mock())
+
+
+def test_a_run_that_fails_on_a_full_disk_names_the_machine_and_the_mend(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage, "root", lambda: tmp_path)
+    (tmp_path / "r").mkdir()
+    storage.write(storage.Record(run="r", learners=1, task="1-1"))
+    monkeypatch.setattr(Path, "write_bytes", mock.Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))))
+    with pytest.raises(PlesioError, match=r"the pool's machine .* No space left .*`plesio runs resume r`") as caught:
+        asyncio.run(run_task.host_run("r"))
+    task = {"state": "dead", "kind": "raised", "message": f"plesio.errors.PlesioError: {caught.value}"}
+    monkeypatch.setattr(requests, "ask", lambda *_: asyncio.run(storage.show("r")))
+    row = requests.show(mock.Mock(ask=lambda *_: task), "r")
+    assert (row["state"], row["error"]) == ("failed", str(caught.value))
+
+
+@pytest.mark.parametrize("name", [".", "../beside"])
+def test_fetch_writes_nothing_beside_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(requests, "ask", lambda _, what, *args: [(name, 1)] if what == "files" else b"x")
+    with pytest.raises(UserError, match="outside of the run's folder"):
+        requests.fetch(mock.Mock(), "r", tmp_path / "out", mock.Mock())
+    assert os.listdir(tmp_path) == ["out"]
