@@ -146,6 +146,13 @@ def test_a_cross_encoder_of_sentence_transformers_classifies(tmp_path: Path) -> 
     assert json.loads(text(run(engine_of(folder, "good"))[0]))["label"] == "fits"
 
 
+def test_a_classifier_that_claims_to_embed_is_refused(tmp_path: Path) -> None:
+    folder, file = tiny.save(tmp_path, "bert", kind="ForSequenceClassification"), tmp_path / "config.json"
+    file.write_text(file.read_text().replace("BertForSequenceClassification", "BertModel"))
+    with pytest.raises(UserError, match="which BertModel would ignore"):
+        engine_of(folder, "good")
+
+
 def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Path) -> None:
     options = {"kind": "ForSequenceClassification", "id2label": {0: "no", 1: "yes"}}
     found = json.loads(text(run(engine_of(tiny.save(tmp_path, "bert", **options), "good", "another text"))[0]))

@@ -24,6 +24,7 @@ from plesio.serving.messages import ReplicaSettings
 from plesio.serving.sources import is_code
 from plesio.training.followers.follower import follow
 
+HEADS = ("classifier.", "score.")  # the weights with which models of transformers classify
 SAMPLES = (
     "The committee met on Tuesday to discuss the budget, and it agreed to postpone the new bridge until spring.",
     "Water boils at a lower temperature in the mountains, because the pressure of the air is lower there.",
@@ -147,6 +148,9 @@ def read_weights(model_class: Any, folder: str, settings: ReplicaSettings, needs
     )  # fmt: skip
     if missing := sorted(name for name in report["missing_keys"] if needs_pooler or "pooler" not in name):
         raise UserError(f"{settings.model} lacks the weights {missing[0]} of {type(model).__name__}; serve your own class")
+    if head := sorted(name for name in report["unexpected_keys"] if name.startswith(HEADS) and not needs_pooler):
+        mend = 'correct "architectures" in its config.json, or serve your own class'
+        raise UserError(f"{settings.model} has the weights {head[0]}, which {type(model).__name__} would ignore; {mend}")
     return model.cuda() if settings.engine != "vllm" and torch.cuda.is_available() else model
 
 

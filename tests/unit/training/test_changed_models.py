@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import copy
+import json
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
 from torch.nn.utils import parametrizations, prune
-from transformers import BertConfig, BertModel
+from torchdata.stateful_dataloader import StatefulDataLoader
+from transformers import BertConfig, BertForSequenceClassification, BertModel
 
 from plesio.errors import UserError
 from plesio.training.learner.replica import Replica
 from plesio.training.prepared.changes import ModelChanges
+from plesio.training.prepared.order import load
+from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_IN_MODEL
+from plesio.training.tensors import buffers
 from plesio.training.tensors.models import config_files
 from tests.unit.training.test_prepared_loader import Dealer, Engine, Learner, trained
 from tests.unit.training.test_prepared_surprises import loader_of
@@ -106,3 +112,49 @@ def test_the_samples_of_a_scripted_model_are_counted() -> None:
     script = PreparedScript(Engine(Dealer(), 0), [model], [torch.optim.SGD(model.parameters())], 0, False)  # type: ignore
     model(torch.ones(3, 2))
     assert script.samples == 3
+
+
+def test_the_configuration_names_the_trained_class_and_not_that_of_its_checkpoint() -> None:
+    class Own(BertForSequenceClassification):
+        pass
+
+    config = BertConfig(vocab_size=4, hidden_size=2, num_hidden_layers=0, num_attention_heads=1, architectures=["BertModel"])
+    written = json.loads(config_files([Own(config)])["file.config.json"].numpy().tobytes())
+    assert written["architectures"] == ["BertForSequenceClassification"]
+
+
+@pytest.mark.parametrize("ignored", [False, True])
+def test_new_statistics_of_a_batch_norm_do_not_spoil_a_graph_that_a_gan_still_needs(ignored: bool) -> None:
+    model, x = nn.BatchNorm1d(2), torch.randn(4, 2)
+    replica = Replica([model], [torch.optim.SGD(model.parameters())], None)
+    (expected,) = torch.autograd.grad(model(x).pow(3).sum(), model.weight)
+    fake = model(x)
+    replica.reset_buffers() if ignored else buffers.write({"running_mean": torch.ones(2)}, replica.buffers)
+    assert torch.equal(torch.autograd.grad(fake.pow(3).sum(), model.weight)[0], expected)
+
+
+@pytest.mark.parametrize("made", ["before", "after", "as an average", "as the best model", "from a file"])
+def test_a_late_learner_warns_of_a_reference_model_with_the_runs_weights(
+    capsys: pytest.CaptureFixture[str], made: str
+) -> None:
+    model = nn.Bilinear(2, 2, 2)
+    other = copy.deepcopy(model)
+    nn.init.normal_(model.bias)  # `prepare` loads the run's weights
+    copies = StaleCopies([model])
+    if made != "before":
+        other = nn.Bilinear(2, 2, 2) if made == "from a file" else copy.deepcopy(model)
+    for _ in range(5):
+        if made != "as the best model":
+            other(torch.ones(2), torch.ones(2))
+        if made == "as an average":
+            nn.init.normal_(other.bias)
+        copies.check(set())
+    assert capsys.readouterr().err.count("reference of DPO") == (made == "after") and not other._forward_pre_hooks
+
+
+@pytest.mark.parametrize("loads", [False, True])
+def test_the_state_of_a_stateful_loader_changes_no_batch_that_the_run_deals(loads: bool) -> None:
+    loader, used = (StatefulDataLoader(list(range(8)), batch_size=2) for _ in range(2))
+    next(iter(used))
+    loader.load_state_dict(used.state_dict()) if loads else loader.state_dict()
+    assert [batch.tolist() for batch in load(loader, [[7, 0], [3, 4]])] == [[7, 0], [3, 4]]

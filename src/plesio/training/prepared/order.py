@@ -172,4 +172,6 @@ def load(loader: DataLoader[Any], samples: Any) -> DataLoader[Any]:
     """Return a DataLoader that loads the batches with these samples as the user's loader would."""
     own = copy.copy(loader)
     own.__dict__.update({"sampler" if loader.batch_sampler is None else "batch_sampler": samples, "_iterator": None})
+    if hasattr(own, "next_iter_state"):  # torchdata's StatefulDataLoader must not skip batches, because the run deals them
+        own.__dict__.update(next_iter_state=None, _initial_iter_for_state_dict=False)
     return own

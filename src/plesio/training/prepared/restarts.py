@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+from functools import partial
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from plesio.processes import logs
 
@@ -22,6 +24,11 @@ STALE_COPY = (
     "does not restore this copy after a restart or a resume. Unless the script has loaded it from a file, it began again "
     "with the untrained weights. To keep the copy, call run.register_for_checkpointing(copy) after run.prepare(...)"
 )
+TRAINED_COPY = (
+    "the script computes with a fixed copy of its {}, such as the reference of DPO, and made it after run.prepare(...). "
+    "This learner was restarted or joined late, so its copy has the run's trained weights, and not the initial ones. Make "
+    "the copy before run.prepare(...), and start a new run"
+)
 WATCHED_STEPS = 3
 
 
@@ -34,6 +41,55 @@ def _is_copy(found: nn.Module, model: nn.Module) -> bool:
     return plain and bool(own) and [p.shape for p in own] == [p.shape for p in others] and own[-1] is not others[-1]
 
 
+def _copies_of(models: list[nn.Module]) -> list[tuple[nn.Module, nn.Module]]:
+    """Return each copy of these models in this process, together with its model."""
+    prepared = {id(part) for model in models for part in model.modules()}
+    modules = (x for x in gc.get_objects() if issubclass(type(x), nn.Module) and id(x) not in prepared) if models else ()
+    return [(found, model) for found in modules for model in models if _is_copy(found, model)]
+
+
+def _values(model: nn.Module, index: int = -1) -> Tensor:
+    return list(model.parameters())[index].detach().to("cpu", copy=True)
+
+
+class TrainedCopies:
+    """The copies of its models that a late learner's script made after `run.prepare`. They have the run's training.
+
+    That is right for a moving average. It is wrong for a copy that the script calls, but never changes.
+    """
+
+    def __init__(self, models: list[nn.Module]) -> None:
+        self._joined: dict[nn.Module, tuple[int, Tensor]] = {}  # by model: a trained parameter's index, and its values now
+        for model in models:
+            if trained := [i for i, p in enumerate(model.parameters()) if p.requires_grad and type(p) is nn.Parameter]:
+                self._joined[model] = trained[-1], _values(model, trained[-1])
+        self._hooks: list[RemovableHandle] = []
+        self._called: dict[nn.Module, nn.Module] = {}  # the copies that the script has called, and their models
+        self._steps = 0
+
+    def check(self, kept: set[int]) -> None:
+        """Call this after each step. Warns once. `kept`: see StaleCopies.check."""
+        self._steps += 1
+        if self._steps == 1:
+            for found, model in _copies_of(list(self._joined)):
+                if list(found.parameters())[-1].data_ptr() not in kept:
+                    hook = partial(_note_call, self._called, model)
+                    self._hooks.append(nn.Module.register_forward_pre_hook(found, hook))
+        elif self._steps == WATCHED_STEPS:
+            for handle in self._hooks:
+                handle.remove()
+            for found, model in self._called.items():
+                index, values = self._joined[model]
+                if torch.equal(_values(found, index).to(values.dtype), values):
+                    logs.warn(TRAINED_COPY.format(type(found).__name__))
+                    break
+            self._joined, self._called = {}, {}
+
+
+def _note_call(called: dict[nn.Module, nn.Module], model: nn.Module, found: nn.Module, _: object) -> None:
+    called[found] = model
+
+
 class StaleCopies:
     """The copies of its models that a late learner's script made before `run.prepare`. They lack the run's training.
 
@@ -42,21 +98,19 @@ class StaleCopies:
 
     def __init__(self, models: list[nn.Module]) -> None:
         models = [getattr(model, "_orig_mod", model) for model in models]  # see torch.compile
-        prepared = {id(part) for model in models for part in model.modules()}
-        modules = (x for x in gc.get_objects() if issubclass(type(x), nn.Module)) if models else ()
         # each copy, and the values of its last parameter after each step
-        self._copies: list[tuple[nn.Module, list[Tensor]]] = [
-            (found, []) for found in modules if id(found) not in prepared and any(_is_copy(found, m) for m in models)
-        ]
+        self._copies: list[tuple[nn.Module, list[Tensor]]] = [(found, []) for found, _ in _copies_of(models)]
+        self._trained = TrainedCopies(models)
 
     def check(self, kept: set[int]) -> None:
         """Look at the copies after a step. Warn once if one of them has changed in each of the first steps.
 
         `kept`: the addresses of the tensors that the script has registered for checkpointing.
         """
+        self._trained.check(kept)
         self._copies = [x for x in self._copies if list(x[0].parameters())[-1].data_ptr() not in kept]
         for found, values in self._copies:
-            values.append(list(found.parameters())[-1].detach().to("cpu", copy=True))
+            values.append(_values(found))
         if self._copies and len(self._copies[0][1]) == WATCHED_STEPS:
             averages = [found for found, values in self._copies if not any(map(torch.equal, values, values[1:]))]
             self._copies = []

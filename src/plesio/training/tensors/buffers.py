@@ -90,7 +90,8 @@ def unpack(data: bytes, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def write(values: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
     """Copy these values into the buffers with the same names. Skip equal values: some buffers cannot be written to."""
     for name, value in values.items():
-        target = into[name].detach()
+        # With `detach`, autograd would refuse a graph with a batch norm that the script still needs, as a GAN's loop does.
+        target = into[name].detach() if isinstance(into[name], torch.nn.Parameter) else into[name].data
         if not torch.equal(_raw(target), _raw(value.to(target.device))):
             target.copy_(value)
 

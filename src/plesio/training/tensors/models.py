@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
@@ -99,15 +100,25 @@ def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
     """
     found = {}
     for number, model in enumerate(models):
-        if not hasattr(type(getattr(model, "_orig_mod", model)), "base_model_prefix"):
+        if not hasattr(own_class := type(getattr(model, "_orig_mod", model)), "base_model_prefix"):
             continue
         for kind in ("config", "generation_config"):
             to_json = getattr(getattr(model, kind, None), "to_json_string", None)
             if to_json is None:
                 continue
             name = f"{kind}-{number}.json" if number else f"{kind}.json"
-            found[FILE + name] = torch.frombuffer(bytearray(to_json().encode()), dtype=torch.uint8)
+            content = json.loads(to_json())
+            if kind == "config":  # as `save_pretrained` does; a model with a new head still names its checkpoint's class
+                content["architectures"] = [_architecture(own_class)]
+            text = json.dumps(content, indent=2, sort_keys=True) + "\n"
+            found[FILE + name] = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
     return found
+
+
+def _architecture(own_class: type) -> str:
+    """Return the name of the model in transformers from which this class inherits; its own name if there is none."""
+    known = (x.__name__ for x in own_class.__mro__ if x.__module__.startswith("transformers.models."))
+    return next((name for name in known if not name.endswith("PreTrainedModel")), own_class.__name__)
 
 
 def model_files(tensors: Mapping[str, Tensor]) -> dict[str, Parts]:
