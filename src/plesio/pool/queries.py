@@ -17,7 +17,7 @@ from plesio.pool.core import failures
 from plesio.pool.core.clients import revivable
 from plesio.pool.core.hangs import explain_blocked, explain_hung_tasks
 from plesio.pool.core.lock_table import BARRIER
-from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, RESERVED, SPARE, QueueSettings, id_of, name_of
+from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, RESERVED, SPARE, QueueSettings, client_of, id_of, name_of
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.spares import explain_stall
@@ -216,7 +216,28 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     unmet = [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
     unmet += [(task.recipe.requires, text) for task, text in explain_hung_tasks(state)]
     unmet += [(recipe.requires, text) for recipe, text in explain_blocked(state)]
-    return [*unmet, *_paused(state), *explain_lock_waits(state, int(client))] if client else unmet
+    if not client:
+        return unmet
+    return [*unmet, *_paused(state), *explain_lock_waits(state, int(client)), *_standstills(state, int(client))]
+
+
+def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
+    """Yield a key and a message if the client waits for a first worker, or for room in a queue.
+
+    The client prints a message only if it stays the same for some time. It names the queue's next task for that reason.
+    """
+    has_worker = any(not _is_reserved(slot.tags) for slot in state.durable.slots.values())
+    postponed = state.volatile.postponed.get(state.durable.sessions.get(client, ""))
+    full = {name for name, *_ in postponed.by_destination} if postponed is not None else set()
+    for ready in state.durable.tasks.ready_queues.values():
+        if (head := ready.head()) is None:
+            continue
+        if not (has_worker or ready.requires) and client_of(head.id) == client:
+            yield "no worker", "tasks wait, because the pool has no worker; start one with `plesio worker --join HOST:PORT`"
+        elif ready.queue in full:
+            taker = "no worker has started task" if ready.for_slots else "no program has taken message"
+            mend = f"see `plesio queue ls`, or raise the capacity with `plesio queue set {shlex.quote(ready.queue)}`"
+            yield f"full {ready.queue}", f"waiting for room in queue {ready.queue!r}; {taker} {name_of(head.id)}; {mend}"
 
 
 def _paused(state: PoolState) -> Iterator[tuple[Any, str]]:

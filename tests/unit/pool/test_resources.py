@@ -6,7 +6,7 @@ import pytest
 
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import task_id
+from plesio.pool.core.options import MESSAGE, QueueChange, task_id
 from plesio.pool.core.spares import MAX_SPARES
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
@@ -103,3 +103,18 @@ def test_spare_slots_for_unrelated_tasks_have_a_limit_that_the_pool_reports() ->
         assert answer(pool.state, Query(1, "unmet"), False).body == b"[]"
         pass_time(pool, 2, *slots[:count])
     assert len(leased(pool)) == 1 + MAX_SPARES and b"add workers" in answer(pool.state, Query(1, "unmet"), False).body
+
+
+def test_a_client_hears_that_the_pool_has_no_worker_or_that_nobody_empties_a_full_queue() -> None:
+    def heard(client: int = 1) -> bytes:
+        return answer(pool.state, Query(1, "unmet", str(client)), False).body
+
+    pool = Bench()
+    pool.submit(1)
+    assert b"the pool has no worker" in heard() and heard(2) == b"[]"
+    pool.slot_up("x")
+    pool.handle(s.SetQueue("q", QueueChange(capacity=1)))
+    pool.submit(2, fn=MESSAGE, queue="q")
+    assert heard() == b"[]"
+    pool.submit(3, fn=MESSAGE, queue="q")
+    assert b"waiting for room in queue 'q'; no program has taken message 1-2" in heard() and heard(2) == b"[]"

@@ -77,3 +77,21 @@ def test_an_ema_copy_that_a_restart_has_reset_is_found(
         if step < changes - 1:
             ema.bias.data.add_(1)
     assert capsys.readouterr().err.count("a copy of its Linear in each step") == warnings
+
+
+def test_a_fast_learner_does_not_restart_its_cosine_before_the_epoch_ends() -> None:
+    learner = Learner(Dealer(), 0, loader_of(12))  # it gets the batches of the other learners, too
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(learner.optimizer, T_0=2)
+    rates, share = [], len(learner.loaders[0])
+    for epoch in range(2):
+        for i, _ in enumerate(learner.loaders[0]):
+            learner.train()
+            scheduler.step(epoch + i / share)
+            rates.append(scheduler.get_last_lr()[0])
+    assert len(rates) > 2 * share and rates == sorted(rates, reverse=True) and rates[-1] < 0.2 * rates[0]
+
+
+def test_the_samples_of_a_batch_count_also_if_their_indices_are_a_tensor() -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), batch_sampler=torch.arange(6).split(3)))  # type: ignore[arg-type]
+    next(iter(learner.loaders[0]))
+    assert learner.script.samples == 3

@@ -13,7 +13,9 @@ from plesio.pool.client.future import Future
 from plesio.pool.core.options import RECIPE_OPTIONS, id_of
 from plesio.values import Ref
 
-CELERY_OPTIONS = {"countdown": "delay_s", "eta": "delay_s", "max_retries": "retries", "time_limit": "timeout_s"}
+CELERY_OPTIONS = {
+    "countdown": "delay_s", "eta": "delay_s", "max_retries": "retries", "retry": "retries", "time_limit": "timeout_s",
+}  # fmt: skip
 
 
 def ids_of(names: Sequence[str]) -> list[int]:

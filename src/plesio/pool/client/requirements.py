@@ -1,4 +1,4 @@
-"""Tells the user when tasks wait because no worker has what they require, a queue is paused, or a lock stays held."""
+"""Tells the user when tasks wait because no worker fits them, a queue is paused or full, or a lock stays held."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from plesio.pool.core.options import Recipe
 from plesio.pool.protocol import Query, paused_key
 
 ASK_S = 3.0  # seconds between two queries
-LOCK_REPLIES = 4  # the client reports a wait for a lock when this many replies in a row have the same task and holders
+LOCK_REPLIES = 4  # the client reports a wait for a lock, a worker or room when this many replies in a row are the same
 QUERY_NUMBER = -1  # the queries of `ask` have positive numbers
 Requirements = tuple[tuple[str, float], ...]
 

@@ -70,6 +70,10 @@ class PreparedLoader:
     def _share(self) -> int:
         return -(-len(self._loader) // self._script.learners)
 
+    def is_ahead(self) -> bool:
+        """Return whether the loop under way has got more batches than `len(loader)` has announced."""
+        return self._passing and self._got[0] > self._share
+
     @property
     def dataset(self) -> Any:
         """The data, but with the length of this learner's part."""

@@ -41,6 +41,8 @@ class RunProgress(Protocol):
     @property
     def learners(self) -> int: ...
 
+    def is_ahead(self) -> bool: ...
+
 
 def position(steps: int, own_steps: int, calls: int, early: int) -> int:
     """Return how often a schedule must have been stepped when the run has taken `steps` optimizer steps.
@@ -75,6 +77,10 @@ class Following:
         if self.script.own_steps == 0:
             self.early = 1
         return self.due()
+
+    def is_too_early(self, scheduler: Any, epoch: Any = None, *_: Any) -> bool:
+        """Return whether `step(epoch + i / len(loader))` names the next epoch only because this learner is fast."""
+        return isinstance(epoch, float) and self.script.is_ahead() and int(epoch) > int(scheduler.last_epoch)
 
     def early_end(self, scheduler: Any) -> int | None:
         """Return the schedule's last step if it has ended although it was made for one learner's steps. Warn once.
@@ -213,6 +219,8 @@ def _class_of(kind: type) -> type:
 
     def step(self: Any, *args: Any, **kwargs: Any) -> None:
         inner = _stepping or self not in _following  # another scheduler steps this one
+        if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
+            return
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position
             kind.step(self, *args, **kwargs)  # type: ignore[attr-defined]
             return

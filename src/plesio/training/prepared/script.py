@@ -45,6 +45,7 @@ class DealtSource(BatchSource, Protocol):
     def at_exit(self) -> None: ...
 
     def dealt_batches(self) -> int: ...
+    def is_ahead(self) -> bool: ...
 
 
 class PreparedScript:
@@ -156,6 +157,9 @@ class PreparedScript:
             return Moment()
         dealt = 0 if self.dealt is None else self.dealt.dealt_batches()
         return Moment(None if self.replaying else self.steps, self.own_steps, self.passed + dealt)
+
+    def is_ahead(self) -> bool:
+        return self.dealt is not None and self.dealt.is_ahead()
 
     @property
     def step(self) -> int:
