@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from chaos.waiting import wait_for
+from plesio.pool import protocol
 from plesio.pool.core import stimuli as s
 from plesio.pool.worker.concurrent import ConcurrentTasks
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
@@ -96,3 +97,18 @@ def test_an_error_while_sending_ends_the_connection_but_not_the_thread() -> None
     slot.add_result(8, b"y")
     slot.flush_soon.set()
     wait_for(lambda: slot.recent, "the thread goes on", 60)
+
+
+def test_a_revoked_coroutine_is_given_back_and_does_not_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a pause, the pool revokes a slot's tasks and leases them to it again. A failure would end them for good."""
+    slot = LocalSlot()
+
+    async def is_revoked() -> None:
+        slot._return_tasks((1,))
+        await asyncio.sleep(60)
+
+    monkeypatch.setattr(slot.functions, "get", lambda _: is_revoked)
+    slot.concurrent = ConcurrentTasks(slot)
+    slot.concurrent.run(item(1, "f"))
+    sent = [protocol.decode("to", body) for body in BlockingChannel(slot.far[0]).wait(60)]
+    assert sent == [s.ReturnTasks("s", "i", (1,))] and not slot.recent

@@ -193,7 +193,7 @@ class DeclareConcurrent(Stimulus, frozen=True):
 
 
 class ReturnTasks(Stimulus, frozen=True):
-    """A slot returns tasks that it has not started, because they were revoked or the slot is about to end."""
+    """A slot returns tasks that it has not started or has stopped, because they were revoked or the slot is about to end."""
 
     slot: str
     incarnation: str

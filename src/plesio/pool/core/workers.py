@@ -315,7 +315,7 @@ def declare_concurrent(tx: PoolTransaction, stimulus: s.DeclareConcurrent) -> No
 
 
 def return_tasks(tx: PoolTransaction, stimulus: s.ReturnTasks) -> None:
-    """Requeue the tasks that a slot returned without starting them."""
+    """Requeue the tasks that a slot returned: it has not started them, or has stopped them after a Revoke."""
     if _find_slot(tx, stimulus.slot, stimulus.incarnation) is None:
         return
     leases, slot = tx.tasks.leases.get(stimulus.slot, {}), tx.volatile.slots.get(stimulus.slot)

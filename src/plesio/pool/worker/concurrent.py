@@ -23,6 +23,7 @@ from typing import Any
 from plesio.errors import AccessRefused, CannotSend, TransferFailed, WireError
 from plesio.pool import traces
 from plesio.pool.core import failures
+from plesio.pool.core import stimuli as s
 from plesio.pool.worker import context, leftovers, submitted
 from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.settings import QueuedTask
@@ -223,7 +224,7 @@ class ConcurrentTasks:
             self._fail(item, failures.UNSENDABLE, str(error))
         except BaseException as error:  # a task's code can raise anything
             if isinstance(error, asyncio.CancelledError) and item.id in self._cancelled:
-                self._fail(item, failures.CANCELLED, "the task was stopped")
+                self._report_stopped(item)
             elif limit.expired() or item.id in self._interrupted:
                 reason = f"the task ran for longer than its timeout of {item.timeout_s:g} s"
                 if item.id in self._interrupted:
@@ -265,6 +266,16 @@ class ConcurrentTasks:
     def _fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
         try:
             self.slot.fail(item, kind, message, error)
+        except WireError:
+            self._disconnect()
+
+    def _report_stopped(self, item: QueuedTask) -> None:
+        """Give a stopped task back. It has not failed: after a pause of this slot, the pool revokes tasks that it needs."""
+        known = self.slot.settings
+        if item.yields:
+            return self._fail(item, failures.CANCELLED, "the task was stopped")
+        try:
+            self.slot.send(s.ReturnTasks(known.slot, known.incarnation, (item.id,)))
         except WireError:
             self._disconnect()
 

@@ -147,13 +147,13 @@ class WorkerSlot:
             for message in self.recent:
                 holds += message.ids if isinstance(message, s.Finished) else [getattr(message, "id", 0)]
             holds += self.result_ids
-            self._send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds)))
+            self.send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds)))
             for message in self.recent:
-                self._send(message)
+                self.send(message)
             for fn in tuple(self._declared):  # a restarted coordinator does not know which functions are concurrent
-                self._send(s.DeclareConcurrent(known.slot, known.incarnation, fn))
+                self.send(s.DeclareConcurrent(known.slot, known.incarnation, fn))
 
-    def _send(self, message: msgspec.Struct) -> None:
+    def send(self, message: msgspec.Struct) -> None:
         with self.sending:
             assert self.channel is not None
             self.channel.send(m.encode(message))
@@ -162,7 +162,7 @@ class WorkerSlot:
         """Send a message now, and repeat it after each reconnection until RECENT newer messages were sent."""
         with self.sending:
             self.recent.append(message)
-            self._send(message)
+            self.send(message)
 
     def _work(self) -> None:
         received_s = 0.0
@@ -227,7 +227,7 @@ class WorkerSlot:
         returned = [item.id for item in self.queue if item.id in unwanted]
         self.queue = deque(item for item in self.queue if item.id not in unwanted)
         if returned:
-            self._send(s.ReturnTasks(self.settings.slot, self.settings.incarnation, tuple(returned)))
+            self.send(s.ReturnTasks(self.settings.slot, self.settings.incarnation, tuple(returned)))
 
     def load(self, item: QueuedTask) -> bool:
         """Import the task's function. If the task cannot start, tell the pool why, and return False."""
@@ -247,7 +247,7 @@ class WorkerSlot:
             concurrent = self._is_concurrent[item.fn] = self.functions.is_concurrent(item.fn)
             if concurrent != (item.fn in self._declared):
                 self._declared ^= {item.fn}
-                self._send(s.DeclareConcurrent(self.settings.slot, self.settings.incarnation, item.fn, concurrent))
+                self.send(s.DeclareConcurrent(self.settings.slot, self.settings.incarnation, item.fn, concurrent))
         return self._is_concurrent[item.fn]
 
     def inputs_of(self, item: QueuedTask) -> dict[int, Any] | None:
@@ -353,7 +353,7 @@ class WorkerSlot:
                 try:
                     self.flush()
                     while self._progress:
-                        self._send(s.ReportProgress(self.settings.slot, *self._progress.popitem()))
+                        self.send(s.ReportProgress(self.settings.slot, *self._progress.popitem()))
                 except Exception:  # the main thread notices the closed channel, reconnects, and sends everything again
                     self.channel.close()
 
@@ -361,7 +361,7 @@ class WorkerSlot:
         """Tell the pool to send no more tasks, and return the queued ones. Raises WireError if the connection is lost."""
         with self.sending:
             # SlotLeaves comes first: otherwise the pool would lease new tasks to this slot in answer to the results
-            self._send(s.SlotLeaves(self.settings.slot, self.settings.incarnation))
+            self.send(s.SlotLeaves(self.settings.slot, self.settings.incarnation))
             self.flush()
             self._return_tasks(tuple(item.id for item in self.queue))
 

@@ -391,4 +391,4 @@ class DealtLoader(PreparedLoader):
 
 
 def _size(samples: Any) -> int:
-    return len(samples) if isinstance(samples, (list, tuple)) or getattr(samples, "shape", ()) else 1
+    return len(samples) if isinstance(samples, (list, tuple)) or getattr(samples, "ndim", 0) > 0 else 1
