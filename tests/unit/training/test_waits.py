@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -13,6 +14,8 @@ from plesio.training.core.facts import MemberEnded
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
 from plesio.training.launch.waits import WaitReporter
+from plesio.training.learner.connection import LearnerConnection
+from plesio.training.learner.meter import Meter
 from plesio.training.reports.status import StatusBoard
 
 BOTH = ("learner-0", "learner-1")
@@ -165,3 +168,11 @@ def test_an_outage_is_named_even_if_a_longer_one_was_named_long_ago(quiet_s: flo
 
 def test_without_a_status_the_coordinator_is_named_and_not_the_script() -> None:
     assert Waiting().printed(30.0) == [(10.5, "nothing was heard from the run's coordinator for 10 s")]
+
+
+@pytest.mark.parametrize(("cut_s", "named"), [(0.0, False), (20.0, False), (70.0, True)])
+def test_a_learner_that_reaches_only_the_coordinator_is_named(cut_s: float, named: bool) -> None:
+    connection = mock.Mock(meter=Meter(), _bulk=mock.Mock(cut_s=lambda: cut_s))
+    pause_s, stack = LearnerConnection.standstill(connection)
+    lines = Waiting().printed(1, learner(0), learner(1, "hangs", pause_s=pause_s, stack=stack))
+    assert any("learner-1" in line and "synchronizer is broken" in line for _, line in lines) == named

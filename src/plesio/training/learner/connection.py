@@ -19,6 +19,7 @@ from plesio.processes import logs
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
+from plesio.training.core import hangs
 from plesio.training.core import stimuli as s
 from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.learner.background import EventLoopThread
@@ -39,6 +40,7 @@ METRICS_S = 1.0  # seconds between two Metrics messages
 # Without its link to the synchronizer, a learner can deliver nothing. So this share of such a time counts as a pause of its
 # script, and the run goes on without it; see core/hangs.py.
 CUT_SHARE = 0.5
+CUT = "link to the run's synchronizer is broken; check it with `plesio doctor` on the learner's machine"
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -193,6 +195,11 @@ class LearnerConnection:
         """Return the bytes (sent, received) on the present connections to synchronizers."""
         channels = list(filter(None, [self._bulk.channel, *(link.channel for link in list(self.region.links.values()))]))
         return sum(x.bytes_sent for x in channels), sum(x.bytes_received for x in channels)
+
+    def standstill(self) -> tuple[float, str]:
+        """Return for how long the learner has made no progress. If that is too long, also return the end of a message."""
+        pauses, cut_s = self.meter.pauses, self._bulk.cut_s()
+        return (cut_s, CUT) if CUT_SHARE * cut_s >= hangs.SHORTEST_S else (pauses.current_s(), pauses.stack())
 
     def bytes_per_s(self) -> float:
         """Return the measured speed of the link to the synchronizer; 0 if it is unknown."""

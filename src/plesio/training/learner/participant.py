@@ -379,7 +379,7 @@ class Participant:
         return m.Metrics(
             self.settings.name, self.push_log.generation, x.tokens, x.steps, x.busy_s, x.wait_s, x.tokens_per_s, x.loss,
             x.phase, self.push_log.base, up, down, report((self.spans, self.codec_thread.spans, self.connection.spans)),
-            x.step_s, x.backwards, x.epoch, x.logged.newest, x.pauses.current_s(), x.pauses.stack(),
+            x.step_s, x.backwards, x.epoch, x.logged.newest, *self.connection.standstill(),
             self.connection.bytes_per_s(),
         )  # fmt: skip
 
