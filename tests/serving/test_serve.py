@@ -139,6 +139,7 @@ def test_the_client_of_openai_gets_the_texts_of_a_language_model(tmp_path: Path)
             ({"extra_body": {"cache_salt": ""}}, openai.BadRequestError, "cache_salt"),
             ({"extra_body": {"prompt_cache_key": ""}}, openai.BadRequestError, "prompt_cache_key"),
             ({"extra_body": {"max_new_tokens": 5}}, openai.BadRequestError, "write 'max_tokens'"),
+            ({"extra_body": {"temprature": 0}}, openai.BadRequestError, "write 'temperature'"),
         ):  # fmt: skip
             with pytest.raises(error, match=hint):
                 client.chat.completions.create(**chat | wrong)

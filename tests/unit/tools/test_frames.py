@@ -7,7 +7,7 @@ import random
 import pytest
 
 from plesio.errors import WireError
-from plesio.wire.frames import BEFORE_AUTH, BUFFER_BYTES, HEADER, FrameReader, Limits, header
+from plesio.wire.frames import BEFORE_AUTH, BUFFER_BYTES, HEADER, FrameReader, Limits, header, lengths
 
 SMALL = Limits(body_bytes=1 << 16, payload_bytes=1 << 16)
 Frames = list[tuple[bytes, bytes]]
@@ -99,3 +99,8 @@ def test_random_bytes_raise_only_wire_error() -> None:
         except WireError:
             refused += 1
     assert refused > 1500
+
+
+def test_the_answer_of_an_http_server_is_named() -> None:
+    with pytest.raises(WireError, match="an HTTP server answers"):
+        lengths(b"HTTP/1.1 400 Bad Request\r\n", 0, BEFORE_AUTH)

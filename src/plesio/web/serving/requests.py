@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import hashlib
 import secrets
 from typing import Annotated, Any, Literal, TypeVar
@@ -116,7 +117,8 @@ def read_body(data: bytes, kind: type[Body], model: str) -> Body:
     for key in fields.keys() - set(kind.__struct_fields__):
         counts_tokens = key == "logprobs" and fields[key] is not False  # in Python, 0 equals False
         if key not in IGNORED and (fields[key] != NEUTRAL.get(key) or counts_tokens):
-            mend = "write 'max_tokens'" if key == "max_new_tokens" and issubclass(kind, GenerationBody) else "omit it"
+            similar = difflib.get_close_matches(key[:60].replace("_new_", "_"), kind.__struct_fields__, 1, 0.85)
+            mend = f"write {similar[0]!r}" if similar else "omit it"
             raise invalid(f"plesio does not support the parameter {key[:60]!r}; {mend}")
         del fields[key]
     body: Body = _convert(fields, kind)
