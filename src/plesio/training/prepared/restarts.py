@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from plesio.processes import logs
+from plesio.training.protocol import OTHER_COPY
 
 REPLAY_BEGINS = (
     "the run has finished some epochs already, so this learner replays them: the script goes through them without "
@@ -26,8 +27,7 @@ STALE_COPY = (
 )
 TRAINED_COPY = (
     "the script computes with a fixed copy of its {}, such as the reference of DPO, and made it after run.prepare(...). "
-    "This learner was restarted or joined late, so its copy has the run's trained weights, and not the initial ones. Make "
-    "the copy before run.prepare(...), and start a new run"
+    f"One learner was restarted or joined late, so {OTHER_COPY}. Make the copy before run.prepare(...), and start a new run"
 )
 WATCHED_STEPS = 3
 
