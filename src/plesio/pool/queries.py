@@ -76,7 +76,8 @@ def _tasks(state: PoolState, which: str) -> list[dict[str, Any]]:
     """Return the newest tasks whose state is `which`. With '', return the newest tasks in any state."""
     rows = []
     for task in reversed(state.durable.tasks.records.values()):
-        if not which or task.state == which:
+        is_poll = task.state is TaskState.DONE and task.recipe.queue.startswith(RESERVED)  # of `plesio run --on`
+        if (not which or task.state == which) and not is_poll:
             rows.append(_row(state, task))
             if len(rows) == MAX_ROWS:
                 break

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from plesio.pool.core import effects as e
@@ -10,6 +12,7 @@ from plesio.pool.core.options import MESSAGE, QueueChange, task_id
 from plesio.pool.core.spares import MAX_SPARES
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
+from plesio.runs.storage import REQUESTS
 from tests.pool_by_hand import FN, Bench, runs
 
 GPU = (("gpu", 1.0),)
@@ -118,3 +121,11 @@ def test_a_client_hears_that_the_pool_has_no_worker_or_that_nobody_empties_a_ful
     assert heard() == b"[]"
     pool.submit(3, fn=MESSAGE, queue="q")
     assert b"waiting for room in queue 'q'; no program has taken message 1-2" in heard() and heard(2) == b"[]"
+
+
+def test_the_list_of_tasks_omits_the_answered_questions_about_runs() -> None:
+    pool = Bench("x")
+    for number, queue in enumerate(("default", REQUESTS), 1):
+        pool.submit(number, queue=queue)
+        pool.finish("x", number)
+    assert [row["queue"] for row in json.loads(answer(pool.state, Query(1, "tasks"), False).body)] == ["default"]
