@@ -269,8 +269,7 @@ class Run(StateKeeper):
     ) -> Learner:
         """Join the run with this model, and load the run's newest version into it.
 
-        Call `optimizer.step()`, and then `Learner.step`. If the strategy exchanges gradients, only the second call
-        changes the model.
+        Call `optimizer.step()`, then `Learner.step`. If the strategy exchanges gradients, only the latter changes the model.
         `evaluate`: a function that returns a model's held-out loss. One learner sometimes calls it with the newest version.
         Raises UserError if the run trains another model.
         """

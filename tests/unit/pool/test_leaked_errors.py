@@ -33,14 +33,14 @@ async def leaks(*_: object) -> None:
     await heartbeat
 
 
-def failure_of(function: Any) -> s.Failed:
+def failure_of(function: Any, yields: bool = False) -> s.Failed:
     """Run `function(tasks)` as a concurrent task, and return the failure that its slot reports."""
     slot = WorkerSlot(SlotSettings("h", 1, "t", "s", "n", "i"), SlotStatus(), None, ConcurrentTasks)
     own, far = socket.socketpair()
     slot.channel, tasks = BlockingChannel(own), ConcurrentTasks(slot)
     slot.functions.get = lambda _: functools.partial(function, tasks)  # type: ignore[method-assign,assignment]
     with own, far, contextlib.closing(tasks.loop):
-        tasks.run(QueuedTask(1, "f", 0.0, encode_call((), {})[0], (), 1))
+        tasks.run(QueuedTask(1, "f", 0.0, encode_call((), {})[0], (), 1, yields))
     asyncio.set_event_loop(None)
     [failed] = slot.recent
     assert isinstance(failed, s.Failed)
@@ -52,12 +52,14 @@ def test_a_leaked_cancellation_is_a_failure_with_a_traceback() -> None:
     assert failed.kind == failures.RAISED and "await heartbeat" in failed.message
 
 
-def test_a_task_that_its_slot_cancels_is_cancelled() -> None:
+def test_a_task_that_yields_to_its_slot_is_cancelled() -> None:
+    """Other tasks are given back; see test_slot.py."""
+
     async def waits(tasks: ConcurrentTasks) -> None:
         tasks.cancel({1})
         await asyncio.sleep(60)
 
-    assert failure_of(waits).kind == failures.CANCELLED
+    assert failure_of(waits, yields=True).kind == failures.CANCELLED
 
 
 @pytest.mark.parametrize("in_thread", [False, True])

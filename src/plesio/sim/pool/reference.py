@@ -92,7 +92,7 @@ class PoolReference:
                 f"{name} leases {leased}, its schedule has {slot.tasks}"
             )
             assert name in state.durable.slots, f"the schedule has slot {name}, which ended"
-            if not slot.tasks and not slot.leaving:
+            if not slot.tasks and not slot.leaving and slot.node not in volatile.silent_nodes:
                 idle.append(slot)
         for ready in list(table.ready_queues.values()) if idle else ():
             head, settings = ready.head(), table.queue(ready.queue).settings
