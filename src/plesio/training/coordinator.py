@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import os
 import signal
 import socket
@@ -37,6 +36,7 @@ from plesio.training.core.transaction import RunState
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, RunLeader, lack_of_room
 from plesio.training.followers.access import LOOPBACK
 from plesio.training.identities import LearnerNames, NameProofs, answer_to_refused
+from plesio.training.probe import noise
 from plesio.training.remote import journal_copies
 from plesio.training.reports.eventlog import EventLog
 from plesio.training.reports.samples import SampleLog
@@ -99,6 +99,7 @@ class RunCoordinator:
         self.synchronizer_at: m.SynchronizerAt | None = None
         self.inbox: asyncio.Queue[s.Stimulus] = asyncio.Queue(maxsize=INBOX)
         self.stopping = asyncio.Event()
+        self.finished = ""  # why the run has ended; set only when the journal has it, and the peers are told
         self.unix_offset_s: float | None = None  # the date minus the monotonic time; it changes if the clock is set
 
     async def run(self, listener: socket.socket, secret: str, name: str = "", room_bytes: int = 0) -> None:
@@ -172,9 +173,11 @@ class RunCoordinator:
                 self._send("synchronizer", m.Committed(fact.snapshot, needed, fact.version, fact.digest))
 
     def _carry_out(self, effects: list[e.Effect]) -> None:
+        self.finished = self.state.durable.finished
         for effect in effects:
             if isinstance(effect, e.EndRun):
-                for channel in {*self.peers.values(), *self.viewers}:
+                # viewers come last: the command then stops the synchronizer, which must first tell its followers
+                for channel in dict.fromkeys([*self.peers.values(), *self.viewers]):
                     self._send_to(channel, effect)
                 self._send_status()  # the process may end before the next regular status
             elif isinstance(effect, e.TO_SYNCHRONIZER):
@@ -196,6 +199,7 @@ class RunCoordinator:
         return msgspec.structs.replace(
             status, ranks=self.spec.ranks, parameters=self.state.durable.parameters, journal_wait_s=self.driver.waited_s(),
             synchronizer=self.board.synchronizer(self.clock.now_s(), connected="synchronizer" in self.peers),
+            finished=self.finished, saving=status.saving or status.finished != self.finished,
         )  # fmt: skip
 
     def _send_to(self, channel: wire.Channel, message: msgspec.Struct) -> None:
@@ -349,7 +353,7 @@ class RunCoordinator:
             self.state.durable.parameters, self.board.step_s,
         )  # fmt: skip
         with contextlib.suppress(WireError):
-            channel.send(m.encode(answer), _noise()[: probe.size_bytes])
+            channel.send(m.encode(answer), noise()[: probe.size_bytes])
 
     def _on_close(self, channel: wire.Channel, error: Exception | None) -> None:
         self.channels.discard(channel)
@@ -370,12 +374,6 @@ class RunCoordinator:
     def _on_refused(self, peer: str, reason: str) -> None:
         with contextlib.suppress(asyncio.QueueFull):
             self.inbox.put_nowait(s.refused(str(peer), reason))
-
-
-@functools.cache
-def _noise() -> memoryview:
-    """Return the payload for answers to probes. It is random, so that a link cannot compress it and seem faster."""
-    return memoryview(os.urandom(m.PROBE_BYTES))
 
 
 def main() -> None:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import socket
 import time
@@ -25,6 +26,12 @@ FIRST_BYTES = 16 << 10
 LONG_S = 0.25  # probes grow until one takes this many seconds
 MEASURE_S = 2.0  # seconds to measure the speed in one direction
 MEASURE_BYTES = 8 << 20  # largest total size of the probes in one direction
+
+
+@functools.cache
+def noise() -> memoryview:
+    """Return the payload for answers to probes. It is random, so that a link cannot compress it and seem faster."""
+    return memoryview(os.urandom(m.PROBE_BYTES))
 
 
 class LargeProbeLost(TimeoutError):

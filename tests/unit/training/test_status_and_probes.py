@@ -49,6 +49,23 @@ def test_viewers_get_a_last_status_when_the_run_ends(tmp_path: Path) -> None:
     assert [type(each) for each in said] == [e.EndRun, m.Status] and said[1].finished == "all units applied"
 
 
+def test_no_viewer_hears_of_the_end_before_the_journal_and_the_synchronizer_have_it(tmp_path: Path) -> None:
+    """The command stops the synchronizer at this news. Followers by address then waited for ever."""
+    spec = RunSpec(run="r", learners=1, schedule=Schedule.of(Sync()))
+    coordinator, said = RunCoordinator(tmp_path, spec, "", SystemClock()), []
+
+    def channel(name: str) -> Any:
+        return mock.Mock(send=lambda body: said.append((name, m.decode("from", body))))
+
+    coordinator.peers["synchronizer"], coordinator.viewers = channel("synchronizer"), {channel("") for _ in range(200)}
+    coordinator.state.durable.spec, coordinator.state.durable.finished = spec, "all units applied"
+    coordinator._send_status()  # the regular status, while the journal is being written
+    assert {(status.finished, status.saving) for _, status in said} == {("", True)}
+    said.clear()
+    coordinator._carry_out([end := e.EndRun(Version(1, 7), "all units applied")])
+    assert said[0] == ("synchronizer", end)
+
+
 def test_a_link_is_measured_even_if_its_time_is_already_over(monkeypatch: pytest.MonkeyPatch) -> None:
     class Prober:
         async def ask(self, up_bytes: int = 0, down_bytes: int = 0) -> probe.Exchange:
