@@ -398,3 +398,9 @@ def test_flush_raises_if_a_pool_without_its_journal_has_dropped_a_task(tmp_path:
         send(group[::-1], signal.SIGKILL)
         with pytest.raises(TaskFailed, match="no longer knows"):
             client.flush(WAIT_S)
+
+
+def test_tasks_of_an_embedded_pool_do_not_get_a_databases_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PLESIO_STORE", "postgresql://user:secret@db/pool")
+    with plesio.connect(folder=tmp_path / "pool", workers=1) as client:
+        assert client.submit("os:getenv", "PLESIO_STORE").result(WAIT_S) is None

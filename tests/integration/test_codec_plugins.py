@@ -65,6 +65,8 @@ packet = Packet.from_bytes(codec.encode(tensor)[0].to_bytes())
 assert len(packet.payload) == 3
 torch.testing.assert_close(decode(packet), tensor, rtol=2**-3, atol=0)
 codec_contract(parse("squares"))
+from plesio.cli.codec_bench import description
+assert description(codec).startswith("8-bit floats")
 values = torch.linspace(-3, 3, 500)
 for text in ("squares", "sr(squares)"):
     assert (decode(parse(text).encode(values)[0]) - values).norm() < values.norm() / 5

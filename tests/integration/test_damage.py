@@ -136,3 +136,10 @@ def test_a_run_is_not_finished_before_its_model_is_in_the_shared_folder(machine:
     assert not machine.events.of("RunFinished")
     model.rmdir()
     assert "still runs" not in machine.finish(second) and load_file(model)
+
+
+def test_a_folder_that_a_full_disk_has_left_without_a_run_gets_no_advice_to_resume(tmp_path: Path, typed_in: Any) -> None:
+    (tmp_path / "train.py").write_text("import plesio; plesio.join()")
+    (tmp_path / "runs/r").mkdir(parents=True)
+    said = typed_in(tmp_path, "run", "--name", "r", "train.py", code=2)
+    assert "remove it" in said and "resume" not in said

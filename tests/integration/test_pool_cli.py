@@ -152,8 +152,9 @@ def url(here: Path) -> str:
 
 
 @pytest.fixture
-def worker(here: Path, up: Command) -> Iterator[Command]:
+def worker(here: Path, up: Command, monkeypatch: pytest.MonkeyPatch) -> Iterator[Command]:
     """The only worker with a gpu. It imports a module at its start."""
+    monkeypatch.setenv("PLESIO_STORE", "postgresql://user:secret@db/pool")
     words = ["--token-file", "runs/pool/token", "--slots", "1", "--tag", "gpu=1", "--import", "work"]
     command = Command(here, "worker", "--join", url(here), *words)
     try:
@@ -249,6 +250,7 @@ def test_a_task_runs_on_the_worker_with_its_tag_and_finishes_before_the_worker_l
     client: Client, worker: Command, typed: Typed, tmp_path: Path
 ) -> None:
     assert typed("submit", "--wait", "work:add", "20", "1", "--require", "gpu=1") == "21\n"
+    assert client.submit("os:getenv", "PLESIO_STORE", requires={"gpu": 1}).result(WAIT_S) is None
     rows = {row["tags"].get("gpu"): row for row in typed("tasks", "workers", "--json")["workers"]}
     assert rows[1.0]["node"] != "here" and rows[None]["node"] == "here"
     gate = tmp_path / "gate"

@@ -69,9 +69,10 @@ def table(texts: list[str], as_json: bool) -> None:
 
 
 def description(codec: Any) -> str:
-    """Return the first docstring line of the codec's module, without the codec's name."""
-    first = (sys.modules[type(getattr(codec, "links", (codec,))[0]).__module__].__doc__ or "").splitlines()[0]
-    return first.partition(": ")[2].rstrip(".")
+    """Return what follows 'name: ' in the docstring of the codec's module, or else the first line of its class's."""
+    kind = type(getattr(codec, "links", (codec,))[0])
+    of_module, of_class = ((x.__doc__ or "").partition("\n")[0] for x in (sys.modules[kind.__module__], kind))
+    return (of_module.partition(": ")[2] or of_class).rstrip(".")
 
 
 def normal_values(count: int) -> Tensor:

@@ -172,7 +172,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         stores.warn_of_visible_password(store, say)
     if new and run_dir.exists():
         live = ". If the run is live on another machine, add --standby to be its standby" if options.store else ""
-        raise UserError(f"{run_dir} exists already; choose another --name, or continue it: `plesio resume {run_dir}`{live}")
+        other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else "remove it: it has no run"
+        raise UserError(f"{run_dir} exists already; choose another --name, or {other}{live}")
     if options.rewind and not store:
         raise UserError("--rewind is only for a run that was started with --store; omit it, or name the database")
     if resume and not options.url:
@@ -186,7 +187,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         raise UserError("--ranks cannot be combined with --store, --dir or --region; remove one of them")
     ranks = LocalRanks(spec.ranks, options.own_ranks, address[0], token="-")
     names = ranks.names(f"learner-{i}" for i in range(spec.learners))
-    slowdowns, injected = read_slowdowns(options.slow, spec.learners), faults.parse(options.chaos, spec.learners, names)
+    slowdowns = faults.read_slowdowns(options.slow, spec.learners)
+    injected = faults.parse(options.chaos, spec.learners, names)
     if options.tensorboard:
         extras.require("--tensorboard", "tensorboard", "tensorboard")
     copy = WorkingCopy(RemoteFiles(options.url, say), run_dir, say) if options.url else None
@@ -325,23 +327,6 @@ def join_run(
         if listen:
             joiner.add_regional(bind(*read_address(listen, "--listen")))
         asyncio.run(joiner.run())
-
-
-def read_slowdowns(text: str, learners: int) -> dict[str, float]:
-    """Return how many times slower learners become: {'learner-2': 3.0} for 'learner-2=3'. Raises UserError for bad text."""
-    slowdowns = {}
-    for name, _, factor in (part.strip().partition("=") for part in text.split(",") if part.strip()):
-        if name not in {f"learner-{i}" for i in range(learners)}:
-            raise UserError(
-                f"--slow: this run has no learner {name!r}; its learners are learner-0 to learner-{learners - 1}"
-            )
-        try:
-            slowdowns[name] = float(factor)
-        except ValueError:
-            slowdowns[name] = 0.0
-        if not 1.0 <= slowdowns[name] < math.inf:
-            raise UserError(f"--slow: {factor!r} is not a number of 1 or more; write e.g. {name}=3")
-    return slowdowns
 
 
 def _write_report(run_dir: Path, *warnings: str) -> dict[str, Any]:

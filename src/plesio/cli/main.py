@@ -92,12 +92,15 @@ def _print_version(wanted: bool) -> None:
 
 @app.callback()
 def options(
+    context: typer.Context,
     version: Annotated[
         bool, typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True)
     ] = False,
     debug: Annotated[bool, typer.Option("--debug", help="Print the traceback of an error.")] = False,
 ) -> None:
     """Train models, and run tasks, on machines that do not wait for each other."""
+    if context.invoked_subcommand not in ("run", "resume", "up"):  # these three first read it, then remove it
+        os.environ.pop("PLESIO_STORE", None)  # no task, learner or replica may inherit the database's password
 
 
 @app.command(context_settings=ScriptArgs, cls=ScriptCommand)

@@ -117,7 +117,8 @@ def _number(word: str, text: str, kind: Callable[[str], N]) -> N:
         return kind(word)
     except (ValueError, ZeroDivisionError):
         wanted = "a whole number" if kind is int else "a number"
-        raise UserError(f"codec {text!r}: {word.strip()!r} is not {wanted}") from None
+        advice = "; write arguments without their names" if "=" in word else ""
+        raise UserError(f"codec {text!r}: {word.strip()!r} is not {wanted}{advice}") from None
 
 
 def _split(text: str, separator: str) -> list[str]:

@@ -59,7 +59,8 @@ class Head:
         else:
             return
         raise JournalRewound(
-            f"the database lost {lost}, probably in a promotion or with a restored backup; give it a synchronous standby"
+            f"the database lost {lost}; probably a backup was restored, or a replica that lagged has taken over; "
+            "synchronous replication prevents the latter"
         )
 
     def check_leads(self, epoch: int) -> None:

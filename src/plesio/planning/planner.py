@@ -53,7 +53,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def predict(scenario: ClusterScenario, tokens: float, seed: int = 0) -> RunPlan:
-    """Simulate a short part of a run with the scenario's strategy and codec, after its start, and scale that to `tokens`."""
+    """Predict a run on `tokens` tokens: simulate a few rounds of the scenario's strategy and codec, and extrapolate."""
     spec = spec_of(scenario := replace(scenario, start_rounds=0, duration_s=1e12))
     strategy, count = spec.schedule.phases[-1].strategy, spec.learners
     in_cycle = strategy.fragments * (count if isinstance(strategy.barrier, Free | Bounded) else 1)

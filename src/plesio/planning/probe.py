@@ -108,7 +108,7 @@ def _from_spans(run_dir: Path, parameters: int, tokens: int, learners: int) -> S
 
 
 def measure_link(target: Target) -> dict[str, float]:
-    """Return `mbps`, `down_mbps` and `latency_ms` of this machine's link to a run. Raises UserError if that fails."""
+    """Measure the link to a run: `mbps` (upload), `down_mbps` and `latency_ms` (one way). Raises UserError."""
 
     async def measure() -> links.LinkMeasurement:
         prober = links.Prober()

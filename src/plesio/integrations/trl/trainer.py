@@ -77,7 +77,7 @@ class PoolGRPOTrainer(AsyncGRPOTrainer):
         known = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(self.model.config), None)
         if kind is not known or not kind.__module__.startswith("transformers."):
             raise UserError(
-                f"workers build only the causal language models of transformers, not {kind.__name__}; {INSTEAD}"
+                f"a pool supports only the causal language models of transformers, not {kind.__name__}; {INSTEAD}"
             )
         if self.accelerator.num_processes > 1:
             raise UserError(f"PoolGRPOTrainer cannot train in several processes; {INSTEAD}")

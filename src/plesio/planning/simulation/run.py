@@ -202,9 +202,9 @@ class ClusterSimulation:
 
 
 def simulate(scenario: ClusterScenario | Mapping[str, Any] | str | Path, seed: int = 0) -> SimulationResult:
-    """Simulate a training run. `scenario`: a TOML file, or its content. The same seed gives the same result.
+    """Simulate a training run. The same seed gives the same result.
 
-    Raises UserError if the scenario is not valid.
+    `scenario`: the path of a TOML file, or a dict with the same keys. Raises UserError if the scenario is not valid.
     """
     content = msgspec.to_builtins(scenario) if isinstance(scenario, ClusterScenario) else scenario
     return ClusterSimulation(load_scenario(content), seed).run()

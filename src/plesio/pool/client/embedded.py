@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import subprocess
 import sys
@@ -221,6 +222,7 @@ class EmbeddedPool:
             stdout=subprocess.DEVNULL,
             pass_fds=[x.fileno() for x in (listener, local) if x is not None],
             start_new_session=True,
+            env={name: x for name, x in os.environ.items() if name != "PLESIO_STORE"},  # it can contain a password
         )
         assert process.stdin is not None
         process.stdin.write(msgspec.json.encode(settings) + b"\n")

@@ -57,7 +57,7 @@ class ReceivedMessage:
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, str | bytes | int | float | list | tuple | dict):
-            raise UserError("a message cannot equal a value; compare message.value, or write `with message as value:`")
+            raise UserError("this compares a message with a value; use message.value, or `with message as value:`")
         return self is other
 
     __hash__ = object.__hash__

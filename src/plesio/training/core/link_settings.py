@@ -57,5 +57,5 @@ def next_codec(codec: str, exchange_steps: int) -> str:
 
 
 def codec_of_version(pushed: Iterable[str]) -> str:
-    """Return the codec for a version whose pushes had these codecs. It must fit the slowest link."""
+    """Return the coarsest of the pushes' codecs, so that the version suits the slowest link; '' if none is in BITS."""
     return min((codec for codec in pushed if codec in BITS), key=BITS.__getitem__, default="")

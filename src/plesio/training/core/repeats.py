@@ -10,7 +10,7 @@ from plesio.training.core.transaction import RunTransaction
 
 
 def explain(reason: str) -> str:
-    """Return the error with which a learner ends."""
+    """Return the error text for a learner whose messages the run keeps refusing."""
     return (
         f"the run refuses this learner's messages again and again: {printable(reason, REASON_LENGTH)}; mend this cause, "
         "and check that all machines have the same script and the same version of plesio"

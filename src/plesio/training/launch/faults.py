@@ -1,7 +1,8 @@
-"""Faults that `plesio run --chaos` injects: which signal, to which process, at what time."""
+"""Faults that `plesio run` injects. --chaos: which signal, to which process, at what time. --slow: slower learners."""
 
 from __future__ import annotations
 
+import math
 import re
 import signal
 from collections.abc import Iterable
@@ -51,3 +52,20 @@ def parse(text: str, learners: int, others: Iterable[str] = ()) -> tuple[Injecte
         at_s, at_tokens = (float(amount), None) if unit == "s" else (None, int(amount))
         faults.append(InjectedFault(target, signum, at_s, at_tokens, float(lasts or 10.0)))
     return tuple(faults)
+
+
+def read_slowdowns(text: str, learners: int) -> dict[str, float]:
+    """Return how many times slower learners become: {'learner-2': 3.0} for 'learner-2=3'. Raises UserError for bad text."""
+    slowdowns = {}
+    for name, _, factor in (part.strip().partition("=") for part in text.split(",") if part.strip()):
+        if name not in {f"learner-{i}" for i in range(learners)}:
+            raise UserError(
+                f"--slow: this run has no learner {name!r}; its learners are learner-0 to learner-{learners - 1}"
+            )
+        try:
+            slowdowns[name] = float(factor)
+        except ValueError:
+            slowdowns[name] = 0.0
+        if not 1.0 <= slowdowns[name] < math.inf:
+            raise UserError(f"--slow: {factor!r} is not a number of 1 or more; write e.g. {name}=3")
+    return slowdowns

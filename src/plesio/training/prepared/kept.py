@@ -99,8 +99,8 @@ class KeptState:
             kept.digests = _digests(_state_of(found))
             if script.replaying and (steps := self._restore(kept)) is not None:
                 print(
-                    f"plesio: restored the script's {type(found).__name__}, which was saved after {steps} of the "
-                    f"{script.engine.arrivals.steps} steps that all learners have taken",
+                    f"plesio: restored the script's {type(found).__name__}, which was saved when the learners had taken "
+                    f"{steps} steps; the run continues after step {script.engine.arrivals.steps}",
                     file=sys.stderr,
                 )
 

@@ -162,7 +162,7 @@ def gradient_values(
 
 
 def write_rows(rows: Mapping[int, Rows], layout: Layout, flat: Tensor) -> None:
-    """Replace these rows in a flat vector, (n,)."""
+    """Write rows of sparse parameters into the vector `flat`, in place. `rows`: by the parameter's index."""
     for index, (indices, values) in rows.items():
         layout.view(flat, index)[indices] = values
 

@@ -42,7 +42,7 @@ async def serve(
 
     def on_signal() -> None:
         if app.requests and not http.should_exit:
-            app.service.say(f"waiting up to {SHUTDOWN_S} s for {app.requests} requests; Ctrl-C again ends them")
+            app.service.say(f"waiting up to {SHUTDOWN_S} s for running requests ({app.requests}); Ctrl-C again aborts them")
         asyncio.get_running_loop().call_later(0 if http.should_exit else SHUTDOWN_S, end_requests)
         http.should_exit = True
 
