@@ -20,6 +20,7 @@ from plesio.serving.messages import ReplicaSettings
 from plesio.serving.replica import NewVersions
 from plesio.training.followers.access import announce
 from plesio.training.launch import run_lock
+from plesio.wire import token_file
 from tests.followed_by_hand import TOKEN, HandRun
 from tests.serving.servers import SERVED, serve
 
@@ -136,5 +137,22 @@ def test_a_restarted_replica_does_not_switch_to_another_run_unnoticed(tmp_path: 
             assert [row["state"] for row in served.replicas()] == ["ready", "differs"]
             os.kill(pids[0], signal.SIGKILL)
             terminal.wait_for("no replica has the earlier model; changed: the run", terminal.output)
+    finally:
+        run.stop()
+
+
+@pytest.mark.slow
+def test_the_only_replica_starts_again_after_the_end_of_a_run_that_it_followed_by_address(tmp_path: Path) -> None:
+    run = HandRun(tmp_path, nn.Sequential(nn.Linear(64, 64)))
+    try:
+        run.step()
+        run.commit()
+        token_file.write(tmp_path / "token", TOKEN)
+        with serve(tmp_path, f"{SERVED}:Linear --follow {run.address} --follow-token-file token") as served:
+            version = served.replicas()[0]["version"]
+            run.stop()
+            os.kill(served.pid("replica-0"), signal.SIGKILL)
+            served.wait_until_ready(restarts=1)
+            assert served.replicas()[0]["version"] == version == "1.1"
     finally:
         run.stop()

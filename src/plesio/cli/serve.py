@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO, Literal, Optional
 
@@ -122,8 +123,20 @@ def serve(
     routes = app.ServingApp(
         ModelService(settings, replicas, placement, say), name, key, "the server's file api-key", max_queue
     )
-    with lock:
+    with lock, _keeping_weights(settings):
         asyncio.run(server.serve(routes, listener, files, to is not None, on_ready, folder))
+
+
+@contextlib.contextmanager
+def _keeping_weights(settings: ReplicaSettings) -> Iterator[None]:
+    """Keep the weights that this machine's replicas have downloaded. A new replica needs them if the run has ended."""
+    from plesio.training.followers.access import FollowedRun
+    from plesio.training.followers.shared import SharedWeights, private_root
+
+    with contextlib.ExitStack() as stack:
+        if settings.follow and (run := FollowedRun(settings.follow, settings.follow_token, None)).folder is None:
+            stack.enter_context(contextlib.closing(SharedWeights(private_root(), run.identity()))).open()
+        yield
 
 
 def _lock(folder: Path) -> BinaryIO:

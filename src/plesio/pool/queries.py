@@ -223,18 +223,23 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
 
 
 def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
-    """Yield a key and a message if the client waits for a first worker, or for room in a queue.
+    """Yield a key and a message if the client waits for a first worker, for a long task's slot, or for room in a queue.
 
     The client prints a message only if it stays the same for some time. It names the queue's next task for that reason.
     """
-    has_worker = any(not _is_reserved(slot.tags) for slot in state.durable.slots.values())
+    leases = state.durable.tasks.leases
+    held = [leases.get(name, {}).values() for name, slot in state.durable.slots.items() if not _is_reserved(slot.tags)]
+    endless = all(any(task.recipe.yields_s for task in tasks) for tasks in held)
     postponed = state.volatile.postponed.get(state.durable.sessions.get(client, ""))
     full = {name for name, *_ in postponed.by_destination} if postponed is not None else set()
     for ready in state.durable.tasks.ready_queues.values():
         if (head := ready.head()) is None:
             continue
-        if not (has_worker or ready.requires) and client_of(head.id) == client:
+        if not (held or ready.requires) and client_of(head.id) == client:
             yield "no worker", "tasks wait, because the pool has no worker; start one with `plesio worker --join HOST:PORT`"
+        elif held and endless and ready.for_slots and client_of(head.id) == client and not head.recipe.yields_s:
+            mend = "see `plesio tasks workers`, and add a slot with `plesio worker`"
+            yield "no slot", f"tasks wait, because long tasks, such as replicas or learners, have all slots; {mend}"
         elif ready.queue in full:
             taker = "no worker has started task" if ready.for_slots else "no program has taken message"
             mend = f"see `plesio queue ls`, or raise the capacity with `plesio queue set {shlex.quote(ready.queue)}`"

@@ -8,6 +8,7 @@ with the zygote.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import importlib
@@ -21,6 +22,7 @@ import msgspec
 
 from plesio.processes import child
 from plesio.processes.child import ProcessJob
+from plesio.processes.launcher import succeeded
 
 MAX_SOCKETS = 64  # the most sockets that one process can be given
 LENGTH_BYTES = 4
@@ -179,12 +181,20 @@ def _reset_after_fork() -> None:
         sys.modules["torch"].set_num_threads(int(threads))
 
 
+def _skip_teardown(jobs: list[ProcessJob]) -> None:
+    """End the process now if `jobs` has its job, and that runs no code of the user. Freeing torch takes half a second."""
+    if jobs and not jobs[0].spec.script and jobs[0].spec.target.startswith("plesio.training.") and succeeded.is_set():
+        os._exit(0)
+
+
 def main() -> None:
     child.die_with_parent(int(sys.argv[2]))
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
     child.ignore_sigterm()
     launcher = socket.socket(fileno=int(sys.argv[1]))
     os.set_inheritable(launcher.fileno(), False)
+    jobs: list[ProcessJob] = []
+    atexit.register(_skip_teardown, jobs)  # registered first, so it runs last
     gc.disable()  # garbage collection would take a quarter of the import time, and would free little memory
     import torch  # noqa: F401  imported here once, so that the forked children need not import it
 
@@ -195,6 +205,7 @@ def main() -> None:
     gc.enable()
     job = Zygote(launcher).serve()
     if job:
+        jobs.append(job)
         child.enter(job)
         _reset_after_fork()
         child.run(job)

@@ -129,3 +129,15 @@ def test_the_list_of_tasks_omits_the_answered_questions_about_runs() -> None:
         pool.submit(number, queue=queue)
         pool.finish("x", number)
     assert [row["queue"] for row in json.loads(answer(pool.state, Query(1, "tasks"), False).body)] == ["default"]
+
+
+def test_a_client_hears_that_replicas_or_learners_have_all_slots() -> None:
+    pool = Bench()
+    pool.slot_up("x")
+    pool.submit(1, yields_s=5.0)
+    assert answer(pool.state, Query(1, "unmet", "1"), False).body == b"[]"
+    pool.submit(2)
+    assert b"have all slots" in answer(pool.state, Query(1, "unmet", "1"), False).body
+    pool.slot_up("y")
+    pool.submit(3, 1000)
+    assert answer(pool.state, Query(1, "unmet", "1"), False).body == b"[]"
