@@ -14,13 +14,14 @@ import torch
 from torch import nn
 
 from plesio.batch import work
-from plesio.errors import ModelMismatch, UserError
+from plesio.cli import cert
+from plesio.errors import ModelMismatch, TlsRefused, UserError
 from plesio.serving import loading
 from plesio.serving.messages import ReplicaSettings
 from plesio.serving.replica import NewVersions
 from plesio.training.followers.access import announce
 from plesio.training.launch import run_lock
-from plesio.wire import token_file
+from plesio.wire import tls, token_file
 from tests.followed_by_hand import TOKEN, HandRun
 from tests.serving.servers import SERVED, serve
 
@@ -143,12 +144,17 @@ def test_a_restarted_replica_does_not_switch_to_another_run_unnoticed(tmp_path: 
 
 @pytest.mark.slow
 def test_the_only_replica_starts_again_after_the_end_of_a_run_that_it_followed_by_address(tmp_path: Path) -> None:
-    run = HandRun(tmp_path, nn.Sequential(nn.Linear(64, 64)))
+    cert.make(tmp_path, ["a"], ["b"], 1)
+    files = tls.load(f"{tmp_path}/a.pem,{tmp_path}/a-key.pem,{tmp_path}/ca.pem", serves=True)
+    run = HandRun(tmp_path, nn.Sequential(nn.Linear(64, 64)), tls=files)
     try:
         run.step()
         run.commit()
         token_file.write(tmp_path / "token", TOKEN)
-        with serve(tmp_path, f"{SERVED}:Linear --follow {run.address} --follow-token-file token") as served:
+        with pytest.raises(TlsRefused, match="--follow-tls"):
+            loading.follow_run(ReplicaSettings(model=OWN, follow=run.address, follow_token=TOKEN))
+        options = f"--follow {run.address} --follow-token-file token --follow-tls b.pem,b-key.pem,ca.pem"
+        with serve(tmp_path, f"{SERVED}:Linear {options}") as served:
             version = served.replicas()[0]["version"]
             run.stop()
             os.kill(served.pid("replica-0"), signal.SIGKILL)

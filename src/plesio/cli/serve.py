@@ -58,6 +58,7 @@ def serve(
     follow_token_file: Annotated[
         Optional[Path], typer.Option(help="A copy of RUN/follow-token, for HOST:PORT.")
     ] = None,
+    follow_tls: Annotated[str, typer.Option(help="CERT,KEY,CA for a run with TLS, if --follow is its HOST:PORT.")] = "",
     on_update: Annotated[Literal["finish", "restart"], typer.Option(help=UPDATE_HELP)] = "finish",
     int8: Annotated[bool, typer.Option("--int8", help="Store the weights of linear layers in 8 bits.")] = False,
     prune: Annotated[
@@ -99,7 +100,8 @@ def serve(
         model=model, tokenizer=tokenizer, follow=follow or (model if _is_followed(model, stages) else ""), engine=engine,
         follow_token=tokens.read(follow_token_file) if follow_token_file else "", restart=on_update == "restart", int8=int8,
         prune=prune, samples=_read_samples(samples), batch_tokens=batch_tokens, max_batch=max_batch,
-        stages=stages, link=link, folders=tuple(x for x in (model, tokenizer) if x and Path(x).is_dir()),
+        follow_tls=follow_tls, stages=stages, link=link,
+        folders=tuple(x for x in (model, tokenizer) if x and Path(x).is_dir()),
     )  # fmt: skip
     _check(settings)
     files, address = load(tls, serves=True) if tls else None, read_address(listen, "--listen")
@@ -133,8 +135,9 @@ def _keeping_weights(settings: ReplicaSettings) -> Iterator[None]:
     from plesio.training.followers.access import FollowedRun
     from plesio.training.followers.shared import SharedWeights, private_root
 
+    tls = settings.follow_tls or None
     with contextlib.ExitStack() as stack:
-        if settings.follow and (run := FollowedRun(settings.follow, settings.follow_token, None)).folder is None:
+        if settings.follow and (run := FollowedRun(settings.follow, settings.follow_token, tls)).folder is None:
             stack.enter_context(contextlib.closing(SharedWeights(private_root(), run.identity()))).open()
         yield
 

@@ -15,14 +15,14 @@ import torch
 
 from plesio import extras, torch_modules
 from plesio.batch import work
-from plesio.errors import UserError
+from plesio.errors import TlsRefused, UserError
 from plesio.pool.worker.functions import NotImportable
 from plesio.serving.engines.base import Engine
 from plesio.serving.engines.prompts import Vocabulary
 from plesio.serving.engines.records import RecordEngine
 from plesio.serving.messages import ReplicaSettings
 from plesio.serving.sources import is_code
-from plesio.training.followers.follower import follow
+from plesio.training.followers.follower import Follower, follow
 
 HEADS = ("classifier.", "score.")  # the weights with which models of transformers classify
 SAMPLES = (
@@ -98,13 +98,22 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
     )  # fmt: skip
 
 
+def follow_run(settings: ReplicaSettings, *modules: torch.nn.Module) -> Follower:
+    """Follow the committed versions of the run that the settings name, and wait for the first one."""
+    token, tls = settings.follow_token, settings.follow_tls or None
+    try:
+        return follow(settings.follow, *modules, token=token, tls=tls, committed=True, timeout_s=None)
+    except TlsRefused as error:
+        raise TlsRefused(f"{error}; `plesio serve` takes the files for a followed run with --follow-tls") from None
+
+
 @contextlib.contextmanager
 def _folder(settings: ReplicaSettings) -> Iterator[str]:
     """Yield what `from_pretrained` can read. For a run, this is a temporary folder with its newest committed version."""
     if settings.model != settings.follow:
         yield settings.model
         return
-    with follow(settings.follow, token=settings.follow_token, committed=True, timeout_s=None) as weights:
+    with follow_run(settings) as weights:
         files = weights.files()
     if "config.json" not in files:
         raise UserError(

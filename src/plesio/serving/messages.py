@@ -30,6 +30,7 @@ class ReplicaSettings(WireMessage, frozen=True, kw_only=True):
     tokenizer: str = ""
     follow: str = ""
     follow_token: str = ""
+    follow_tls: str = ""
     engine: str = "builtin"
     restart: bool = False
     int8: bool = False

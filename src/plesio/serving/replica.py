@@ -25,7 +25,7 @@ from plesio.serving import messages as m
 from plesio.serving.engines.base import Engine, InvalidRequest
 from plesio.serving.placement import TOKEN_VARIABLE
 from plesio.training.followers.downloader import REPLACED
-from plesio.training.followers.follower import Follower, follow
+from plesio.training.followers.follower import Follower
 from plesio.wire import blocking
 from plesio.wire.tls import Tls, from_environment
 
@@ -67,7 +67,7 @@ class NewVersions:
     def _follow(self) -> Follower:
         """Follow the run with the modules that have weights. Raises ModelMismatch, which names their attributes."""
         settings, weighted = self.settings, [x for x in self._copies if x.state_dict()]
-        attempt = functools.partial(follow, settings.follow, token=settings.follow_token, committed=True, timeout_s=None)
+        attempt = functools.partial(loading.follow_run, settings)
         try:
             return attempt(*weighted)
         except ModelMismatch as error:
