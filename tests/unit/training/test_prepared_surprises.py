@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import random
 from typing import Any
 
 import pytest
@@ -95,3 +96,23 @@ def test_the_samples_of_a_batch_count_also_if_their_indices_are_a_tensor() -> No
     learner = Learner(Dealer(), 0, DataLoader(numbers(), batch_sampler=torch.arange(6).split(3)))  # type: ignore[arg-type]
     next(iter(learner.loaders[0]))
     assert learner.script.samples == 3
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_restarted_learner_counts_each_step_if_its_tasks_take_turns(seed: int) -> None:
+    """A schedule compares this count with the calls of its `step`. With 1 of 3 steps counted, it ran to its end."""
+
+    def epoch(learner: Learner) -> int:
+        iterators, steps = [iter(loader) for loader in learner.loaders], 0
+        tasks = [task for task, loader in enumerate(learner.loaders) for _ in range(len(loader))]
+        for task in chance.sample(tasks, len(tasks)):
+            if next(iterators[task], None) is not None:
+                learner.train()
+                steps += 1
+        return steps
+
+    chance, dealer = random.Random(seed), Dealer()
+    first = Learner(dealer, 0, *map(loader_of, (20, 10, 4)))
+    done = sum(epoch(first) for _ in range(4))
+    late = Learner(dealer, 1, *map(loader_of, (20, 10, 4)), base=done // 2)
+    assert sum(epoch(late) for _ in range(4)) == late.script.own_steps

@@ -368,8 +368,7 @@ class DealtLoader(PreparedLoader):
             for index, samples in enumerate(order[:batches]):
                 seen.add(index)
                 self._got = self._got[0] + 1, self._got[1] + _size(samples)
-                if not self._script.replaying:  # else its step would count as a further one on the last batch
-                    self._script.begin_batch()
+                self._script.begin_untrained_batch()
                 yield from load(self._loader, [samples])
                 if not self._script.late:
                     break

@@ -251,6 +251,13 @@ class PreparedScript:
         self._batches_end_iterations = True
         self._end_iteration()
 
+    def begin_untrained_batch(self) -> None:
+        """Record a batch that does not count. In a replay, an iteration ends when an optimizer steps again."""
+        if not self.replaying:
+            self.begin_batch()
+        elif self._stepped:  # on the batch of another loader
+            self._batches_end_iterations = False
+
     def _end_iteration(self) -> None:
         if self._stepped:
             self._steps_per_iteration, self._stepped, self._iteration_known = len(self._stepped), [], True
