@@ -22,9 +22,11 @@ from plesio.cli.placers import PlacerOptions
 from plesio.errors import UserError
 from plesio.journal.urls import url_of
 from plesio.pool import address
+from plesio.pool.client import embedded
 from plesio.training.followers.shared import try_lock
 from plesio.training.launch import run_lock
 from plesio.training.remote import commands
+from plesio.training.reports.files import replace
 from plesio.wire import token_file
 
 STRANGER, COLLEAGUE, NOBODY = 60001, 60002, 65534
@@ -71,6 +73,8 @@ def public(tmp_path: Path) -> Path:
         "simulate cluster.toml --trace public/planted/trace.json",
         "report public/planted",
         "log public/planted",
+        "web public/planted --listen 127.0.0.1:0",
+        "web public/planted --link",
         "top public/planted --once",
         "serve public/planted --listen 127.0.0.1:0",
         "serve missing/model --tokenizer public/planted --listen 127.0.0.1:0",
@@ -107,6 +111,29 @@ def test_a_shared_folder_is_refused_if_a_stranger_creates_it_after_the_first_che
     (public.parent / "script.py").write_text("import plesio\nplesio.join()\n")
     assert "late belongs to the user" in typed_in(public.parent, *command.format(public.parent).split(), code=2)
     assert not list((public / "late").iterdir())
+
+
+@as_root
+@pytest.mark.timeout(60)
+def test_a_planted_pipe_is_never_opened(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While plesio waited for the pipe, its owner renamed the folder. The later check then found nothing to refuse."""
+    runs = made(public / "runs", 0o755, STRANGER)
+    for name in ("pool/address.json", "r/run.json"):
+        (runs / name).parent.mkdir()
+        os.mkfifo(runs / name)
+    with pytest.raises(UserError, match="belongs to the user"):
+        embedded.attach(runs / "pool")
+    with pytest.raises(UserError, match="belongs to the user"):
+        plesio.follow(runs / "r")
+    monkeypatch.chdir(made(public / "mine", 0o700))
+    embedded._warn_of_pool_above()
+
+
+def test_a_file_is_not_replaced_through_a_planted_link(tmp_path: Path) -> None:
+    (tmp_path / "precious").write_text("mine")
+    (tmp_path / f"page.json.{os.getpid()}.tmp").symlink_to("precious")
+    replace(tmp_path / "page.json", b"new")
+    assert [(tmp_path / name).read_text() for name in ("precious", "page.json")] == ["mine", "new"]
 
 
 @as_root

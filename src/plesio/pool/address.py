@@ -145,9 +145,9 @@ def check_disk(folder: Path) -> None:
 
 
 def running_pool(folder: Path) -> RunningPool | None:
-    """Return the pool that runs in this folder, or None."""
+    """Return the pool that runs in this folder, or None. Raises UserError if another user has planted the folder."""
     try:
-        pool = msgspec.json.decode((folder / ADDRESS).read_bytes(), type=RunningPool)
+        pool = msgspec.json.decode(permissions.read(folder / ADDRESS), type=RunningPool)
         return pool if start_ticks(pool.pid) == pool.started else None
     except (OSError, msgspec.MsgspecError):
         return None

@@ -6,8 +6,9 @@ If a client disconnects, its request ends. A client that reads nothing for SEND_
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hmac
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
 from plesio.web.problems import Refusal, busy
@@ -66,7 +67,8 @@ class Guard:
                 self._check(scope)
                 await self._serve(scope, receive, send)
         except Refusal as refusal:  # its traceback would keep the body and the answer until the garbage collector runs
-            await self.refuse(refusal.with_traceback(None), scope, receive, self._with_timeout(send))
+            with _ended_by_client():
+                await self.refuse(refusal.with_traceback(None), scope, receive, self._with_timeout(send))
 
     async def refuse(self, refusal: Refusal, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request with an error."""
@@ -136,10 +138,8 @@ class Guard:
         gone = asyncio.ensure_future(_disconnected(receive))
         gone.add_done_callback(lambda _: work.cancel())
         try:
-            await work
-        except asyncio.CancelledError:
-            if (task := asyncio.current_task()) is not None and task.cancelling():  # the server stops, not the client
-                raise
+            with _ended_by_client():
+                await work
         finally:
             gone.cancel()
 
@@ -152,6 +152,16 @@ class Guard:
                 raise asyncio.CancelledError from None  # end the request, as if the client had disconnected
 
         return send_or_cancel
+
+
+@contextlib.contextmanager
+def _ended_by_client() -> Iterator[None]:
+    """Suppress a CancelledError, unless the server has cancelled this task because it stops."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise
 
 
 def _replay(body: bytes) -> Receive:

@@ -16,6 +16,7 @@ from plesio.web.idle_connections import IdleTimeout
 MAX_HEAD_BYTES, MAX_HEADERS = 64 << 10, 100
 LARGE_HEAD = f"a request may have {MAX_HEADERS} headers, with {MAX_HEAD_BYTES >> 10} KiB in all; send fewer or shorter ones"
 MAX_UNREAD_BYTES = 1 << 20  # of requests that a client has sent before it got the answers to earlier ones
+FREE_CHUNKS, CHUNK_BYTES = 1000, 64  # a body with more chunks needs this size on average, because each one takes time
 HEAD_END = re.compile(rb"\n\r?\n")
 AMBIGUOUS_LINE = re.compile(rb"(?<!\r)\n(?<!\A\n)|\A\n\Z|\n[ \t]")  # the first LF may follow a CR that was read earlier
 
@@ -24,12 +25,18 @@ class LimitedParser(h11.Connection):
     """A parser that refuses a large head, and a request whose length a proxy could read in another way."""
 
     reason = ""
+    _credit_bytes = 0
 
     def next_event(self) -> Any:
         unread = self.trailing_data[0]
         if self.their_state is h11.IDLE:
             self._check_unread(unread)
+            self._credit_bytes = FREE_CHUNKS * CHUNK_BYTES
         event = super().next_event()
+        if isinstance(event, h11.Data):
+            self._credit_bytes += len(event.data) - CHUNK_BYTES * event.chunk_start
+            if self._credit_bytes < 0:
+                self._refuse("the body has too many small chunks; send it in larger ones, or with Content-Length")
         is_lines = isinstance(event, h11.Request | h11.EndOfMessage)  # the head, or the trailers of a chunked body
         if is_lines and AMBIGUOUS_LINE.search(unread, 0, len(unread) - len(self.trailing_data[0])):
             self._refuse("each line of a request must end with CR LF, and a header must have only one line")

@@ -157,6 +157,9 @@ async def test_a_client_that_reads_nothing_is_disconnected() -> None:
     caller = CompleteCaller(Guard(app, TOKEN, refused_by([]), send_s=0.01), b"")
     caller.stuck = True
     assert await caller.run() == 0 and app.cancelled == 1
+    stranger = CompleteCaller(Guard(app, TOKEN, refused_by([]), send_s=0.01), b"", token="")
+    stranger.stuck = True
+    assert await stranger.run() == 0
 
 
 @in_loop

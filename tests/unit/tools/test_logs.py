@@ -66,7 +66,8 @@ def test_a_log_can_be_cut_while_a_process_writes_to_it(log: Path, writer: int) -
 
 def test_the_newest_part_of_a_very_large_log_is_kept(log: Path, writer: int) -> None:
     os.write(writer, b"".join(b"%09d\n" % n for n in range(1000)))
-    assert logs.cut(log, 1000)
+    log.chmod(0o600)
+    assert logs.cut(log, 1000) and older(log).stat().st_mode & 0o777 == 0o600
     assert older(log).read_bytes() == b"".join(b"%09d\n" % n for n in range(800, 1000))
 
 

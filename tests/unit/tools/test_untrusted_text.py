@@ -50,3 +50,18 @@ def test_a_request_with_a_bare_line_feed_or_a_folded_header_is_refused(step: int
     for header, end in ((b"A: b\n", b"\r\n"), (b"A: b\r\n c\r\n", b"\r\n"), (b"", b"\n"), (b"", b"A: b\n\n")):
         with pytest.raises(h11.RemoteProtocolError, match="CR LF"):
             parse(header, end)
+
+
+def test_a_body_in_very_many_tiny_chunks_is_refused() -> None:
+    def parse(chunk: bytes, count: int) -> None:
+        parser = LimitedParser(h11.SERVER)
+        parser.receive_data(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
+        for _ in range(count):
+            parser.receive_data(b"%x\r\n%s\r\n" % (len(chunk), chunk))
+            while parser.next_event() is not h11.NEED_DATA:
+                pass
+
+    parse(b"a", 1000)
+    parse(b"a" * 64, 3000)
+    with pytest.raises(h11.RemoteProtocolError, match="small chunks"):
+        parse(b"a", 3000)

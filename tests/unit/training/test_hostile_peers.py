@@ -78,13 +78,20 @@ def test_an_upload_names_no_file_but_a_configuration(name: str, tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    "text", [b'{"_attn_implementation_internal": "a/b"}', b'{"text": {"attn\\u005fimplementation": {"": "a\\/b"}}}', b"["]
+    "text",
+    [
+        b'{"_attn_implementation_internal": "a/b"}',
+        b'{"text": {"attn\\u005fimplementation": {"": "a\\/b"}}}',
+        b'{"attribute_map": {"x": "_attn_implementation_internal"}, "x": "a/b"}',
+        b'{"attribute_map": {"y": "attribute_map"}, "y": {"_attn_implementation_internal": "x"}, "x": "a/b"}',
+        b"[",
+    ],
 )
 def test_an_uploaded_configuration_names_no_kernel_on_hugging_face(text: bytes) -> None:
     def check(text: bytes) -> None:
         OuterState("none").check_state(state_file({"file.config.json": torch.tensor(list(text), dtype=torch.uint8)}))
 
-    check(b'{"_name_or_path": "a/b", "attn_implementation": "sdpa", "limit": Infinity}')
+    check(b'{"_name_or_path": "a/b", "attn_implementation": "sdpa", "limit": Infinity, "attribute_map": {"x": "y"}}')
     with pytest.raises(CodecError, match="names code"):
         check(text)
 

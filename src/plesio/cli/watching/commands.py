@@ -10,6 +10,7 @@ from typing import Annotated, Optional
 
 import typer
 
+from plesio import permissions
 from plesio.cli.options import AsJson, Tls, check_folder, check_local, watch_tls
 from plesio.cli.output import print_json, say
 from plesio.cli.watching import page
@@ -97,6 +98,7 @@ def web(
     check_local(folder)
     if not folder.is_dir():
         raise UserError(f"{folder} is not a folder; name the one that holds your runs, or start a run first")
+    permissions.check(folder)
     role = access.WATCH if read_only else access.OPERATE
     if not link:
         _serve_page(folder, listen, tls, role, as_json)

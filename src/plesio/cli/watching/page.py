@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 import msgspec
 import typer
 
-from plesio import extras
+from plesio import extras, permissions
 from plesio.cli.listeners import open_listener, url_of_listener
 from plesio.cli.options import read_address
 from plesio.cli.output import say
@@ -115,7 +115,7 @@ def _address_files(folder: Path, below: str = "") -> list[Path]:
 
 def _running_page(path: Path) -> RunningPage | None:
     try:
-        page = msgspec.json.decode(path.read_bytes(), type=RunningPage)
+        page = msgspec.json.decode(permissions.read(path), type=RunningPage)
         return page if start_ticks(page.pid) == page.started else None
     except (OSError, msgspec.MsgspecError):
         return None

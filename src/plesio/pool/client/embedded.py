@@ -110,7 +110,11 @@ def connect(
 def _warn_of_pool_above() -> None:
     """Warn if `plesio up` runs in a parent folder, because the user has probably started the program in a wrong folder."""
     for folder in (parent / FOLDER for parent in Path.cwd().parents):
-        if (pool := running_pool(folder)) is not None and not pool.embedded:
+        try:
+            pool = running_pool(folder)
+        except UserError:  # another user's folder
+            continue
+        if pool is not None and not pool.embedded:
             print(
                 f"plesio: this program uses its own pool in {Path(FOLDER).absolute()}, and not the pool that runs in "
                 f"{folder}; to use that pool, call plesio.connect(folder={str(folder)!r})",

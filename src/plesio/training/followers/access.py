@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.training.core.spec import RunSpec, decode_spec
 from plesio.training.failover.coordinators import as_list
@@ -89,7 +90,7 @@ class FollowedRun:
         if self.folder is None:
             return f"{self.name} {self._token} {bool(self._tls)}"
         try:
-            spec = decode_spec((self.folder / "run.json").read_bytes(), self.folder / "run.json")
+            spec = decode_spec(permissions.read(self.folder / "run.json"), self.folder / "run.json")
         except (FileNotFoundError, NotADirectoryError):
             return ""
         return f"{self.folder} {spec.started_unix_s}"
@@ -117,7 +118,7 @@ class FollowedRun:
             host, _, port = self.name.rpartition(":")
             own = from_environment() if self._tls is None else load(self._tls) if self._tls else None
             return Target(*as_list([(name, number + 1) for name, number in split(host, int(port))]), self._token, own)
-        at = msgspec.json.decode((self.folder / ADDRESS_FILE).read_bytes(), type=RunAddress)
+        at = msgspec.json.decode(permissions.read(self.folder / ADDRESS_FILE), type=RunAddress)
         elsewhere = at.host in LOOPBACK and at.machine != socket.gethostname()
         host = at.machine if elsewhere else LOOPBACK.get(at.host, at.host)
         token, tls = self._token or tokens.read(self.folder / TOKEN_FILE), at.tls if self._tls is None else self._tls

@@ -29,7 +29,8 @@ def replace(path: Path, content: bytes) -> None:
     """Replace a file atomically, and sync it to disk. If this fails, keep the old file and raise OSError."""
     temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")  # `plesio report` may run beside the run itself
     try:
-        with temporary.open("wb") as file:
+        temporary.unlink(missing_ok=True)
+        with temporary.open("xb") as file:  # never through a link that another user has planted
             file.write(content)
             file.flush()
             os.fsync(file.fileno())

@@ -40,6 +40,8 @@ def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
     """Raise ValueError for a setting such as "attn_implementation": "owner/name". transformers would run that repository."""
     if any("_implementation" in key and "/" in repr(value) for key, value in pairs):
         raise ValueError
+    if any(key == "attribute_map" and re.search("_implementation|attribute_map|__", repr(value)) for key, value in pairs):
+        raise ValueError  # it would give such a setting another name
     return pairs
 
 
