@@ -8,6 +8,7 @@ import math
 import os
 import re
 import secrets
+import shlex
 import socket
 import time
 from pathlib import Path
@@ -247,7 +248,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     if copy is not None:
         remote.finish(copy)
     if summary:
-        say("\n        ".join([*_closing_lines(summary, run_dir, options.url), *(f"warning: {x}" for x in unsaved)]))
+        say("\n        ".join([*_closing_lines(summary, run_dir, options), *(f"warning: {x}" for x in unsaved)]))
     if options.as_json:
         print_json(summary)
 
@@ -341,7 +342,7 @@ def _write_report(run_dir: Path, *warnings: str) -> dict[str, Any]:
     return summary
 
 
-def _closing_lines(summary: dict[str, Any], run_dir: Path, url: str = "") -> list[str]:
+def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions = RunOptions()) -> list[str]:  # noqa: B008
     """Return lines that describe the end of a run. They mention faults and lost units only if there were any."""
     lines = [f"the run is finished ({summary['finished']})" if summary["finished"] else "the run is stopped"]
     if summary["rounds"] and not summary["tokens"] and not any(learner["steps"] for learner in summary["learners"]):
@@ -368,11 +369,14 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, url: str = "") -> lis
     lines += [f"warning: {text}" for text in (*of_data, *summary["incidents"][-1:])]
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
-    lines += [f"model:    {url or run_dir}/{file.name}" for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
+    lines += [f"model:    {options.url or run_dir}/{file.name}" for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:
-        lines.append(f"continue: plesio resume {url or run_dir}")
+        listen = "" if options.listen == RunOptions().listen else options.listen
+        again = {"--listen": listen, "--token-file": options.token_file, "--tls": options.tls}  # a run stores none of these
+        words = [word for name, value in again.items() if value for word in (name, value)]
+        lines.append(f"continue: plesio resume {shlex.join(map(str, [options.url or run_dir, *words]))}")
     return lines
 
 

@@ -117,7 +117,7 @@ def answer_to_refused(message: s.Join | s.ReportBase, error: WireError, restarte
     if not (isinstance(error, UnknownGeneration) and isinstance(message, s.ReportBase)):
         return e.RefuseJoin(message.name, message.incarnation, str(error))
     if restarted:
-        return e.Rejoin(message.name, message.generation, "the run has continued from an earlier state")
+        return e.Rejoin(message.name, message.generation, e.REWOUND)
     return e.RefuseJoin(message.name, message.incarnation, "another run has begun at this address; join it anew")
 
 

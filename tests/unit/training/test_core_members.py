@@ -118,3 +118,18 @@ def test_units_of_a_learner_whose_connection_was_closed_are_free_after_a_few_sec
         assert taken > 0
         times.append(members.now_s)
     assert times[1] < 4.0 < 8.0 < times[0] < 60.0
+
+
+def test_a_learner_saves_if_the_run_begins_before_learner_0_has_joined() -> None:
+    members = Members(("learner-1", "learner-2"))
+    assert members.first == {"learner-1": True, "learner-2": False}
+    members.join("learner-0", "x")
+    assert members.first == {"learner-0": False, "learner-1": True, "learner-2": False}
+
+
+@pytest.mark.parametrize(("leased", "merged", "rejoins"), [(1, 1, False), (2, 1, True), (1, 2, True)])
+def test_a_learner_joins_again_if_a_restored_journal_lacks_its_lease_or_push(leased: int, merged: int, rejoins: bool) -> None:
+    members = Members()
+    members.give(s.AskUnits("learner-1", 1, 1, 4, Dataset(100, 1, 1, 0)))
+    effects = core.handle(members.state, 0.0, s.ReportBase("learner-1", 1, Version(1, 1), leased=leased, merged=merged))[1]
+    assert (e.Rejoin("learner-1", 1, e.REWOUND) in effects) == rejoins != members.state.durable.members["learner-1"].live

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from plesio.cli.launch import _closing_lines
+from plesio.cli.launch import RunOptions, _closing_lines
 from plesio.training.reports.history import fold
 from plesio.training.reports.summary import summarise
 
@@ -78,3 +78,9 @@ def test_a_learner_that_comes_back_only_with_a_resume_has_no_recovery_time(by_us
     ]
     summary = summarise(fold(events), [])
     assert (summary["faults"], summary["recovery_s"]) == (1, recovery_s)
+
+
+def test_the_command_that_continues_a_run_keeps_its_address_and_its_tls(tmp_path: Path) -> None:
+    summary, options = summarise(fold([joined(1, "x")]), []), RunOptions(listen="0.0.0.0:7", tls="a,b,c")
+    assert _closing_lines(summary, tmp_path)[-1] == f"continue: plesio resume {tmp_path}"
+    assert _closing_lines(summary, tmp_path, options)[-1].endswith(f"{tmp_path} --listen 0.0.0.0:7 --tls a,b,c")

@@ -100,7 +100,7 @@ class SimLearner(Process):
         if self.push_log.base is None:
             self._tell(s.Join(self.name, self.incarnation, "model", 10))
         else:
-            self._tell(s.ReportBase(self.name, self.push_log.generation, self.push_log.base))
+            self._tell(s.ReportBase(self.name, self.push_log.generation, self.push_log.base, merged=self.push_log.merged))
         if self.asked is not None:
             self._tell(self.asked)
         if self.leave_request is not None:

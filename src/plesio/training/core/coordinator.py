@@ -53,6 +53,7 @@ def handle(state: RunState, now_s: float, stimulus: s.Stimulus, last: bool = Tru
                 _push_arrived(tx, arrived, may_wait=False)
             leases.grant_waiting(tx)  # before `_progress`, because a round waits only for learners that have units
             _progress(tx)
+            recovery.tell_new_first(tx)
             leases.grant_waiting(tx)
     return tx.facts, tx.effects
 
@@ -73,6 +74,7 @@ def recover(state: RunState, now_s: float) -> list[e.Effect]:
     state.volatile = VolatileRun(snapshot_s=now_s, closed_s=now_s, started_s=now_s)
     for member in durable.live_members:
         state.volatile.heartbeats[member.name] = Heartbeats(now_s, base=durable.merged)
+    state.volatile.first = durable.first
     tx = RunTransaction(state, now_s)
     if durable.spec is not None:
         recovery.resend_to_synchronizer(tx)
@@ -182,10 +184,8 @@ def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Membe
     generation = 1 + (former.generation if former else durable.forgotten_generation)
     if not durable.signature:
         tx.emit(f.ModelDeclared(stimulus.signature, stimulus.parameters))
-    known, first = list(durable.members), durable.members.get(durable.first)
+    known = list(durable.members)
     tx.emit(f.MemberJoined(name, generation, stimulus.incarnation, names.owner_of(stimulus.proof)))
-    if first is not None and first.live and first.name != durable.first:
-        recovery.tell_first(tx, first)
     for other in known:
         if other not in durable.members:
             tx.order(e.Forget(other))
@@ -202,6 +202,10 @@ def _report_base(tx: RunTransaction, stimulus: s.ReportBase) -> None:
     if member is None:
         return
     durable = tx.durable
+    if not durable.finished and (stimulus.leased > member.request or stimulus.merged > member.seq):
+        recovery.end_member(tx, member, "rejoined")  # else it would train some units twice, and others never
+        tx.order(e.Rejoin(member.name, member.generation, e.REWOUND))
+        return
     recovery.tell_first(tx, member)  # in case a SetFirst was lost
     if durable.finished:
         tx.order(recovery.end_effect(durable))

@@ -24,6 +24,7 @@ class WelcomeLearner(ToLearner, frozen=True):
     lineage: int
 
 
+REWOUND = "the run has continued from an earlier state"
 OTHER_MODEL = "brings another model than this run trains"  # learners recognize this refusal by these words
 
 

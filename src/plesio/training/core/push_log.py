@@ -67,6 +67,7 @@ class PushLog(msgspec.Struct):
     unsent: UnsentWork = msgspec.field(default_factory=UnsentWork)
     in_flight: dict[int, UnsentWork] = {}  # push number -> its work, for pushes that are sent but not merged yet
     partly_pushed: dict[UnitId, list[int]] = {}  # unit -> numbers of the pushes sent while it was unfinished
+    merged: int = 0  # number of the newest push that a version has contained
     merged_at: int = 0  # `unsent.steps` when the version with the learner's newest push arrived
     seen: int = 0  # how many optimizer steps of all learners the base contains
     owed: list[OwedWork] = []  # oldest first. A unit ends for the run only when all fragments contain its steps.
@@ -185,7 +186,7 @@ class PushLog(msgspec.Struct):
 
     def advance(self, version: Version, merged_seq: int) -> list[int]:
         """Make `version` the base. It contains this learner's pushes up to `merged_seq`. Returns the newly merged pushes."""
-        self.base = version
+        self.base, self.merged = version, max(self.merged, merged_seq)
         if self.seq in self.in_flight and self.seq <= merged_seq:
             self.merged_at = self.unsent.steps
         if merged_seq in self.in_flight:
@@ -226,7 +227,7 @@ class PushLog(msgspec.Struct):
 
     def restart(self, generation: int) -> None:
         """Start a new generation, and drop all unmerged work. The coordinator leases the units of that work again."""
-        self.generation, self.base, self.seq, self.merged_at = generation, None, 0, 0
+        self.generation, self.base, self.seq, self.merged, self.merged_at = generation, None, 0, 0, 0
         self.unsent, self.in_flight, self.partly_pushed, self.owed = UnsentWork(), {}, {}, []
 
     def _drop(self, seqs: list[int]) -> list[int]:

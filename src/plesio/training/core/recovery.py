@@ -35,7 +35,20 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
 def tell_first(tx: RunTransaction, member: Member, died: bool = False) -> None:
     """Tell a learner whether it saves for the run, and whether the first learner's script has ended."""
     first = member.name == tx.durable.first
+    if first and tx.volatile.first != member.name:
+        former, tx.volatile.first = tx.durable.members.get(tx.volatile.first), member.name
+        if former is not None and former.live:
+            tell_first(tx, former)
+    elif not first and tx.volatile.first == member.name:
+        tx.volatile.first = ""
     tx.order(e.SetFirst(member.name, member.generation, first, tx.volatile.script_epochs, died))
+
+
+def tell_new_first(tx: RunTransaction) -> None:
+    """Tell the first learner if it does not know its role. It gets it also if the run begins without learner-0."""
+    first = tx.durable.members.get(tx.durable.first)
+    if first is not None and first.live and first.name != tx.volatile.first:
+        tell_first(tx, first)
 
 
 def allow_standbys(tx: RunTransaction, stimulus: s.AllowStandbys) -> None:

@@ -54,6 +54,8 @@ class ReportBase(FromLearner, frozen=True):
     base: Version
     incarnation: str = ""  # proves the learner's identity on a new connection
     proof: str = ""  # see Join
+    leased: int = 0  # the number of its newest request that got units; a restored journal can lack that lease
+    merged: int = 0  # the number of its newest push that it has seen in a version; a restored journal can lack that, too
 
 
 class Beat(FromLearner, frozen=True):

@@ -29,6 +29,7 @@ class VolatileRun(msgspec.Struct):
     admitting: set[str] = set()  # new learners that the next synchronous round waits for
     leaving: dict[str, int] = {}  # learners that asked to leave, each with its generation
     merged_in: dict[str, Version] = {}  # learner -> the newest version with one of its pushes
+    first: str = ""  # the learner that was last told that it is the first one
     script_epochs: int = 0  # see SetFirst.epochs
     all_ended: bool = False  # whether every learner's script has ended by itself
     donor: str = ""  # the learner that was asked to upload a state file

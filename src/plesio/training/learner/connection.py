@@ -70,6 +70,8 @@ class LearnerIdentity(msgspec.Struct):
     region: str = ""
     proof: str = ""  # proves that the name is this learner's own
     ticket: str = ""  # see Settings
+    leased: int = 0  # this field and the next: see ReportBase
+    merged: int = 0
 
 
 class LearnerConnection:
@@ -234,7 +236,7 @@ class LearnerConnection:
         if me.base is None:
             self._send(s.Join(me.name, me.incarnation, me.signature, me.parameters, me.proof))
         else:
-            self._send(s.ReportBase(me.name, me.generation, me.base, me.incarnation, me.proof))
+            self._send(s.ReportBase(me.name, me.generation, me.base, me.incarnation, me.proof, me.leased, me.merged))
         if self.open_request is not None and self.open_request.generation == me.generation:
             self._send(self.open_request)
         if self._leave is not None:
@@ -260,6 +262,9 @@ class LearnerConnection:
         elif isinstance(message, e.AnswerShared | e.PassOnShared):
             self.shared.on_answer(message)
         else:
+            me = self.identity  # read once, because the main thread can replace it at any time
+            if isinstance(message, e.GrantUnits) and message.spans and message.generation == me.generation:
+                me.leased = max(me.leased, message.request)
             self.shared.run_over |= isinstance(message, e.EndRun)
             self.on_event(message, None)
 

@@ -341,7 +341,7 @@ class Participant:
     def _set_base(self, version: Version) -> None:
         """Record the new base, and prepare the replica and the codec for the next rounds."""
         assert self.arrivals.spec is not None
-        self.connection.identity.base = version
+        self.connection.identity.base, self.connection.identity.merged = version, self.push_log.merged
         kind = (strategy := self.arrivals.strategy()).kind
         self.replica.mix, self.replica.pull = strategy.mix, self.arrivals.pull()
         if self.replica.set_kind(kind):  # a residual of gradients must not be added to deltas
