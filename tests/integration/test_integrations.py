@@ -185,6 +185,18 @@ def test_lightning_validates_with_several_loaders_and_a_restarted_learner_skips_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("layer", ["norm", "plain"])
+def test_lightning_ends_with_the_average_of_stochastic_weight_averaging(tmp_path: Path, layer: str) -> None:
+    assert "not the average" in "".join(train(tmp_path, "averaged_lightning.py", layer))
+    for result in results(tmp_path):
+        assert result["weight"] == result["average"]
+        assert result.get("measured", []) == pytest.approx(result.get("mean", []), abs=1e-5)
+    summary = json.loads((tmp_path / "runs/run/summary.json").read_text())
+    assert summary["tokens"] == 4 * 128
+    assert load_file(tmp_path / "runs/run/model.safetensors")["net.0.weight"].tolist() != result["average"]
+
+
+@pytest.mark.slow
 def test_accelerate_prints_once_and_accumulates_gradients(tmp_path: Path) -> None:
     first, second = train(tmp_path, "real/accelerate_nlp.py", "--gradient_accumulation_steps", "3", strategy="sync")
     assert first.count("accuracy") == 3 and "accuracy" not in second

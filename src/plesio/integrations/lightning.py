@@ -18,6 +18,7 @@ from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
 from plesio.integrations.lightning_callbacks import SharedCallbacks, keep_csv_rows
+from plesio.processes import logs
 from plesio.training.followers.shared import try_lock
 from plesio.training.prepared import seeds
 from plesio.training.prepared.dealt import DealtLoader
@@ -28,6 +29,16 @@ if TYPE_CHECKING:
     from lightning.pytorch.strategies import SingleDeviceStrategy
 else:
     SingleDeviceStrategy = object
+
+AVERAGED = (
+    "model.safetensors in the run's folder has the last weights, not the average that the Trainer's callback makes; "
+    "save that average after trainer.fit(...), with trainer.save_checkpoint(PATH)"
+)
+
+
+def _averagers(trainer: Any) -> list[Any]:
+    """Return the callbacks that replace the model's weights with their average at the end of the training."""
+    return [x for x in trainer.callbacks if any(kind.__name__.endswith("WeightAveraging") for kind in type(x).__mro__)]
 
 
 def _package() -> str:
@@ -61,6 +72,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._preparing = ExitStack()  # open during `prepare_data`
         self._callbacks: SharedCallbacks | None = None  # only while this learner trains
         self._loaded = False  # whether the model has a checkpoint's weights, and no longer the run's
+        self._trained = False  # see `_end_training`
         self._set_rank()
         if not self.run.alone:
             keep_csv_rows(importlib.import_module(f"{_package()}.loggers.csv_logs").ExperimentWriter)
@@ -119,7 +131,11 @@ class PlesioStrategy(SingleDeviceStrategy):
         assert self.run.script is not None
         self._missed_steps = self.run.step
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
-        trainer.callbacks.insert(0, callbacks.LambdaCallback(on_train_epoch_end=lambda *_: self._complete_epoch()))
+        before_others = callbacks.LambdaCallback(
+            on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),
+            on_train_epoch_end=lambda *_: self._complete_epoch(),
+        )  # fmt: skip
+        trainer.callbacks.insert(0, before_others)
         self._callbacks = SharedCallbacks(self.run, trainer)
         self._callbacks.follow()
         for config in self.lr_scheduler_configs:
@@ -161,6 +177,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         With several loaders, a stream or `limit_train_batches`, Lightning counts batches. Then learners take equal parts.
         """
         trainer, script, loader = self.lightning_module.trainer, self.run.script, self._loaders[0]
+        if self._trained:
+            return 0
         batches, accumulated = trainer.num_training_batches - self._added, trainer.accumulate_grad_batches
         if script is None or not 0 < batches < math.inf:
             return None
@@ -180,7 +198,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         Lightning cannot know how many batches this learner gets.
         """
         script = self.run.script
-        if script is None or self._callbacks is None:
+        if script is None or self._callbacks is None or self._trained:
             return
         self._callbacks.begin_batch(first_of_epoch=not batch_idx)
         self._set_rank()
@@ -225,11 +243,29 @@ class PlesioStrategy(SingleDeviceStrategy):
         if loss is not None and self.run.script is not None and self.run.first and not self._loaded:
             self.run.script.engine.participant.report_loss(float(loss), 0.0)
 
-    def on_train_end(self) -> None:
+    def _begin_epoch(self, trainer: Any) -> None:
+        """StochasticWeightAveraging adds an epoch in which batch norm measures the average model. That is no training."""
+        if any(trainer.current_epoch == getattr(callback, "swa_end", -2) + 1 > 0 for callback in _averagers(trainer)):
+            self._end_training(trainer)
+
+    def _end_training(self, trainer: Any) -> None:
+        """Load the run's newest version, before a callback can replace the weights with their average."""
+        if self._trained or (script := self.run.script) is None:
+            return
         self._ignoring.close()
         self._complete_epoch()
-        if self.run.script is not None:
-            self.run.script.engine.settle()
+        script.engine.settle()
+        self._trained = True
+        if _averagers(trainer):
+            self._loaded = True
+            script.loaded_weights()
+            if self.run.first:
+                logs.warn(AVERAGED)
+
+    def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
+        return closure() if self._trained else super().optimizer_step(optimizer, closure, *args, **kwargs)
+
+    def on_train_end(self) -> None:
         if self._callbacks is not None:
             self._callbacks.end()
             self._callbacks = None
