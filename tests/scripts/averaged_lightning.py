@@ -1,4 +1,4 @@
-"""Lightning with StochasticWeightAveraging. Each learner writes what its model is after `fit`. Argument: batch norm or not."""
+"""Lightning with StochasticWeightAveraging. Each learner writes its weights after `fit`. Argument: `norm` or `plain`."""
 
 import json
 import sys

@@ -369,14 +369,15 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions =
     lines += [f"warning: {text}" for text in (*of_data, *summary["incidents"][-1:])]
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
-    lines += [f"model:    {options.url or run_dir}/{file.name}" for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
+    place = options.url or run_dir
+    lines += [f"model:    {place}/{file.name}" for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:
         listen = "" if options.listen == RunOptions().listen else options.listen
         again = {"--listen": listen, "--token-file": options.token_file, "--tls": options.tls}  # a run stores none of these
         words = [word for name, value in again.items() if value for word in (name, value)]
-        lines.append(f"continue: plesio resume {shlex.join(map(str, [options.url or run_dir, *words]))}")
+        lines.append(f"continue: plesio resume {shlex.join(map(str, [place, *words]))}")
     return lines
 
 

@@ -128,8 +128,17 @@ def test_a_learner_saves_if_the_run_begins_before_learner_0_has_joined() -> None
 
 
 @pytest.mark.parametrize(("leased", "merged", "rejoins"), [(1, 1, False), (2, 1, True), (1, 2, True)])
-def test_a_learner_joins_again_if_a_restored_journal_lacks_its_lease_or_push(leased: int, merged: int, rejoins: bool) -> None:
+def test_a_learner_joins_again_if_a_restored_journal_lacks_its_work(leased: int, merged: int, rejoins: bool) -> None:
     members = Members()
     members.give(s.AskUnits("learner-1", 1, 1, 4, Dataset(100, 1, 1, 0)))
     effects = core.handle(members.state, 0.0, s.ReportBase("learner-1", 1, Version(1, 1), leased=leased, merged=merged))[1]
     assert (e.Rejoin("learner-1", 1, e.REWOUND) in effects) == rejoins != members.state.durable.members["learner-1"].live
+
+
+def test_the_first_round_waits_for_all_learners_also_after_a_slow_import_of_torch() -> None:
+    state, push = RunState(), Contribution("r", "learner-1", 1, 1, (Version(1, 0),), 8, 1)
+    core.recover(state, 0.0)
+    core.handle_all(state, 0.0, [s.TakeLead(1), s.StartRun(RunSpec(run="r", learners=2, schedule=Schedule.of(Sync())))])
+    joins = [s.SynchronizerUp("y", None), s.Join("learner-1", "x", "m", 10), s.SnapshotWritten("y", Version(1, 0), "f", "d")]
+    core.handle_all(state, 100.0, [*joins, s.ReportBase("learner-1", 1, Version(1, 0)), s.PushArrived("y", push)])
+    assert state.durable.held and state.durable.merging is None

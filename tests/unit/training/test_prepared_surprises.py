@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from plesio.training.prepared.schedules import Following
 from plesio.training.prepared.script import PreparedScript
 from tests.unit.training.test_prepared_loader import BATCH, Dealer, Engine, Learner, learners, numbers, trained
 
@@ -116,3 +117,21 @@ def test_a_restarted_learner_counts_each_step_if_its_tasks_take_turns(seed: int)
     done = sum(epoch(first) for _ in range(4))
     late = Learner(dealer, 1, *map(loader_of, (20, 10, 4)), base=done // 2)
     assert sum(epoch(late) for _ in range(4)) == late.script.own_steps
+
+
+def test_a_restarted_learners_schedule_does_not_run_ahead_if_each_iteration_steps_it_three_times() -> None:
+    dealer = Dealer()
+    first = Learner(dealer, 0, *map(loader_of, (20, 20, 20)))
+    for _ in range(3):
+        for batches in zip(*first.loaders, strict=False):
+            for _ in batches:
+                first.train()
+    late = Learner(dealer, 1, *map(loader_of, (20, 20, 20)), base=28)
+    schedule = Following(late.script, late.script.learners)
+    for _ in range(4):
+        for batches in zip(*late.loaders, strict=False):
+            for _ in batches:
+                late.train()
+                schedule.called()
+                assert schedule.done <= 3 * (late.script.steps // 2 + 1)
+    assert schedule.done >= 3 * 27

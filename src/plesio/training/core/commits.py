@@ -114,7 +114,8 @@ def commit_now(tx: RunTransaction) -> None:
 def own_learners_decide(tx: RunTransaction) -> bool:
     """Return whether the run still waits for its own learners to tell its model, its first version and its data set."""
     assert tx.durable.spec is not None
-    return tx.durable.spec.own_learners and tx.now_s < (tx.volatile.started_s or 0.0) + rounds.START_WAIT_S
+    started_s = tx.volatile.started_s
+    return tx.durable.spec.own_learners and (started_s is None or tx.now_s < started_s + rounds.START_WAIT_S)
 
 
 def _first_donors(tx: RunTransaction) -> list[Member]:

@@ -118,6 +118,7 @@ def _progress(tx: RunTransaction) -> None:
 def _start_run(tx: RunTransaction, stimulus: s.StartRun) -> None:
     if tx.durable.spec is None:
         tx.emit(f.RunStarted(stimulus.spec))
+        tx.volatile.started_s = None  # the import of torch may take longer than the wait for the learners
     elif stimulus.gather:  # the run is resumed: count a learner as ready only after it has reported its base again
         tx.volatile.gathering = True
         for beats in tx.volatile.heartbeats.values():

@@ -64,6 +64,7 @@ class Following:
         self.scale = scale
         self.calls = 0
         self.early = 0
+        self.anchor = -1, 0  # (the script's `own_steps`, `calls`) at the first call after the newest step that counted
         self.done = 0  # how many steps the scheduler has taken to follow the run
         self.zero_since: int | None = None  # the value of `done` since which all learning rates are 0
         self.warned = self.used = False  # `used`: whether the script has stepped the scheduler outside of a replay
@@ -76,6 +77,8 @@ class Following:
         self.calls, self.used = self.calls + 1, not self.script.replaying
         if self.script.own_steps == 0:
             self.early = 1
+        if self.anchor[0] != self.script.own_steps:
+            self.anchor = self.script.own_steps, self.calls
         return self.due()
 
     def is_too_early(self, scheduler: Any, epoch: Any = None, *_: Any) -> bool:
@@ -110,7 +113,9 @@ class Following:
             now = script.moment
             before = script.steps * batches // max(1, now.batches)
             self.origin = self.origin if now.steps is None else self.origin._replace(steps=before)
-        wanted = position((script.steps - before) // self.scale, script.own_steps - own_before, self.calls, self.early)
+        calls = self.anchor[1]  # further calls within one iteration must not be multiplied by the run's steps
+        wanted = position((script.steps - before) // self.scale, script.own_steps - own_before, calls, self.early)
+        wanted += self.calls - calls
         due, self.done = max(0, wanted - self.done), max(wanted, self.done)
         return due
 
