@@ -59,6 +59,8 @@ class LearnerNames:
             pass
         elif isinstance(message, (s.ReportBase, s.Beat)):
             if message.generation == member.generation and message.incarnation != member.incarnation:
+                if process_of(message.incarnation) == process_of(member.incarnation):
+                    raise UnknownGeneration(f"learner {name!r} has another generation {message.generation} in the journal")
                 raise WireError(f"the secret is not that of learner {name!r}: another process uses its name")
             if message.generation < member.generation and taken:
                 raise _name_taken(name)

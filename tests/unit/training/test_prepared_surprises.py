@@ -100,7 +100,7 @@ def test_the_samples_of_a_batch_count_also_if_their_indices_are_a_tensor() -> No
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_restarted_learner_counts_each_step_if_its_tasks_take_turns(seed: int) -> None:
+def test_a_restarted_learner_counts_each_step_and_loses_no_batch_if_its_tasks_take_turns(seed: int) -> None:
     """A schedule compares this count with the calls of its `step`. With 1 of 3 steps counted, it ran to its end."""
 
     def epoch(learner: Learner) -> int:
@@ -108,15 +108,17 @@ def test_a_restarted_learner_counts_each_step_if_its_tasks_take_turns(seed: int)
         tasks = [task for task, loader in enumerate(learner.loaders) for _ in range(len(loader))]
         for task in chance.sample(tasks, len(tasks)):
             if next(iterators[task], None) is not None:
+                trained_tasks.extend([] if learner.script.ignores_steps else [task])
                 learner.train()
                 steps += 1
         return steps
 
-    chance, dealer = random.Random(seed), Dealer()
+    chance, dealer, trained_tasks = random.Random(seed), Dealer(), list[int]()
     first = Learner(dealer, 0, *map(loader_of, (20, 10, 4)))
     done = sum(epoch(first) for _ in range(4))
     late = Learner(dealer, 1, *map(loader_of, (20, 10, 4)), base=done // 2)
     assert sum(epoch(late) for _ in range(4)) == late.script.own_steps
+    assert len(dealer.done) == trained_tasks.count(0), "a batch whose step was ignored must not count as trained"
 
 
 def test_a_restarted_learners_schedule_does_not_run_ahead_if_each_iteration_steps_it_three_times() -> None:

@@ -33,7 +33,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
 from plesio.training.core.versions import MAX_HELD_PER_LEARNER
-from plesio.training.identities import LearnerGenerations, LearnerNames
+from plesio.training.identities import LearnerGenerations, LearnerNames, UnknownGeneration
 from plesio.training.reports.status import StatusBoard
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.presets import LocalSGD
@@ -182,6 +182,11 @@ def test_the_live_table_counts_a_killed_learner_as_a_fault_but_not_one_that_join
     board = StatusBoard()
     board.add_facts([f.MemberEnded("a", 1, reason, (), ()) for reason in ("rejoined", "left", "killed")], 0.0)
     assert board.faults == 1
+
+
+def test_a_process_whose_generation_a_restored_journal_knows_from_another_join_must_join_again() -> None:
+    with pytest.raises(UnknownGeneration):
+        LearnerNames().admit(object(), s.ReportBase("a", 2, Version(1, 0), "x.3"), Member("a", 2, "x.1"), False)
 
 
 def test_a_learner_proves_its_identity_by_its_incarnation() -> None:

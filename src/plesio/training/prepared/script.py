@@ -352,7 +352,7 @@ class PreparedScript:
             self.kept.due = True
             if self._ignoring or self.late:
                 self.engine.ignore_step()
-            if self.zips:  # another loader skips this step, so the dealt batch must come again
+            if self.zips or self._ignoring:  # another loader skips this step, so the dealt batch must come again
                 self.put_back([], untrained=True)
             if self.late and counts and self._iteration_known:
                 if self._steps_per_iteration > 1:

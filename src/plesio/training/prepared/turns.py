@@ -29,8 +29,12 @@ class TurnLoader(DealtLoader, SplitLoader):
         self._deals = False  # whether the pass under way is dealt
         self._dealing: Generator[Any, None, None] | None = None  # the dealt pass under way
         self._iterators: weakref.WeakSet[Generator[Any, None, Any]] = weakref.WeakSet()
+        self._edges = 0  # how often a pass of this loader has begun or ended
+        self._main_edges = 0  # `_edges` of the main loader when the script last called `iter` on this one
 
     def __iter__(self) -> Generator[Any, None, str | None]:
+        assert isinstance(self._script.main, TurnLoader)
+        self._main_edges = self._script.main._edges
         batches = super().__iter__()
         self._iterators.add(batches)
         return batches
@@ -43,6 +47,7 @@ class TurnLoader(DealtLoader, SplitLoader):
         return super().last
 
     def _part(self) -> Generator[Any, None, None]:
+        self._edges += 1
         try:
             self._deals = self._take_turn()
             if self._deals:
@@ -52,7 +57,7 @@ class TurnLoader(DealtLoader, SplitLoader):
                 with closing(SplitLoader._part(self)) as split:
                     yield from islice(split, self._got[0], None)
         finally:
-            self._dealing = None
+            self._dealing, self._edges = None, self._edges + 1
 
     def _take_turn(self) -> bool:
         """Let the coordinator deal for this loader, if this pass should be dealt. Return whether it should."""
@@ -75,7 +80,8 @@ class TurnLoader(DealtLoader, SplitLoader):
         script, main = self._script, self._script.main
         assert isinstance(main, TurnLoader)
         zipped = any(inspect.getgeneratorstate(batches) == inspect.GEN_CREATED for batches in main._iterators)
-        if zipped or script.passes > 1 or script.equal_parts:
+        mixed = main._edges != self._main_edges  # the script has used the main loader while it held this one's iterator
+        if zipped or mixed or script.passes > 1 or script.equal_parts:
             return False
         held_out = is_in_order(self._loader) and not is_in_order(main._loader)
         return not held_out and any(model.training for model in script.models)
