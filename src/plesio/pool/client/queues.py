@@ -57,7 +57,7 @@ class ReceivedMessage:
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, str | bytes | int | float | list | tuple | dict):
-            raise UserError("this compares a message with a value; use message.value, or `with message as value:`")
+            raise UserError("a message is not its value; compare message.value, or write `with message as value:`")
         return self is other
 
     __hash__ = object.__hash__
