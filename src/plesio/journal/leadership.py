@@ -59,7 +59,7 @@ class Head:
         else:
             return
         raise JournalRewound(
-            f"the database lost {lost}; probably a backup was restored, or a replica that lagged has taken over; "
+            f"the database lost {lost}; probably a backup was restored, or a replica that lagged was promoted; "
             "synchronous replication prevents the latter"
         )
 
