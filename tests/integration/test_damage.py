@@ -142,4 +142,4 @@ def test_a_folder_that_a_full_disk_has_left_without_a_run_gets_no_advice_to_resu
     (tmp_path / "train.py").write_text("import plesio; plesio.join()")
     (tmp_path / "runs/r").mkdir(parents=True)
     said = typed_in(tmp_path, "run", "--name", "r", "train.py", code=2)
-    assert "remove it" in said and "resume" not in said
+    assert "remove this folder" in said and "resume" not in said

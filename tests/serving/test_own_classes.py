@@ -162,3 +162,8 @@ def test_the_only_replica_starts_again_after_the_end_of_a_run_that_it_followed_b
             assert served.replicas()[0]["version"] == version == "1.1"
     finally:
         run.stop()
+
+
+def test_a_followed_run_needs_its_token_and_its_files_need_a_run(tmp_path: Path, typed_in: Any) -> None:
+    assert "name the run with --follow" in typed_in(tmp_path, "serve", f"{SERVED}:Linear", "--follow-tls", "a,b,c", code=2)
+    assert "--follow-token-file" in typed_in(tmp_path, "serve", f"{SERVED}:Linear", "--follow", "127.0.0.1:1", code=2)

@@ -173,7 +173,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         stores.warn_of_visible_password(store, say)
     if new and run_dir.exists():
         live = ". If the run is live on another machine, add --standby to be its standby" if options.store else ""
-        other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else "remove it: it has no run"
+        other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else "remove this folder"
         raise UserError(f"{run_dir} exists already; choose another --name, or {other}{live}")
     if options.rewind and not store:
         raise UserError("--rewind is only for a run that was started with --store; omit it, or name the database")
@@ -342,7 +342,7 @@ def _write_report(run_dir: Path, *warnings: str) -> dict[str, Any]:
     return summary
 
 
-def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions = RunOptions()) -> list[str]:  # noqa: B008
+def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) -> list[str]:
     """Return lines that describe the end of a run. They mention faults and lost units only if there were any."""
     lines = [f"the run is finished ({summary['finished']})" if summary["finished"] else "the run is stopped"]
     if summary["rounds"] and not summary["tokens"] and not any(learner["steps"] for learner in summary["learners"]):

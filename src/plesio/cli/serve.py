@@ -180,6 +180,11 @@ def _check(settings: ReplicaSettings) -> None:
         if not (followed := FollowedRun(settings.follow, "", None)).has_begun():
             lack = "contains no run" if Path(settings.follow).is_dir() else "does not exist yet"
             say(f"{settings.follow} {lack}; waiting for a run in this folder{followed.guess()}")
+    if (settings.follow_tls or settings.follow_token) and not settings.follow:
+        raise UserError("--follow-tls and --follow-token-file are for a followed run; name the run with --follow HOST:PORT")
+    if is_run(settings.follow) and not Path(settings.follow).exists() and not settings.follow_token:
+        mend = "copy the file follow-token from the run's folder, and name the copy with --follow-token-file"
+        raise UserError(f"the run at {settings.follow} requires a token; {mend}")
     if settings.stages > 1:
         _check_stages(settings)
     if settings.link != "none" and settings.stages == 1:

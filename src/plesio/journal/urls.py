@@ -56,8 +56,8 @@ def check_verified(url: str) -> None:
     hosts = unquote(options.get("host", redact(url).split("/")[2])) or os.environ.get("PGHOST", "")
     has_other_host = any(name in options or f"PG{name.upper()}" in os.environ for name in ("hostaddr", "service"))
     is_local = not has_other_host and all(not host or host.startswith("/") for host in hosts.split(","))
-    for name in options.keys() & {"ssl", "requiressl"} if not is_local else ():
-        raise UserError(f"the option {name} in the URL of --store overrides sslmode; remove it")
+    if not is_local and (overriding := options.keys() & {"ssl", "requiressl"}):
+        raise UserError(f"the option {min(overriding)} in the URL of --store overrides sslmode; remove it")
     if not is_local and options.get("sslmode", os.environ.get("PGSSLMODE")) not in ("verify-full", "verify-ca", "disable"):
         raise UserError(
             f"--tls does not protect the connection to {redact(url)}, so a stranger could pose as this database; "

@@ -182,7 +182,7 @@ def _reset_after_fork() -> None:
 
 
 def _skip_teardown(jobs: list[ProcessJob]) -> None:
-    """End the process now if `jobs` has its job, and that runs no code of the user. Freeing torch takes half a second."""
+    """End a forked synchronizer without freeing torch, which is slow. `jobs`: this child's job; empty in the zygote."""
     if jobs and not jobs[0].spec.script and jobs[0].spec.target.startswith("plesio.training.") and succeeded.is_set():
         os._exit(0)
 

@@ -16,7 +16,7 @@ from plesio.web.idle_connections import IdleTimeout
 MAX_HEAD_BYTES, MAX_HEADERS = 64 << 10, 100
 LARGE_HEAD = f"a request may have {MAX_HEADERS} headers, with {MAX_HEAD_BYTES >> 10} KiB in all; send fewer or shorter ones"
 MAX_UNREAD_BYTES = 1 << 20  # of requests that a client has sent before it got the answers to earlier ones
-FREE_CHUNKS, CHUNK_BYTES = 1000, 64  # a body with more chunks needs this size on average, because each one takes time
+FREE_CHUNKS, CHUNK_BYTES = 1000, 64  # after FREE_CHUNKS, a body's chunks must have CHUNK_BYTES on average
 HEAD_END = re.compile(rb"\n\r?\n")
 AMBIGUOUS_LINE = re.compile(rb"(?<!\r)\n(?<!\A\n)|\A\n\Z|\n[ \t]")  # the first LF may follow a CR that was read earlier
 

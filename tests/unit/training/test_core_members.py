@@ -132,7 +132,8 @@ def test_a_learner_joins_again_if_a_restored_journal_lacks_its_work(leased: int,
     members = Members()
     members.give(s.AskUnits("learner-1", 1, 1, 4, Dataset(100, 1, 1, 0)))
     effects = core.handle(members.state, 0.0, s.ReportBase("learner-1", 1, Version(1, 1), leased=leased, merged=merged))[1]
-    assert (e.Rejoin("learner-1", 1, e.REWOUND) in effects) == rejoins != members.state.durable.members["learner-1"].live
+    assert (e.Rejoin("learner-1", 1, e.REWOUND) in effects) == rejoins
+    assert members.state.durable.members["learner-1"].live != rejoins
 
 
 def test_the_first_round_waits_for_all_learners_also_after_a_slow_import_of_torch() -> None:

@@ -101,7 +101,7 @@ def test_the_samples_of_a_batch_count_also_if_their_indices_are_a_tensor() -> No
 
 @pytest.mark.parametrize("seed", range(12))
 def test_a_restarted_learner_counts_each_step_and_loses_no_batch_if_its_tasks_take_turns(seed: int) -> None:
-    """A schedule compares this count with the calls of its `step`. With 1 of 3 steps counted, it ran to its end."""
+    """A schedule compares `own_steps` with the calls of its `step`. With 1 of 3 steps counted, a schedule ran to its end."""
 
     def epoch(learner: Learner) -> int:
         iterators, steps = [iter(loader) for loader in learner.loaders], 0

@@ -50,7 +50,7 @@ def test_viewers_get_a_last_status_when_the_run_ends(tmp_path: Path) -> None:
 
 
 def test_no_viewer_hears_of_the_end_before_the_journal_and_the_synchronizer_have_it(tmp_path: Path) -> None:
-    """The command stops the synchronizer at this news. Followers by address then waited for ever."""
+    """The command stops the synchronizer when a status says 'finished'. If that is too early, followers wait for ever."""
     spec = RunSpec(run="r", learners=1, schedule=Schedule.of(Sync()))
     coordinator, said = RunCoordinator(tmp_path, spec, "", SystemClock()), []
 

@@ -35,19 +35,20 @@ def test_a_run_whose_script_took_no_step_does_not_look_like_a_success(tmp_path: 
         "effective_participants": {"mean": 2.0}, "recovery_s": [], "wall_s": 6.0, "best_version": None, "incidents": [],
         "identical_learners": [], "learners_with_other_samples": [],
     }  # fmt: skip
-    assert any("has not called `optimizer.step()`" in line for line in _closing_lines(summary, tmp_path))
+    assert any("has not called `optimizer.step()`" in line for line in _closing_lines(summary, tmp_path, RunOptions()))
 
 
 def test_the_last_lines_name_the_file_of_each_model(tmp_path: Path) -> None:
     for name in ("model", "model-1", "model-00001-of-00002"):
         (tmp_path / f"{name}.safetensors").touch()
-    lines = _closing_lines(summarise(fold([joined(1, "x")]), []), tmp_path)
+    lines = _closing_lines(summarise(fold([joined(1, "x")]), []), tmp_path, RunOptions())
     assert [Path(x).stem for x in lines if x.startswith("model:")] == ["model", "model-1"]
 
 
 def test_the_last_lines_name_a_learner_with_other_samples_and_the_mend(tmp_path: Path) -> None:
     summary = summarise(fold([joined(1, "x"), {"type": "OtherSamples", "unix_s": 2.0, "learners": ["a"]}]), [])
-    (line,) = (line for line in _closing_lines(summary, tmp_path) if line.startswith("warning: a and the first learner"))
+    lines = _closing_lines(summary, tmp_path, RunOptions())
+    (line,) = (line for line in lines if line.startswith("warning: a and the first learner"))
     assert "Held-out" in line and "fixed seed" in line
 
 
@@ -82,5 +83,5 @@ def test_a_learner_that_comes_back_only_with_a_resume_has_no_recovery_time(by_us
 
 def test_the_command_that_continues_a_run_keeps_its_address_and_its_tls(tmp_path: Path) -> None:
     summary, options = summarise(fold([joined(1, "x")]), []), RunOptions(listen="0.0.0.0:7", tls="a,b,c")
-    assert _closing_lines(summary, tmp_path)[-1] == f"continue: plesio resume {tmp_path}"
+    assert _closing_lines(summary, tmp_path, RunOptions())[-1] == f"continue: plesio resume {tmp_path}"
     assert _closing_lines(summary, tmp_path, options)[-1].endswith(f"{tmp_path} --listen 0.0.0.0:7 --tls a,b,c")

@@ -204,7 +204,7 @@ def _report_base(tx: RunTransaction, stimulus: s.ReportBase) -> None:
         return
     durable = tx.durable
     if not durable.finished and (stimulus.leased > member.request or stimulus.merged > member.seq):
-        recovery.end_member(tx, member, "rejoined")  # else it would train some units twice, and others never
+        recovery.end_member(tx, member, "rejoined")  # the learner would train some units twice, and others never
         tx.order(e.Rejoin(member.name, member.generation, e.REWOUND))
         return
     recovery.tell_first(tx, member)  # in case a SetFirst was lost

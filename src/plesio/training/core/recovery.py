@@ -45,7 +45,7 @@ def tell_first(tx: RunTransaction, member: Member, died: bool = False) -> None:
 
 
 def tell_new_first(tx: RunTransaction) -> None:
-    """Tell the first learner if it does not know its role. It gets it also if the run begins without learner-0."""
+    """Tell the first learner its role, unless it knows. The role also moves when the run begins without learner-0."""
     first = tx.durable.members.get(tx.durable.first)
     if first is not None and first.live and first.name != tx.volatile.first:
         tell_first(tx, first)

@@ -54,8 +54,8 @@ class ReportBase(FromLearner, frozen=True):
     base: Version
     incarnation: str = ""  # proves the learner's identity on a new connection
     proof: str = ""  # see Join
-    leased: int = 0  # the number of its newest request that got units; a restored journal can lack that lease
-    merged: int = 0  # the number of its newest push that it has seen in a version; a restored journal can lack that, too
+    leased: int = 0  # the number of the learner's newest request that got units; a restored journal can lack that lease
+    merged: int = 0  # the number of the learner's newest merged push; a restored journal can lack that push, too
 
 
 class Beat(FromLearner, frozen=True):

@@ -255,7 +255,7 @@ class PreparedScript:
         """Record a batch that does not count. In a replay, an iteration ends when an optimizer steps again."""
         if not self.replaying:
             self.begin_batch()
-        elif self._stepped:  # on the batch of another loader
+        elif self._stepped:  # the script has stepped on a batch of another loader
             self._batches_end_iterations = False
 
     def _end_iteration(self) -> None:

@@ -41,7 +41,7 @@ def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
     if any("_implementation" in key and "/" in repr(value) for key, value in pairs):
         raise ValueError
     if any(key == "attribute_map" and re.search("_implementation|attribute_map|__", repr(value)) for key, value in pairs):
-        raise ValueError  # it would give such a setting another name
+        raise ValueError  # this map would give a setting for kernels another name
     return pairs
 
 
