@@ -222,6 +222,20 @@ def test_a_pool_says_that_its_database_reads_but_does_not_commit(
         wait_for(lambda: "the database works again" in output(), "the host says that the wait is over")
 
 
+def test_a_consumer_says_that_its_pool_does_not_answer(
+    postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("plesio.pool.client.requirements.ASK_S", 0.1)
+    with host(tmp_path, "a", f"{postgres.url}?journal=gets", "joined the pool"), attach(tmp_path / "a") as client:
+        queue = client.queue("orders")
+        with ThreadPoolExecutor() as threads, postgres.stalled():
+            queue.put("tea")
+            future = threads.submit(queue.get, WAIT_S)
+            wait_printed("no messages can arrive, because the pool does not answer")
+        with future.result() as value:
+            assert value == "tea"
+
+
 def test_calls_of_locks_and_counters_say_that_they_wait_for_the_pool_and_blame_no_holder(
     postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -238,7 +238,7 @@ def test_clients_learn_whether_the_server_uses_tls(folder: Path) -> None:
             with pytest.raises(TlsRefused, match="pass --tls"):
                 await it.client(None)
             assert [reason for _, reason in it.refused] == [
-                "this server uses TLS; pass --tls CERT,KEY,CA to this command too"
+                "this server uses TLS; pass --tls CERT,KEY,CA too, or tls='CERT,KEY,CA' in Python"
             ]
         async with serving(None) as it:
             with pytest.raises(TlsRefused, match="does not use TLS"):

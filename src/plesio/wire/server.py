@@ -33,6 +33,7 @@ from plesio.wire.tls import Tls
 from plesio.wire.tls_listener import IncomingConnection, TlsListener
 
 NEW_PEERS = "a new connection"  # the peer in `on_refused` when the process has no resources to accept one
+NEEDS_TLS = "this server uses TLS; pass --tls CERT,KEY,CA too, or tls='CERT,KEY,CA' in Python"
 MAX_SILENT = 256  # limit for connections without any message yet, so that file descriptors are left for the others
 
 
@@ -154,9 +155,7 @@ class Server:
 
     def without_tls(self, channel: IncomingConnection) -> None:
         assert isinstance(channel, Channel)
-        channel.on_message = lambda channel, body, payload: self._refuse(
-            channel, "this server uses TLS; pass --tls CERT,KEY,CA to this command too", wants_tls=True
-        )
+        channel.on_message = lambda channel, body, payload: self._refuse(channel, NEEDS_TLS, wants_tls=True)
 
     def not_opened(self, channel: IncomingConnection, reason: str) -> None:
         assert isinstance(channel, Channel)

@@ -56,3 +56,17 @@ def test_the_strategies_that_the_warning_names_do_not_cause_it(capsys: pytest.Ca
     train("-A-B -A-B", first)
     train("-A-B -A-B", second)
     assert SWINGS not in capsys.readouterr().err
+
+
+def test_optimizers_that_step_inside_one_backward_pass_do_not_cause_it(capsys: pytest.CaptureFixture[str]) -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
+    optimizers = {p: torch.optim.SGD([p]) for p in model.parameters()}
+    engine: Any = Engine(Dealer(), 0)
+    engine.arrivals.spec.schedule = parse("decoupled")
+    script = PreparedScript(engine, [model], list(optimizers.values()), 0, True)
+    (loader,) = prepare_loaders([DataLoader(numbers(), 4)], script)
+    for parameter in optimizers:
+        parameter.register_post_accumulate_grad_hook(lambda p: script._after_step(optimizers[p], None))
+    for _ in zip(range(2), loader, strict=False):
+        model(torch.ones(1, 1)).sum().backward()
+    assert SWINGS not in capsys.readouterr().err

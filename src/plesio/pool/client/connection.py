@@ -223,7 +223,7 @@ class PoolConnection:
             self._say_if_stalled()
             if self.submitter.refusals.due_s <= time.monotonic():
                 self.submitter.refusals.print_due(time.monotonic())
-            self._send(self.requirements.due(time.monotonic(), self.submitter.submissions.number))
+            self._send(self.requirements.due(time.monotonic(), self.submitter.submissions.number, self.consumer.waits))
             if self.address.in_task and (
                 self.submitter.is_awaited or self.consumer.is_awaited or self.locks.is_awaited
             ):

@@ -39,6 +39,11 @@ class MessageConsumer:
         """Whether a coroutine waits for a message."""
         return bool(self._wake)
 
+    @property
+    def waits(self) -> bool:
+        """Whether a thread or a coroutine waits for a message."""
+        return self.messages.is_requesting
+
     def take(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         """Take up to `count` messages as soon as the queue has one. See MessageQueue.get for the timeout."""
         check_timeout(timeout)

@@ -27,6 +27,11 @@ class ClientMessages:
         self._settling: dict[int, SettleMessages] = {}  # by number: settlements that the pool has not confirmed
         self.requeued: dict[int, tuple[int, ...]] = {}  # by number of a settlement: see ConfirmSettled
 
+    @property
+    def is_requesting(self) -> bool:
+        """Whether a request for messages is open."""
+        return bool(self._requests)
+
     def request(self, queue: str, count: int, hold_s: float = 0.0) -> TakeMessages:
         """Create a request for up to `count` messages of a queue. The pool answers as soon as the queue has a message."""
         check_type(int, count=count)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch.optim import Optimizer
 
 from plesio.processes import logs
@@ -26,6 +27,8 @@ class Adversaries:
         """Check a step. `earlier`: the optimizers that have stepped on this batch. `activity`: see PreparedScript."""
         own_backward, self._activity = activity > self._activity + 1, activity
         if self._warned or not (own_backward and earlier and spec):
+            return
+        if torch._C._current_graph_task_id() != -1:  # optimizers that step inside `backward` share that one pass
             return
         separate = not any(parameters_of(optimizer) & parameters_of(other) for other in earlier)
         if separate and any(phase.strategy.outer.momentum for phase in spec.schedule.phases):
