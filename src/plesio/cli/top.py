@@ -89,8 +89,8 @@ def show(
     """Show a run until it is finished or Ctrl-C. `target`: HOST:PORT, a run's folder, or None for the newest run."""
     if target is not None and is_shared(target):
         raise UserError(
-            "a run's --dir has no live status; use `plesio top HOST:PORT --token-file FILE`, `plesio top` on the run's "
-            "machine, or `plesio log URL`"
+            "this URL has only a run's saved files, and no live status; use `plesio top HOST:PORT --token-file FILE`, "
+            "`plesio top` on the run's machine, or `plesio log URL`"
         )
     try:
         if target is None or Path(target).is_dir():

@@ -1,4 +1,4 @@
-"""Casts: codecs that send values in the dtype of the tensor or in 16 bits, without a scale.
+"""Casts are codecs that send values in the dtype of the tensor or in 16 bits, without a scale.
 
 NaN and Inf stay NaN and Inf. Casts refuse a finite value that would become Inf in the narrower dtype.
 """

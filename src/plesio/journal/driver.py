@@ -90,7 +90,7 @@ class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Mark a wait for the store. The core gets no heartbeats meanwhile, so a long wait counts as a stall."""
+        """Measure a wait for the store. The core gets no heartbeats meanwhile, so it must not blame the peers for it."""
         self._waits_s.append(began_s := self._now_s())
         try:
             yield

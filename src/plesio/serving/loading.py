@@ -117,8 +117,8 @@ def _folder(settings: ReplicaSettings) -> Iterator[str]:
         files = weights.files()
     if "config.json" not in files:
         raise UserError(
-            f"{settings.model} does not train a model of transformers, so plesio cannot build its model; write a class that "
-            f"builds it, and run `plesio serve FILE.py:CLASS --follow {settings.model}`"
+            f"{settings.model} has no config.json from the transformers library, so plesio cannot build its model; write a "
+            f"class that builds it, and run `plesio serve FILE.py:CLASS --follow {settings.model}`"
         )
     with tempfile.TemporaryDirectory() as folder:
         for name in ("config.json", "model.safetensors"):

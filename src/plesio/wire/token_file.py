@@ -65,7 +65,7 @@ def read(path: Path) -> str:
         raise UserError(f"other users of this machine may read the token file {path}; run `chmod 600 {path}`")
     if len(token) < MIN_CHARACTERS or not token.isascii() or not token.isprintable():
         raise UserError(
-            f"the token file {path} does not contain {MIN_CHARACTERS} or more printable characters; "
+            f"the token file {path} must contain one line of {MIN_CHARACTERS} or more printable ASCII characters; "
             "copy it from the coordinator's machine, or delete it there to get a new one"
         )
     return token

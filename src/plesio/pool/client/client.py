@@ -211,7 +211,7 @@ class Client(AsyncExecutor):
     def put(self, value: Any, **options: Any) -> Future:
         """Send a value to the pool once. Give the Future to any number of tasks instead of the value.
 
-        A task stores the value, so `options` are those of `submit`. The pool keeps the value while the Future exists.
+        It submits a task that returns the value, with `options` as in `submit`. The value is kept while the Future exists.
         """
         return self.submit("plesio.pool.noop:identity", value, **options)
 

@@ -15,7 +15,7 @@ from plesio.pool.client.submitter import TaskSubmitter
 
 
 class MappedTasks:
-    """Submits the tasks of a map as its results are read. `futures`: submits a task for each future that it yields."""
+    """Submits the tasks of a map as its results are read. Taking a future from `futures` submits its task."""
 
     def __init__(self, submitter: TaskSubmitter, futures: Iterator[Future], window: int) -> None:
         self._submitter = submitter

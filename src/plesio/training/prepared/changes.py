@@ -21,9 +21,9 @@ from plesio.training.tensors.buffers import check_shape
 CHECK_EVERY = 64  # the number of steps between two searches for new tensors within a pass
 CHANGED = (
     "the script has added or replaced {} in its model after run.prepare(...), but a run only has the tensors that "
-    f"`prepare` got. So {NOT_IN_MODEL}, and each learner has its own values, which a restart does not restore. Keep a "
-    "moving average in a buffer, not in a new nn.Parameter. Prune or extend the model before `prepare`, and start a new run "
-    "for each further stage"
+    f"`prepare` got. So {NOT_IN_MODEL}, and each learner has its own values, which a restart does not restore. If "
+    "this tensor is a moving average, keep it in a buffer, not in a new nn.Parameter. If you prune or extend the model, do "
+    "so before `prepare`, in a new run each time"
 )
 COPIED = (
     "the script assigns new tensors to {}. plesio copies their values into the run's buffers, and averages them between the "

@@ -29,8 +29,8 @@ UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume 
 TRIAL = 0.1  # a script may leave one loop after this part of its batches, e.g. to warm up; the next loop gets the rest
 LEAVES = "leaves its loop before the DataLoader ends"
 FIRST_ENDED = (
-    "the script of the first learner has ended, so this learner ends, too. It was restarted or joined late, so it does "
-    "not know the earlier epochs, for example for early stopping. The first learner's log has the script's last output"
+    "the script of the first learner has ended, so this learner ends, too. This learner was restarted or joined late, "
+    "so it missed the epochs that may have caused an early stop. The first learner's log has the script's last output"
 )
 REPLAY_ADVICE = (
     f"{ENDED_IN_REPLAY}, so this learner trains no more. A learner that joins late begins with the first epoch, and its "

@@ -1,7 +1,7 @@
 """Barriers: the rules for when a round closes. Pure; no clock, no tensors.
 
 `Free` closes a round at its first push. `All` waits for every expected learner. `Quorum` waits for k learners that
-together push over half of the expected tokens, and then for a grace period. `Bounded` holds back the pushes of learners
+together push 55 % of the expected tokens, and then for a grace period. `Bounded` holds back the pushes of learners
 that are too far ahead. Sources: arXiv 2311.08105 and 2604.21428, and Ho 2013.
 """
 
@@ -48,7 +48,7 @@ class All(msgspec.Struct, frozen=True, tag="all"):
 class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
     """Close a round when enough learners have pushed, and a grace period is over.
 
-    At least k learners must have pushed, and all pushes together must contain over half of the expected tokens.
+    At least k learners must have pushed, and all pushes together must contain 55 % or more of the expected tokens.
     `k`: 0 means half of the expected learners, rounded up. The grace period is `gamma` times the time that remains of
     `overlap` steps after a merge. If learners must wait for their merges, the wait for the quorum is subtracted, too.
     """
