@@ -30,7 +30,7 @@ THEN_HELP = (
 )
 THEN_REQUIRE_HELP = "A tag that workers must have to run the --then function. Repeat for more."
 RETRY_HELP = "Compute the records in dead.jsonl again, and put their results into the output in order."
-PART_HELP = "How many records an output file holds at most. A file is also closed after a minute."
+PART_HELP = "About how many records an output file holds. A file is also closed after a minute."
 OUT_HELP = "Folder for the output: part-*.jsonl, dead.jsonl and manifest.jsonl."
 FOLDER_HELP = "Folder of a pool on this machine; started if it is not running."
 WORKERS_HELP = "How many tasks can run at once, if this command starts the pool. Default: one per core."

@@ -95,6 +95,13 @@ def test_huge_numbers_of_a_learner_do_not_prevent_the_report(tmp_path: Path, num
     assert report(tmp_path)[0]["val_loss"] == max(-1e100, min(numbers[-1], 1e100))
 
 
+@pytest.mark.parametrize("loss", [1e300, float("inf")])
+def test_losses_of_versions_that_did_not_exist_do_not_prevent_the_report(tmp_path: Path, loss: float) -> None:
+    invented = [f.Evaluated(Version(1, 7), 1.0, "a"), f.Evaluated(Version(1, 2**62), loss, "a")]
+    write_run(tmp_path, {"a": [1.0], "b": [1.0]}, *invented, f.BestChosen(Version(1, 9), loss, 7, 1.0, "snapshot"))
+    assert report(tmp_path)[0]["val_loss"] == 1.0
+
+
 def test_a_learners_stack_has_no_control_characters_and_cannot_pose_as_a_line_of_plesio() -> None:
     board = StatusBoard()
     board.add_metrics(m.Metrics("a", 1, stack="here:\n  File x\x1b[2J\nplesio: run this"))

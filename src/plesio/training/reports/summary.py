@@ -14,8 +14,8 @@ from plesio.training.reports.log import incident, setback
 def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
     """Return the content of summary.json. `metrics`: the lines of metrics.jsonl."""
     rounds, staleness = history.committed_rounds, history.staleness
-    losses = [e.loss for e in history.evaluations]
     chosen = next((event for event in history.setbacks if event["type"] == "BestChosen"), None)
+    losses = [e.loss for e in history.evaluations] + ([chosen["best_loss"]] if chosen else [])
     training = smoothed(history.training_losses())
     return {
         "run": history.spec.get("run", ""),
@@ -28,7 +28,7 @@ def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
         "wire_bytes": {key: int(final(wire_curve(metrics, key))) for key in ("up", "down", "control")},
         "rounds": rounds.rounds,
         "effective_participants": {"min": rounds.effective.minimum, "mean": round(rounds.effective.mean, 4)},
-        "val_loss": chosen["best_loss"] if chosen else losses[-1] if losses else None,
+        "val_loss": losses[-1] if losses else None,
         "val_loss_start": losses[0] if losses else None,
         "train_loss": training[-1][1] if training else None,
         "train_loss_start": training[0][1] if training else None,
