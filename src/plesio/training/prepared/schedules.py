@@ -13,6 +13,11 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPl
 from plesio.processes import logs
 
 SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
+ESTIMATED = (
+    "this learner was restarted or joined late, and the script does not call `step()` of its {} in every step. So plesio "
+    "can only estimate how far that schedule has got, after the next two calls; this learner's learning rate may be wrong. "
+    "Step a schedule every time, such as StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
+)
 
 
 class Moment(NamedTuple):
@@ -31,6 +36,10 @@ class RunProgress(Protocol):
     between_passes: bool
     late: bool
     replaying: bool
+    loads: bool
+
+    @property
+    def counts_steps(self) -> bool: ...
 
     @property
     def moment(self) -> Moment: ...
@@ -56,6 +65,23 @@ def position(steps: int, own_steps: int, calls: int, early: int) -> int:
     return steps * (calls - early) // own_steps + early
 
 
+class Rhythm:
+    """The steps, outside of a replay, in which a script has called `scheduler.step()`. They need not be all steps."""
+
+    def __init__(self, own_steps: int) -> None:
+        self.count = self.gap = 0  # `gap`: the learner's steps between the last two calls, or before the first one
+        self.first = self.last = own_steps, 0  # (the learner's steps, the run's steps) at a call
+
+    def add(self, own_steps: int, steps: int) -> None:
+        self.count, self.gap, self.last = self.count + 1, own_steps - self.last[0], (own_steps, steps)
+        self.first = self.last if self.count == 1 else self.first
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether the script lets steps pass between its calls, as with `if step % 200 == 0`."""
+        return self.gap > 1 and self.last[0] - self.first[0] >= 2 * (self.count - 1)
+
+
 class Following:
     """Follows the run for one scheduler. `scale`: how many steps of the run count as one for this scheduler."""
 
@@ -69,6 +95,9 @@ class Following:
         self.zero_since: int | None = None  # the value of `done` since which all learning rates are 0
         self.warned = self.used = False  # `used`: whether the script has stepped the scheduler outside of a replay
         self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
+        self.late, self.rhythm = script.replaying, Rhythm(script.own_steps)
+        self.start: Any = None  # in a late learner: the scheduler's state and the optimizer's settings before any step
+        self._told = False
 
     def called(self) -> int:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
@@ -79,7 +108,20 @@ class Following:
             self.early = 1
         if self.anchor[0] != self.script.own_steps:
             self.anchor = self.script.own_steps, self.calls
+            if self.used:
+                self.rhythm.add(self.script.own_steps, self.script.steps)
         return self.due()
+
+    def check_rhythm(self, scheduler: Any) -> None:
+        """Before each step: warn once if this learner is late, and its script steps the scheduler only rarely."""
+        script, rhythm = self.script, self.rhythm
+        if script.replaying:
+            self.rhythm = Rhythm(script.own_steps)
+        elif self.start is not None and not self._told:
+            pause = script.own_steps - rhythm.last[0]
+            if (pause > SLACK and not (script.loads or rhythm.count)) or (pause > 1 and rhythm.gap > SLACK):
+                self._told = True
+                logs.warn(ESTIMATED.format(type(scheduler).__name__))
 
     def is_too_early(self, scheduler: Any, epoch: Any = None, *_: Any) -> bool:
         """Return whether `step(epoch + i / len(loader))` names the next epoch only because this learner is fast."""
@@ -107,17 +149,32 @@ class Following:
         return int(end)
 
     def due(self) -> int:
-        """Return how often the scheduler must step to reach the position of the run."""
+        """Return how often the scheduler must step to reach the position of the run. Negative: it has gone too far."""
         script, (before, own_before, batches) = self.script, self.origin
         if before is None:  # assume that each batch took equally many steps; the share is final when the replay has ended
             now = script.moment
             before = script.steps * batches // max(1, now.batches)
             self.origin = self.origin if now.steps is None else self.origin._replace(steps=before)
         calls = self.anchor[1]  # further calls within one iteration must not be multiplied by the run's steps
-        wanted = position((script.steps - before) // self.scale, script.own_steps - own_before, calls, self.early)
+        if self.rhythm.is_sparse:
+            wanted = self._sparse_position(before, own_before, calls)
+        else:
+            wanted = position((script.steps - before) // self.scale, script.own_steps - own_before, calls, self.early)
         wanted += self.calls - calls
-        due, self.done = max(0, wanted - self.done), max(wanted, self.done)
-        return due
+        # A late learner's first call can look like one of a script that calls in every step.
+        too_far = self.rhythm.is_sparse and self.rhythm.count > 1 and self.start is not None and self.done > 2 * wanted + 1
+        before, self.done = self.done, wanted if too_far else max(wanted, self.done)
+        return self.done - before
+
+    def _sparse_position(self, before: int, own_before: int, calls: int) -> int:
+        """Return the position at the last call, from the time between calls. Scripts that read `run.step` call by it."""
+        script, (own, steps) = self.script, self.rhythm.last
+        own_first, first = self.rhythm.first if self.late else (own_before, before)
+        periods = self.rhythm.count - 1 if self.late else calls - self.early
+        elapsed = (steps - first) / script.learners if script.counts_steps else own - own_first
+        if not periods or elapsed <= 0:
+            return calls
+        return round((steps - before) / self.scale * periods / elapsed) + self.early
 
 
 _following: weakref.WeakKeyDictionary[LRScheduler, Following] = weakref.WeakKeyDictionary()
@@ -136,7 +193,7 @@ def follow(script: RunProgress, scale: int, resumed: bool = False) -> None:
         if issubclass(type(found), LRScheduler):
             _follow(found, script, scale)
     for scheduler, following in _following.items() if resumed else ():
-        following.done = scheduler.last_epoch
+        following.done, following.start = scheduler.last_epoch, None
     for kind in (LRScheduler, SequentialLR, ChainedScheduler):  # the last two do not call `__init__` of the first
         call_for_new(kind, lambda made: _follow(made, script, script.learners))
 
@@ -185,6 +242,9 @@ def _follow(scheduler: LRScheduler, script: RunProgress, scale: int) -> None:
         and not isinstance(scheduler, ReduceLROnPlateau)
     ):
         _following[scheduler] = Following(script, scale)
+        if script.replaying:
+            groups = [{key: x for key, x in group.items() if key != "params"} for group in scheduler.optimizer.param_groups]
+            _following[scheduler].start = dict(vars(scheduler)), groups
         scheduler.__class__ = _class_of(type(scheduler))
     for outer in list(_following):
         for inner in getattr(outer, "_schedulers", ()):
@@ -201,12 +261,15 @@ def begin_phase(optimizer: Optimizer, origin: Moment) -> None:
 def catch_up() -> None:
     """Move all schedules to the position of the run, which may have gone on while this learner waited."""
     for scheduler, following in list(_following.items()):
+        following.check_rhythm(scheduler)
         if following.calls:
             _step(scheduler, following.due())
 
 
 def _step(scheduler: Any, times: int) -> None:
     """Step a scheduler `times` times. OneCycleLR would refuse steps after its end, and a cosine would rise again."""
+    if times < 0:
+        times = _following[scheduler].done if _start_again(scheduler) else 0
     last, end = getattr(scheduler, "total_steps", None), _following[scheduler].early_end(scheduler)
     if last is None and end is not None and hasattr(scheduler, "T_max"):
         last = end + 1
@@ -217,6 +280,19 @@ def _step(scheduler: Any, times: int) -> None:
                 _classes[type(scheduler)].step(scheduler)
     finally:
         _stepping.pop()
+
+
+def _start_again(scheduler: Any) -> bool:
+    """Undo all steps of a late learner's scheduler. Returns False if other schedulers or tensors hold its rates."""
+    if not all(isinstance(group["lr"], float) for group in scheduler.optimizer.param_groups):
+        return False
+    if hasattr(scheduler, "_schedulers") or sum(x.optimizer is scheduler.optimizer for x in _following) > 1:
+        return False
+    attributes, groups = _following[scheduler].start
+    vars(scheduler).update(attributes)
+    for group, settings in zip(scheduler.optimizer.param_groups, groups, strict=False):
+        group.update(settings)
+    return True
 
 
 def _class_of(kind: type) -> type:
@@ -234,7 +310,8 @@ def _class_of(kind: type) -> type:
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
         kind.load_state_dict(self, state_dict)  # type: ignore[attr-defined]
         if self in _following and _following[self].script.late:
-            _following[self].done = self.last_epoch  # the checkpoint is of this run, so these steps are done
+            # The checkpoint is of this run, so these steps are done.
+            _following[self].done, _following[self].start = self.last_epoch, None
 
     def reduce(self: Any, protocol: int) -> Any:  # a copied or unpickled scheduler gets the original class
         return object.__new__, (kind,), self.__dict__

@@ -1,0 +1,74 @@
+"""A scheduler that the script steps only now and then, as with `if run.step % 200 == 0`, follows the run, too."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+from plesio.training.prepared import schedules
+from plesio.training.prepared.step_numbers import next_number
+
+
+class Script:
+    """One of two learners in a loop without a loader. It joins when `run.step` is `joined`, and ignores its first step."""
+
+    learners, loads, between_passes = 2, False, False
+
+    def __init__(self, joined: int, counts_steps: bool) -> None:
+        self.optimizers = [torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=1.0)]
+        self.late = self.replaying = joined > 0
+        self.own_steps, self.steps, self.step, self.counts_steps = 0, 2 * joined, joined, counts_steps
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizers[0], 0.5)
+        schedules._follow(self.scheduler, self, 2)  # type: ignore[arg-type]
+
+    @property
+    def moment(self) -> schedules.Moment:
+        return schedules.Moment(self.steps, self.own_steps)
+
+    def train(self, until: int, others_speed: float = 1.0) -> Iterator[None]:
+        begin = self.steps
+        while self.step < until:
+            schedules.catch_up()
+            self.optimizers[0].step()
+            self.own_steps, self.replaying, self.late = self.own_steps + 1, self.late, False
+            self.steps = begin + int(self.own_steps * (1 + others_speed))
+            self.step = next_number(self.step, self.steps // 2)
+            yield
+
+
+@pytest.fixture(autouse=True)
+def no_other_schedulers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "_following", type(schedules._following)())
+
+
+def rates(script: Script, until: int, others_speed: float = 1.0) -> dict[int, float]:
+    found = {}
+    for _ in script.train(until, others_speed):
+        if script.step % 200 == 0:
+            script.scheduler.step()
+            found[script.step] = script.optimizers[0].param_groups[0]["lr"]
+    return found
+
+
+@pytest.mark.parametrize("others_speed", [0.3, 0.99, 1.0, 1.5])
+def test_each_call_is_one_step_whatever_the_speeds(others_speed: float, capsys: pytest.CaptureFixture[str]) -> None:
+    assert rates(Script(0, True), 800, others_speed) == {200: 0.5, 400: 0.25, 600: 0.125, 800: 0.0625}
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("joined", [420, 582, 598, 599])
+def test_a_restarted_learner_warns_and_finds_the_position(joined: int, capsys: pytest.CaptureFixture[str]) -> None:
+    found = rates(Script(joined, True), 1200)
+    assert (found[1000], found[1200]) == (0.5**5, 0.5**6)
+    assert capsys.readouterr().err.count("does not call `step()` of its ExponentialLR in every step") == 1
+
+
+def test_a_restarted_learner_that_counts_its_own_steps_finds_the_position(capsys: pytest.CaptureFixture[str]) -> None:
+    script = Script(100, False)
+    for i, _ in enumerate(script.train(150)):
+        if i % 5 == 1:
+            script.scheduler.step()
+    assert abs(script.scheduler.last_epoch - 30) <= 1
+    assert not capsys.readouterr().err, "so few steps with a wrong rate are not worth a warning"
