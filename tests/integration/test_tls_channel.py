@@ -6,6 +6,7 @@ import array
 import asyncio
 import contextlib
 import fcntl
+import gc
 import random
 import socket
 import ssl
@@ -436,3 +437,39 @@ def test_an_incomplete_record_does_not_block_senders(folder: Path) -> None:
         assert received.result(WAIT_S) == [b"yours"]
     channel.close()
     theirs.close()
+
+
+def end_as_a_stranger(address: tuple[str, int], how: str) -> None:
+    with socket.create_connection(address, WAIT_S) as sock, contextlib.suppress(OSError):
+        if how == "no certificate":
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            with context.wrap_socket(sock) as wrapped:
+                wrapped.recv(1)
+            return
+        sock.sendall(b"\x16\x03\x01\x00\x04junk" if how == "junk" else b"\x16\x03\x01\x02\x00\x01")
+        if how != "stalls":
+            sock.shutdown(socket.SHUT_WR)
+        while sock.recv(4096):
+            pass
+
+
+@pytest.mark.parametrize("how", ["ends", "junk", "no certificate", "stalls"])
+def test_a_failed_handshake_frees_its_buffers_without_the_garbage_collector(folder: Path, how: str) -> None:
+    def kept() -> int:
+        return sum(type(x) is asyncio.sslproto.SSLProtocol for x in gc.get_objects())
+
+    async def main() -> None:
+        deadline_s = 0.2 if how == "stalls" else WAIT_S
+        async with serving(side(folder, "ours", "run", serves=True), auth_deadline_s=deadline_s) as it:
+            for _ in range(5):
+                await asyncio.to_thread(end_as_a_stranger, it.server.address, how)
+            await asyncio.to_thread(wait_for, lambda: kept() <= before, "the connections are freed", WAIT_S)
+
+    gc.collect()
+    gc.disable()  # a coordinator collects so rarely that a stranger could fill its memory
+    try:
+        before = kept()
+        run(main())
+    finally:
+        gc.enable()

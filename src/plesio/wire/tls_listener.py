@@ -99,8 +99,10 @@ class TlsListener:
         except OSError as error:
             sock.close()
             self.owner.not_opened(connection, tls.describe(failed[0] if failed else error))
-        except asyncio.CancelledError:
+            _unlink(error, *failed)
+        except asyncio.CancelledError as error:
             sock.close()
+            _unlink(error, *failed)
             raise
         finally:
             connection.opening = None
@@ -118,3 +120,9 @@ async def _first_bytes(sock: socket.socket) -> bytes:
     with contextlib.suppress(ConnectionError):
         return sock.recv(3, socket.MSG_PEEK)
     return b""
+
+
+def _unlink(*errors: BaseException) -> None:
+    """Drop the tracebacks. They form cycles that keep a connection's buffers until the garbage collector runs."""
+    for error in errors:
+        error.__traceback__ = error.__context__ = error.__cause__ = None
