@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import http.client
 import itertools
+import json
 import os
 import signal
 import subprocess
@@ -31,12 +33,14 @@ from plesio.pool import standby as hosts
 from plesio.pool.address import LEADER
 from plesio.pool.client.embedded import attach
 from plesio.pool.core.facts import TasksSubmitted
+from plesio.pool.core.options import name_of
 from plesio.runs import requests
 from plesio.wire import token_file
 from tests.pages import ROOT, Reader
 
 pytestmark = pytest.mark.engines
 WAIT_S = 150.0
+JSON = {"Content-Type": "application/json"}
 
 
 @contextlib.contextmanager
@@ -62,6 +66,37 @@ def test_a_reader_can_follow_the_guide(postgres: Postgres, tmp_path: Path) -> No
     reader = Reader(tmp_path)
     reader.environment["PLESIO_STORE"] = postgres.url
     reader.follow(page)
+
+
+def test_a_message_that_one_host_has_leased_over_http_is_settled_through_the_other(
+    postgres: Postgres, tmp_path: Path
+) -> None:
+    url, (one, other) = f"{postgres.url}?journal=balanced", (free_port(), free_port())
+
+    def post(port: int, path: str, **body: Any) -> tuple[int, Any]:
+        headers = {"Authorization": f"Bearer {(tmp_path / 'a/http-token').read_text().strip()}"}
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
+            connection.request("POST", f"/v1/queues/q/{path}", json.dumps(body), headers | JSON)
+            answer = connection.getresponse()
+            return answer.status, json.load(answer)
+
+    def take(port: int) -> str:
+        return str(post(port, "take", wait_s=60, lease_s=600)[1]["messages"][0]["id"])
+
+    with (
+        host(tmp_path, "a", url, "joined the pool", "--http", str(one)),
+        host(tmp_path, "b", url, "is a standby", "--standby", "--http", str(other)),
+        attach(tmp_path / "a") as client,
+    ):
+        client.queue("q").put_many(["first", "second"])
+        first = take(one)
+        assert post(other, f"messages/{first}/nack")[0] == 200
+        assert take(other) == first
+        assert post(one, f"messages/{first}/ack")[0] == 200, "although this host remembers its earlier lease"
+        assert post(one, f"messages/{first}/ack")[0] == 404
+        with (message := client.queue("q").get(WAIT_S)) as value:
+            assert value == "second"
+            assert post(other, f"messages/{name_of(message.id)}/ack")[0] == 404, "it was not taken over HTTP"
 
 
 def test_a_standby_with_tls_keeps_values_and_delays_and_shows_no_secret(

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from fastapi import Request
 
 from plesio.core.refusals import Refusals
-from plesio.errors import AccessRefused, LeaseLost, PlesioError, QueueFull, TaskFailed, UserError
+from plesio.errors import AccessRefused, PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import Client, Future
 from plesio.pool.client.future import in_loop
 from plesio.pool.core.options import MESSAGE, id_of
@@ -249,8 +249,6 @@ def refusal_of(error: PlesioError) -> Refusal:
     """Convert an error of the pool client to the error answer for the HTTP client."""
     if isinstance(error, QueueFull):
         return Refusal(429, "full", str(error), retry_s=max(1.0, error.retry_s))
-    if isinstance(error, LeaseLost):
-        return Refusal(404, "unknown", "the message is not leased: the pool has requeued it, and delivers it again")
     if isinstance(error, TaskFailed):
         return Refusal(422, error.kind, error.message)
     if isinstance(error, UserError) and not isinstance(error, AccessRefused):

@@ -6,6 +6,7 @@ The name of a queue may contain slashes: the queue of a topic's subscription is 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -13,8 +14,9 @@ from fastapi import APIRouter, Request
 from fastapi.responses import JSONResponse
 from starlette.convertors import PathConvertor, register_url_convertor
 
-from plesio.errors import PlesioError, UserError
+from plesio.errors import LeaseLost, PlesioError, UserError
 from plesio.pool.client.queues import ReceivedMessage
+from plesio.pool.core.options import id_of
 from plesio.values.json_values import TooLarge, from_json, to_json
 from plesio.web import models as m
 from plesio.web.gateway import ANSWER_S, Gateway, gateway_of, refusal_of
@@ -43,14 +45,14 @@ async def ls(request: Request) -> m.Queues:
 @router.post("/{name:queue}/messages/{id}/ack", response_model=m.Settled, responses=documented(404))
 async def ack(name: QueueName, id: TaskId, request: Request) -> m.Settled:
     """Acknowledge a message: it is not delivered again. Status 404: its lease has ended, or it was not taken over HTTP."""
-    await _settle(gateway_of(request), id, True, 0.0)
+    await _settle(gateway_of(request), name, id, True, 0.0)
     return m.Settled(id=id, settled="acknowledged")
 
 
 @router.post("/{name:queue}/messages/{id}/nack", response_model=m.Settled, responses=documented(404))
 async def nack(name: QueueName, id: TaskId, request: Request, body: m.Nack | None = None) -> m.Settled:
     """Requeue a message. It is delivered again after at least `delay_s` seconds."""
-    await _settle(gateway_of(request), id, False, body.delay_s if body is not None else 0.0)
+    await _settle(gateway_of(request), name, id, False, body.delay_s if body is not None else 0.0)
     return m.Settled(id=id, settled="given back")
 
 
@@ -138,13 +140,24 @@ def _value(message: ReceivedMessage) -> Any:
         return {"$error": f"{reason}; nack the message and take it with plesio's Python client"}
 
 
-async def _settle(gateway: Gateway, id: str, ok: bool, delay_s: float) -> None:
+async def _settle(gateway: Gateway, name: str, id: str, ok: bool, delay_s: float) -> None:
     """Ack a message if `ok`, otherwise nack it. Wait until the pool has stored this. A repeated request changes nothing."""
-    message = gateway.unacknowledged.get(id)
-    if message is None:
+    if (message := gateway.unacknowledged.get(id)) is not None:
+        if not message.settled:
+            await gateway.call(message.ack if ok else partial(message.nack, delay_s))
+        was_held = await gateway.call(_is_accepted, message.wait_settled, ANSWER_S)
+        gateway.unacknowledged.remove(id)
+        if was_held:
+            return
+    # Behind a load balancer, the HTTP server of another host may have leased the message.
+    if not await gateway.call(_is_accepted, gateway.client.queue(name)._settle_for_other, id_of(id), ok, delay_s, ANSWER_S):
         reason = "its lease has ended, it is already acked or nacked, or it was not taken over HTTP"
         raise Refusal(404, "unknown", f"message {id} is not leased: {reason}")
-    if not message.settled:
-        await gateway.call(message.ack if ok else partial(message.nack, delay_s))
-    await gateway.call(message.wait_settled, ANSWER_S)
-    gateway.unacknowledged.remove(id)
+
+
+def _is_accepted(settle: Callable[..., None], *args: Any) -> bool:
+    try:
+        settle(*args)
+    except LeaseLost:
+        return False
+    return True

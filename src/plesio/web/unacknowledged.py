@@ -24,6 +24,7 @@ class UnacknowledgedMessages:
     def add(self, message: ReceivedMessage, lease_s: float) -> str:
         """Lease a message to a client and return the message's name."""
         name = name_of(message.id)
+        self.remove(name)  # an earlier lease, which has ended through another host
         timer = asyncio.get_running_loop().call_later(lease_s, self._expire, name)
         self._messages[name] = (message, timer)
         return name

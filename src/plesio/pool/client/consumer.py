@@ -108,6 +108,16 @@ class MessageConsumer:
         self._link.send(settlement)
         return settlement.number
 
+    def settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
+        """Settle a message that another host's HTTP server has taken, and wait. Raises TimeoutError, LeaseLost."""
+        with self._lock:
+            settlement = self.messages.settle((id,), ok, delay_s, of_others=True)
+        self._link.send(settlement)
+        try:
+            self.wait_settled(settlement.number, timeout)
+        finally:
+            self.messages.requeued.pop(settlement.number, None)
+
     def requeue_all(self) -> int:
         """Requeue the received messages that the program has neither acked nor nacked. Return their number."""
         with self._lock:

@@ -257,6 +257,9 @@ class MessageQueue:
             self.ack_many(messages)
         return values
 
+    def _settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
+        self._connection.consumer.settle_for_other(id, ok, delay_s, timeout)
+
     def remove(self) -> None:
         """Remove the queue and all of its messages."""
         self._connection.send(s.RemoveQueue(self.name))

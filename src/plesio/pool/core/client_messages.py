@@ -56,10 +56,12 @@ class ClientMessages:
         self._deliveries[delivery.number] = delivery
         return None
 
-    def settle(self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False) -> SettleMessages:
+    def settle(
+        self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False, of_others: bool = False
+    ) -> SettleMessages:
         """Create a settlement. `ok` True: acknowledge the messages. False: requeue them after `delay_s` seconds."""
         self._newest += 1
-        settlement = SettleMessages(self.session, self._newest, tuple(ids), ok, delay_s, is_unread)
+        settlement = SettleMessages(self.session, self._newest, tuple(ids), ok, delay_s, is_unread, of_others)
         self._settling[self._newest] = settlement
         return settlement
 

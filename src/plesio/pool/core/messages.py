@@ -6,7 +6,10 @@ GRACE_S, or if it hangs (see hangs.py), the pool requeues its messages.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+
+from msgspec.structs import replace
 
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
@@ -142,12 +145,36 @@ def settle(tx: PoolTransaction, stimulus: s.SettleMessages) -> None:
     client = tx.connected_client(stimulus.session)
     if client is None:
         return
-    owner = owner_of(client.number)
-    held = tx.tasks.leases.get(owner, {})
+    if stimulus.of_others:
+        holders = {id: _unlimited_holder(tx, id) for id in stimulus.ids}
+        tx.order(e.ConfirmSettled(client.session, stimulus.number, tuple(id for id in holders if holders[id] is None)))
+        for id, holder in holders.items():
+            if holder is not None:
+                _settle_held(tx, holder, replace(stimulus, ids=(id,)))
+        return
+    held = tx.tasks.leases.get(owner_of(client.number), {})
     # A message that is done may have got this very ack before, because a client repeats its acks after a reconnection.
     others = [tx.tasks.records.get(id) for id in stimulus.ids if id not in held] if stimulus.ok else []
     requeued = tuple(x.id for x in others if x is not None and x.state not in (TaskState.DONE, TaskState.CANCELLED))
     tx.order(e.ConfirmSettled(client.session, stimulus.number, requeued))
+    _settle_held(tx, client, stimulus)
+
+
+def _unlimited_holder(tx: PoolTransaction, id: int) -> ClientRecord | None:
+    """Return the connected client that has this message, if it has taken it with an infinite `hold_s`."""
+    for session, activities in tx.volatile.receivers.items():
+        client = tx.durable.clients.get(session)
+        message = None if client is None else tx.tasks.leases.get(owner_of(client.number), {}).get(id)
+        activity = None if message is None else activities.get(message.recipe.queue)
+        if activity is not None and activity.hold_s == math.inf:
+            return client
+    return None
+
+
+def _settle_held(tx: PoolTransaction, client: ClientRecord, stimulus: s.SettleMessages) -> None:
+    """Acknowledge or requeue those of the stimulus's messages that this client has."""
+    owner = owner_of(client.number)
+    held = tx.tasks.leases.get(owner, {})
     messages = [held[id] for id in dict.fromkeys(stimulus.ids) if id in held]
     _forget_requests(tx, client.session, stimulus.ids)
     if len(longest_s := tx.volatile.longest_hold_s) > MAX_OBSERVED:

@@ -229,6 +229,7 @@ class SettleMessages(Stimulus, frozen=True):
     ok: bool
     delay_s: float = 0.0
     is_unread: bool = False  # the program has not seen the rejected messages, so their delivery is no failed attempt
+    of_others: bool = False  # other clients hold the messages without a time limit, as the HTTP server of another host does
 
 
 class Publish(Stimulus, frozen=True):
