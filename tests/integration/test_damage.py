@@ -109,6 +109,25 @@ def test_damaged_files_of_a_stopped_run_are_named(machine: Machine, typed_in: Ca
     assert warning in (machine.run_dir / "report.html").read_text()
 
 
+def test_an_older_journal_is_refused_and_rewind_loses_nothing(machine: Machine) -> None:
+    command, journal = machine.start(), machine.run_dir / "journal.db"
+    command.process.send_signal(signal.SIGINT)
+    assert command.end(WAIT_S) == 0
+    backup = {path: path.read_bytes() for path in machine.run_dir.glob("journal.db*")}
+    older = machine.events.of("VersionCommitted")
+    command = machine.command("resume", "runs/r")
+    wait_for(lambda: len(machine.events.of("VersionCommitted")) > len(older) + 1, "further commits", WAIT_S)
+    command.process.send_signal(signal.SIGINT)
+    assert command.end(WAIT_S) == 0
+    for path in (*journal.parent.glob("journal.db*"), machine.run_dir / older[-1]["snapshot"]):
+        path.unlink(missing_ok=True)
+    for path, content in backup.items():
+        path.write_bytes(content)
+    refused = machine.command("resume", "runs/r")
+    assert refused.end(WAIT_S) == 2 and "journal.db is older than the folder" in refused.errors.read_text()
+    machine.finish(machine.command("resume", "runs/r", "--rewind"))
+
+
 def test_a_live_run_is_only_resumed_with_take_over(machine: Machine, typed_in: Callable[..., Any]) -> None:
     first = machine.start("--listen", address := f"127.0.0.1:{free_port()}")
     refusal = typed_in(machine.folder, "resume", "runs/r", code=2)

@@ -18,6 +18,7 @@ import pytest
 
 from chaos.pool_command import PoolCommand
 from chaos.waiting import wait_for
+from plesio.cli import runs
 from plesio.clock import SystemClock
 from plesio.errors import PlesioError, UserError
 from plesio.pool.client.client import open_client
@@ -240,6 +241,16 @@ def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) 
 
     with socket.create_server(("127.0.0.1", 0)) as listener, mock.patch("plesio.pool.coordinator.gc"):
         asyncio.run(serve(listener))
+
+
+def test_a_command_keeps_waiting_for_its_run_while_the_pool_does_not_answer(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    future = mock.Mock(done=mock.Mock(side_effect=[False, True]), exception=lambda: None, result=lambda: {"state": "finished"})
+    monkeypatch.setattr(requests, "show", mock.Mock(side_effect=TimeoutError))
+    runs.follow(mock.Mock(), "first", future, as_json=False)
+    said = capsys.readouterr().err
+    assert "still waiting for run first" in said and "run first is finished" in said
 
 
 def test_an_embedded_pool_refuses_runs(tmp_path: Path) -> None:

@@ -275,3 +275,10 @@ def test_a_learner_takes_no_version_that_a_regional_synchronizer_has_changed(sen
         return seen
 
     assert asyncio.run(asyncio.wait_for(main(), WAIT_S)) == [b"right" if sent == b"right" else "asks the run"]
+
+
+@pytest.mark.slow
+def test_a_region_reaches_a_run_whose_address_is_the_first_of_a_list(stack: contextlib.ExitStack, tmp_path: Path) -> None:
+    sites = Sites(stack, tmp_path, "--strategy localsgd --until-tokens 160", "exact")
+    sites.start(f"run --parent {sites.address},127.0.0.1:{free_port()} --region eu --learners 0 --name n")
+    wait_for(lambda: any(x["regions"] for x in sites.events("RegionsChanged")), "the region is connected", WAIT_S)

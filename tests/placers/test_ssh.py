@@ -122,9 +122,10 @@ def test_a_task_gets_neither_the_users_agent_nor_control_of_the_terminal(site: S
         up = site.up(f"--hosts gpu1=1 --workers 0 --listen 0.0.0.0:0 --ssh '{shutil.which('ssh')} -F {config}'")
         with site.client() as client:
             found, slot = client.submit("os:getenv", "SSH_AUTH_SOCK").result(150), client.submit("os:getpid").result(150)
-        Path(f"/proc/{parent(slot)}/fd/1").write_text("\x1b[2Jforged\n")
+        Path(f"/proc/{parent(slot)}/fd/1").write_text("\x1b[2J\rplesio: forged\n")
         printed(up, "forged")
     assert (found, "\x1b[2J" in up.text()) == (None, False)
+    assert "\nplesio: forged" not in up.text()
 
 
 def test_each_host_that_fails_is_reported_once_with_advice(site: Site) -> None:

@@ -175,8 +175,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         live = ". If the run is live on another machine, add --standby to be its standby" if options.store else ""
         other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else "remove this folder"
         raise UserError(f"{run_dir} exists already; choose another --name, or {other}{live}")
-    if options.rewind and not store:
-        raise UserError("--rewind is only for a run that was started with --store; omit it, or name the database")
+    if options.rewind and not store and (options.url or spec.ranks > 1):
+        raise UserError("--rewind needs a run without --ranks, and with --dir it needs --store; omit --rewind")
     if resume and not options.url:
         _check_resumable(run_dir, bool(store))
     scripts.check(spec.script)
@@ -209,6 +209,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
             stack.enter_context(remote.using(copy, resume, options.take_over, bool(store)))
         if resume and store and not (run_dir / stores.EMBEDDED).exists():
             asyncio.run(checks.check_resume(store, spec, run_dir, options.rewind, say))
+        elif resume and not (store or options.url) and spec.ranks == 1 and (run_dir / stores.EMBEDDED).exists():
+            asyncio.run(checks.check_own_journal(run_dir, options.rewind, say))
         if store:
             stores.remember_store(run_dir, store, checks.journal_name(spec))
         replace(run_dir / SPEC_FILE, encode_spec(spec))

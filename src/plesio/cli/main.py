@@ -269,7 +269,7 @@ def resume(
     as_json: Annotated[bool, typer.Option("--json", help=SUMMARY_HELP)] = False,
     take_over: Annotated[bool, typer.Option("--take-over", help="If the run is still running, stop it first.")] = False,
     rewind: Annotated[
-        bool, typer.Option("--rewind", help="After a restored backup, set the journal in --store to the folder's snapshot.")
+        bool, typer.Option("--rewind", help="After a restored backup, set the run's journal to the folder's snapshot.")
     ] = False,
 ) -> None:
     """Continue a run that was stopped or killed."""

@@ -115,7 +115,11 @@ def follow(client: Client, run: str, future: Future, as_json: bool) -> None:
     hangs: dict[str, str] = {}  # learner -> message
     try:
         while not future.done():
-            row = requests.show(client, run)
+            try:
+                row = requests.show(client, run)
+            except TimeoutError:
+                say(f"the pool has not answered for {requests.ANSWER_S:.0f} s; still waiting for run {run}")
+                continue
             known, hangs, words = hangs, row.get("hangs", {}), _progress(row)
             for name in sorted(hangs.keys() - known.keys()):
                 say(hangs[name])

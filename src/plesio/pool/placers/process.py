@@ -127,4 +127,5 @@ class PlacerProcess:
 
     def _say(self, text: str) -> None:
         if self._terminal is not None:
-            self._terminal.write(f"plesio: {printable_lines(text)}\n".encode())  # a task can write to its session
+            # A task can write to its session. Its lines are indented, so that they cannot pose as plesio's own.
+            self._terminal.write("plesio: {}\n".format(printable_lines(text).replace("\n", "\n  ")).encode())

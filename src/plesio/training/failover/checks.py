@@ -13,7 +13,7 @@ from plesio.journal.journal import Journal
 from plesio.journal.leadership import LEASE_S, UNTOUCHED_S
 from plesio.journal.lease import wait_for_store
 from plesio.journal.store import Store
-from plesio.journal.urls import open_store, redact
+from plesio.journal.urls import open_store, redact, store_of
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import RUN, DurableRun
 from plesio.training.failover import restores
@@ -21,7 +21,9 @@ from plesio.training.failover.leader import LeaderNote, read_note, token_digest
 from plesio.training.remote import journal_copies
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.uploads import FOLDER
+from plesio.training.reports.eventlog import FILE as EVENTS
 from plesio.training.reports.eventlog import THIN_BYTES
+from plesio.training.reports.events import last_seq
 
 HEAD_S = 0.5  # how often a command asks the store which machine leads
 IDLE_S = 2.5 * LEASE_S  # a leader that has changed nothing in the store for this long is gone
@@ -53,6 +55,19 @@ async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say
         else:
             await restores.check_match(store, run_dir, say)
     journal_copies.mark_restored(run_dir)  # any resume may follow a restore of the database
+
+
+async def check_own_journal(run_dir: Path, rewind: bool, say: Say) -> None:
+    """Do the same for a run without --store. Here, refuse only a journal that is older than the folder's events."""
+    store = store_of(run_dir, "full")
+    try:
+        await store.open()
+        if rewind:
+            await restores.rewind(store, await store.elect("plesio resume", 0.001), run_dir, say)
+        elif last_seq(run_dir / EVENTS) > await store.last_seq():
+            await restores.check_match(store, run_dir, say)
+    finally:
+        await store.close()
 
 
 async def _elect(store: Store, say: Say) -> int:

@@ -15,6 +15,7 @@ from plesio.core.shared_facts import LeaderElected
 from plesio.errors import UserError
 from plesio.journal.journal import Compaction, Journal
 from plesio.journal.store import Store
+from plesio.journal.urls import EMBEDDED
 from plesio.training.core.state import RUN, DurableRun, apply
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.remote.files import RemoteFiles
@@ -57,12 +58,13 @@ async def check_match(store: Store, run_dir: Path, say: Say) -> None:
     if snapshot := await lacking(store, run_dir, say):
         files = saved_files(run_dir, say)
         behind = newer_than(snapshot, stored_names(files)) or last_seq(run_dir / eventlog.FILE) > await store.last_seq()
-        older = "the database is older than the folder" if behind else "the folder is older than the database"
+        journal = "the database" if store.shared else EMBEDDED
+        older = f"{journal} is older than the folder" if behind else f"the folder is older than {journal}"
         start = _best_start(await _histories(store, run_dir), files)[0].snapshot
         result = f"the run then continues from {start}, and repeats later data"
         advice = f", or add --rewind: {result}" if start else "; --rewind finds no snapshot whose events are complete"
         raise UserError(
-            f"the run's folder lacks {snapshot}, which the database names; probably {older}. Restore both from the "
+            f"the run's folder lacks {snapshot}, which {journal} names; probably {older}. Restore both from the "
             f"same time{advice}{_skipped(start, files)}"
         )
 
@@ -83,7 +85,8 @@ async def rewind(store: Store, epoch: int, run_dir: Path, say: Say) -> None:
     journal.epoch, elected = epoch, LeaderElected(epoch)
     apply(state, elected)
     replace(path, b"".join([*kept, f"{event_line(journal.seq + 1, time.time(), elected)}\n".encode()]))
-    await StoredLog(store, path).save(epoch)
+    if store.shared:
+        await StoredLog(store, path).save(epoch)
     await journal.commit(time.time(), [elected])
     await journal.compact(state)
     (run_dir / OWN_EVENTS).unlink(missing_ok=True)

@@ -19,6 +19,7 @@ import torch
 from plesio.errors import WireError
 from plesio.processes.launcher import inherited_socket
 from plesio.training.core.names import PROOF_VARIABLE
+from plesio.training.failover.coordinators import as_list
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums
 from plesio.training.regions.topology import CHUNK_BYTES
@@ -26,6 +27,7 @@ from plesio.training.tensors.flat import Layout
 from plesio.wire import calls
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
+from plesio.wire.addresses import split
 from plesio.wire.calls import Buffer, CallLink
 from plesio.wire.frames import Limits
 from plesio.wire.reconnect import ReconnectPauses
@@ -190,4 +192,5 @@ def main() -> None:
     host, _, port = os.environ["PLESIO_COORDINATOR"].rpartition(":")
     token, proof = os.environ.pop("PLESIO_TOKEN"), os.environ.pop(PROOF_VARIABLE)
     own = RegionalSynchronizer(os.environ["PLESIO_REGION"], token, from_environment(serves=True), proof)
-    asyncio.run(own.run(inherited_socket("listener"), (host, int(port) + 1)))
+    root = as_list([(name, number + 1) for name, number in split(host, int(port))])
+    asyncio.run(own.run(inherited_socket("listener"), root))

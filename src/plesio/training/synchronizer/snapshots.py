@@ -194,8 +194,8 @@ def find_intact(folder: Path, name: str, digests: dict[str, str]) -> tuple[str, 
 def all_damaged(path: Path | str) -> StoreError:
     """Return the error for a run that has no snapshot to continue with."""
     return StoreError(
-        f"{path} is damaged or missing, and so are the snapshots before it that the journal names; {RESTORE}. If the run "
-        "has a --store and its folder has other snapshots, `plesio resume --rewind` may be able to continue from one"
+        f"{path} is damaged or missing, and so are the snapshots before it that the journal names; {RESTORE}. If the run's "
+        "folder has other snapshots, `plesio resume --rewind` may be able to continue from one"
     )
 
 
