@@ -246,7 +246,8 @@ def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) 
 def test_a_command_keeps_waiting_for_its_run_while_the_pool_does_not_answer(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    future = mock.Mock(done=mock.Mock(side_effect=[False, True]), exception=lambda: None, result=lambda: {"state": "finished"})
+    future = mock.Mock(exception=lambda: None, result=lambda: {"state": "finished"})
+    future.done.side_effect = [False, True]
     monkeypatch.setattr(requests, "show", mock.Mock(side_effect=TimeoutError))
     runs.follow(mock.Mock(), "first", future, as_json=False)
     said = capsys.readouterr().err

@@ -26,6 +26,7 @@ FILES, IMAGES = "files", "images"
 FORMATS = ("jsonl", "text", "csv", "parquet", FILES, IMAGES)
 EXTENSIONS = {
     ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv", ".parquet": "parquet", ".txt": "text", ".text": "text",
+    ".tsv": "csv",
 }  # fmt: skip
 COMPRESSED = (".gz", ".bz2", ".xz")
 FORMS = {format: format for format in FORMATS} | {

@@ -118,7 +118,8 @@ def follow(client: Client, run: str, future: Future, as_json: bool) -> None:
             try:
                 row = requests.show(client, run)
             except TimeoutError:
-                say(f"the pool has not answered for {requests.ANSWER_S:.0f} s; still waiting for run {run}")
+                if shown != (shown := "unknown"):
+                    say(f"the pool does not answer; still waiting for run {run}, which may be going on")
                 continue
             known, hangs, words = hangs, row.get("hangs", {}), _progress(row)
             for name in sorted(hangs.keys() - known.keys()):

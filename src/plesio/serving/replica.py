@@ -158,7 +158,8 @@ def _start(
     if settings.int8 or settings.prune:
         before = shrinking.measure(loaded.modules, loaded.run_samples)
         shrinking.shrink(loaded.modules, settings)
-        say(shrinking.compare(before, shrinking.measure(loaded.modules, loaded.run_samples)))
+        which = "" if versions is None else f"; this is for version {version} only, and a trained model can differ much"
+        say(shrinking.compare(before, shrinking.measure(loaded.modules, loaded.run_samples)) + which)
     return loaded.make_engine(version), versions
 
 

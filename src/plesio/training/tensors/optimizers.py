@@ -132,7 +132,8 @@ def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequen
                     found[name + "#"] = to_tensor(value)
                 except CannotSend as error:
                     raise UserError(
-                        f"learners cannot exchange the state {key!r} of {type(optimizer).__name__}: {error}"
+                        f"learners cannot exchange the state {key!r} of {type(optimizer).__name__}: {error}. "
+                        "Or take only local steps, in which each learner keeps its own state: --start-rounds 0"
                     ) from error
     return found
 
