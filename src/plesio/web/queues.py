@@ -146,7 +146,8 @@ async def _settle(gateway: Gateway, name: str, id: str, ok: bool, delay_s: float
         if not message.settled:
             await gateway.call(message.ack if ok else partial(message.nack, delay_s))
         was_held = await gateway.call(_is_accepted, message.wait_settled, ANSWER_S)
-        gateway.unacknowledged.remove(id)
+        if gateway.unacknowledged.get(id) is message:  # after a nack, a client may have taken it again already
+            gateway.unacknowledged.remove(id)
         if was_held:
             return
     # Behind a load balancer, the HTTP server of another host may have leased the message.
