@@ -16,7 +16,7 @@ from starlette.convertors import PathConvertor, register_url_convertor
 
 from plesio.errors import LeaseLost, PlesioError, UserError
 from plesio.pool.client.queues import ReceivedMessage
-from plesio.pool.core.options import id_of
+from plesio.pool.core.options import id_of, name_of
 from plesio.values.json_values import TooLarge, from_json, to_json
 from plesio.web import models as m
 from plesio.web.gateway import ANSWER_S, Gateway, gateway_of, refusal_of
@@ -151,7 +151,9 @@ async def _settle(gateway: Gateway, name: str, id: str, ok: bool, delay_s: float
         if was_held:
             return
     # Behind a load balancer, the HTTP server of another host may have leased the message.
-    if not await gateway.call(_is_accepted, gateway.client.queue(name)._settle_for_other, id_of(id), ok, delay_s, ANSWER_S):
+    number, settle = id_of(id), gateway.client.queue(name)._settle_for_other
+    is_valid = number < 1 << 63 and name_of(number) == id  # a larger number cannot be sent, or means another message
+    if not (is_valid and await gateway.call(_is_accepted, settle, number, ok, delay_s, ANSWER_S)):
         reason = "its lease has ended, it is already acked or nacked, or it was not taken over HTTP"
         raise Refusal(404, "unknown", f"message {id} is not leased: {reason}")
 

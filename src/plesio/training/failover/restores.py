@@ -58,7 +58,7 @@ async def check_match(store: Store, run_dir: Path, say: Say) -> None:
     if snapshot := await lacking(store, run_dir, say):
         files = saved_files(run_dir, say)
         behind = newer_than(snapshot, stored_names(files)) or last_seq(run_dir / eventlog.FILE) > await store.last_seq()
-        journal = "the database" if store.shared else EMBEDDED
+        journal = EMBEDDED if (run_dir / EMBEDDED).exists() else "the database"
         older = f"{journal} is older than the folder" if behind else f"the folder is older than {journal}"
         start = _best_start(await _histories(store, run_dir), files)[0].snapshot
         result = f"the run then continues from {start}, and repeats later data"
