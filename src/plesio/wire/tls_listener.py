@@ -123,6 +123,6 @@ async def _first_bytes(sock: socket.socket) -> bytes:
 
 
 def _unlink(*errors: BaseException) -> None:
-    """Drop the tracebacks. They form cycles that keep a connection's buffers until the garbage collector runs."""
+    """Drop the errors' tracebacks, whose cycles keep a connection's buffers until the garbage collector runs."""
     for error in errors:
         error.__traceback__ = error.__context__ = error.__cause__ = None

@@ -58,7 +58,7 @@ async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say
 
 
 async def check_own_journal(run_dir: Path, rewind: bool, say: Say) -> None:
-    """Do the same for a run without --store. Here, refuse only a journal that is older than the folder's events."""
+    """Raise UserError if journal.db is older than the folder and names a missing snapshot. `rewind`: see check_resume."""
     store = store_of(run_dir, "full")
     try:
         await store.open()

@@ -16,7 +16,7 @@ SLACK = 16  # a schedule may end this many steps before the run, because the run
 ESTIMATED = (
     "this learner was restarted or joined late, and the script does not call `step()` of its {} in every step. So plesio "
     "can only estimate how far that schedule has got, after the next two calls; this learner's learning rate may be wrong. "
-    "Step a schedule every time, such as StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
+    "Call `step()` in every step, as with StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
 )
 
 
@@ -161,13 +161,13 @@ class Following:
         else:
             wanted = position((script.steps - before) // self.scale, script.own_steps - own_before, calls, self.early)
         wanted += self.calls - calls
-        # A late learner's first call can look like one of a script that calls in every step.
+        # At its first call, a late learner may have wrongly assumed that the script calls in every step.
         too_far = self.rhythm.is_sparse and self.rhythm.count > 1 and self.start is not None and self.done > 2 * wanted + 1
         before, self.done = self.done, wanted if too_far else max(wanted, self.done)
         return self.done - before
 
     def _sparse_position(self, before: int, own_before: int, calls: int) -> int:
-        """Return the position at the last call, from the time between calls. Scripts that read `run.step` call by it."""
+        """Return the position at the last call. Intervals count `run.step` if the script reads it, else own steps."""
         script, (own, steps) = self.script, self.rhythm.last
         own_first, first = self.rhythm.first if self.late else (own_before, before)
         periods = self.rhythm.count - 1 if self.late else calls - self.early

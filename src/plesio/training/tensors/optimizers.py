@@ -133,7 +133,7 @@ def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequen
                 except CannotSend as error:
                     raise UserError(
                         f"learners cannot exchange the state {key!r} of {type(optimizer).__name__}: {error}. "
-                        "Or take only local steps, in which each learner keeps its own state: --start-rounds 0"
+                        "With --start-rounds 0 and local steps, each learner keeps its own state instead"
                     ) from error
     return found
 
