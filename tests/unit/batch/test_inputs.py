@@ -184,6 +184,11 @@ def test_the_header_of_a_csv_file_shows_its_delimiter(tmp_path: Path, delimiter:
     assert read(find(str(path))) == [{"id": "1", "text": "a\nb,;"}]
 
 
+def test_a_tsv_file_is_known_by_its_name(tmp_path: Path) -> None:
+    (tmp_path / "in.tsv").write_text("id\ttext\n1\ta, b\n")
+    assert read(find(str(tmp_path / "in.tsv"))) == [{"id": "1", "text": "a, b"}]
+
+
 def test_a_quote_that_is_never_closed_does_not_swallow_the_later_rows(tmp_path: Path) -> None:
     (tmp_path / "in.csv").write_text('id,text\n1,a\n2,"b\n3,c\n')
     with pytest.raises(UserError, match="row that begins in line 3"):

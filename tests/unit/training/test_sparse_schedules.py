@@ -16,12 +16,12 @@ class Script:
 
     learners, loads, between_passes = 2, False, False
 
-    def __init__(self, joined: int, counts_steps: bool) -> None:
+    def __init__(self, joined: int, counts_steps: bool, scale: int = 2) -> None:
         self.optimizers = [torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=1.0)]
         self.late = self.replaying = joined > 0
         self.own_steps, self.steps, self.step, self.counts_steps = 0, 2 * joined, joined, counts_steps
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizers[0], 0.5)
-        schedules._follow(self.scheduler, self, 2)  # type: ignore[arg-type]
+        schedules._follow(self.scheduler, self, scale)  # type: ignore[arg-type]
 
     @property
     def moment(self) -> schedules.Moment:
@@ -72,3 +72,18 @@ def test_a_restarted_learner_that_counts_its_own_steps_finds_the_position(capsys
             script.scheduler.step()
     assert abs(script.scheduler.last_epoch - 30) <= 1
     assert not capsys.readouterr().err, "so few steps with a wrong rate are not worth a warning"
+
+
+@pytest.mark.parametrize(
+    ("scale", "others_speed", "warnings"),
+    [(1, 1.0, 1), (2, 3.0, 1), (2, 1.0, 0)],
+    ids=["made before prepare", "a slow learner", "equal learners"],
+)
+def test_a_learner_warns_if_its_own_counter_makes_it_skip_steps_of_the_schedule(
+    scale: int, others_speed: float, warnings: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script = Script(0, False, scale)
+    for i, _ in enumerate(script.train(600, others_speed), 1):
+        if i % 50 == 0:
+            script.scheduler.step()
+    assert capsys.readouterr().err.count("of its ExponentialLR only every 50 steps") == warnings

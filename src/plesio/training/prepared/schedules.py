@@ -18,6 +18,11 @@ ESTIMATED = (
     "can only estimate how far that schedule has got, after the next two calls; this learner's learning rate may be wrong. "
     "Call `step()` in every step, as with StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
 )
+JUMPS = (
+    "the script calls `step()` of its {} only every {} steps of this learner. In that time, the run passed several steps of "
+    "the schedule, so the learning rate changes in larger jumps than without plesio, and differs between the learners. "
+    "Call `step()` in every step, as with StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
+)
 
 
 class Moment(NamedTuple):
@@ -97,7 +102,7 @@ class Following:
         self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
         self.late, self.rhythm = script.replaying, Rhythm(script.own_steps)
         self.start: Any = None  # in a late learner: the scheduler's state and the optimizer's settings before any step
-        self._told = False
+        self._told = self._jumped = False
 
     def called(self) -> int:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
@@ -110,10 +115,12 @@ class Following:
             self.anchor = self.script.own_steps, self.calls
             if self.used:
                 self.rhythm.add(self.script.own_steps, self.script.steps)
-        return self.due()
+        times = self.due()
+        self._jumped = times > 1 and self.rhythm.count > 1 and self.rhythm.gap > SLACK
+        return times
 
     def check_rhythm(self, scheduler: Any) -> None:
-        """Before each step: warn once if this learner is late, and its script steps the scheduler only rarely."""
+        """Before each step: warn once if the script steps the scheduler so rarely that this learner's rate can be wrong."""
         script, rhythm = self.script, self.rhythm
         if script.replaying:
             self.rhythm = Rhythm(script.own_steps)
@@ -122,6 +129,9 @@ class Following:
             if (pause > SLACK and not (script.loads or rhythm.count)) or (pause > 1 and rhythm.gap > SLACK):
                 self._told = True
                 logs.warn(ESTIMATED.format(type(scheduler).__name__))
+        elif self._jumped and not script.counts_steps and not self._told:
+            self._told = True
+            logs.warn(JUMPS.format(type(scheduler).__name__, rhythm.gap))
 
     def is_too_early(self, scheduler: Any, epoch: Any = None, *_: Any) -> bool:
         """Return whether `step(epoch + i / len(loader))` names the next epoch only because this learner is fast."""
