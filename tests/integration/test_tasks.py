@@ -325,6 +325,22 @@ def test_a_key_of_another_function_is_refused(client: Client) -> None:
     assert client.submit("scripts.calls:add", 0, 0, key="doc-7").result(WAIT_S) == first.result(WAIT_S) == 10
 
 
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("images.tasks:process", "audio.tasks:process"),
+        ("tasks:process", "audio.tasks:process"),
+        ("/srv/images/tasks.py:process", "audio.tasks:process"),
+        ("/srv/images/tasks.py:process", "/srv/audio/tasks.py:process"),
+    ],
+)
+def test_a_key_of_a_function_with_the_same_name_in_another_package_is_refused(client: Client, one: str, other: str) -> None:
+    first = client.submit(one, key=one + other, delay_s=1e6)
+    with pytest.raises(TaskFailed, match="calls another function"):
+        client.submit(other, key=one + other).result(WAIT_S)
+    client.cancel([first.name])
+
+
 def test_the_attempts_of_a_dead_task_include_the_last_one(client: Client) -> None:
     failed = client.submit("math:sqrt", -1, retries=2, backoff_s=0.01)
     never_run = client.submit("math:sqrt", failed)

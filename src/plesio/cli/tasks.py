@@ -129,7 +129,7 @@ def counts(client: Client, as_json: AsJson = False) -> None:
 @app.command()
 @pool_command
 def workers(client: Client, as_json: AsJson = False) -> None:
-    """List the slots of all workers. A slot runs one task at a time."""
+    """List the slots of all workers. A slot runs one plain task at a time, or many coroutines or threads."""
     show_rows("workers", client.ask("workers"), WORKER, as_json)
 
 

@@ -23,7 +23,7 @@ def _own_stamp(name: str, format: str, learners_stamp: str) -> str:
 
 @functools.lru_cache(maxsize=8)
 def _open_source(name: str, format: str, stamp: str) -> Source:
-    """Keep a source open until its files change. A worker outlives many runs."""
+    """Return the open source. `stamp` changes with the files, so that a later run on this worker opens them again."""
     return open_source(name, format)
 
 

@@ -191,7 +191,7 @@ def concurrency(tasks: float, workers: float) -> float:
 
 @_checked
 def recovery_share(recovered: float, load: float) -> float:
-    """Return F = R/L: if 10 of 100 tasks must be recovered, 0.1. Leaves out the time that it takes to notice a fault."""
+    """Return the share of tasks to repeat, `recovered / load`. Leaves out the time that it takes to notice a fault."""
     return recovered / load
 
 

@@ -42,7 +42,7 @@ PRIVATE_KEY = re.compile(
 def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda words: None) -> tuple[str, bytes]:
     """Return (digest, packed folder). The digest depends only on names, modes and contents of the files.
 
-    `token`: the pool's token, whose file is left out under any name. `say`: gets a line for each secret that is left out.
+    `token`: the pool's token, whose file is left out under any name. `say`: gets a line for each secret or link left out.
     """
     buffer, total = io.BytesIO(), 0
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.USTAR_FORMAT) as archive:
@@ -70,11 +70,14 @@ def _find_code(folder: Path, token: str, say: Callable[[str], None]) -> Iterator
         return inner != folder and (is_own(inner.parent) or _is_own_folder(inner))
 
     for path in sorted(_find_files(folder)):
-        if path.is_file() and not path.is_symlink() and not is_own(path.parent):
-            if _is_secret(path, token):
-                say(f"{path.relative_to(folder)} is not sent to the pool, because it holds a secret")
-            else:
-                yield path
+        if is_own(path.parent):
+            continue
+        if path.is_symlink():
+            say(f"{path.relative_to(folder)} is not sent to the pool, because it is a symbolic link")
+        elif path.is_file() and _is_secret(path, token):
+            say(f"{path.relative_to(folder)} is not sent to the pool, because it looks like a token or a key")
+        elif path.is_file():
+            yield path
 
 
 def _is_own_folder(folder: Path) -> bool:
@@ -143,6 +146,7 @@ def _walk(folder: Path) -> Iterator[Path]:
     for root, folders, files in os.walk(folder):
         parent = Path(root)
         folders[:] = [name for name in folders if not _is_left_out(parent / name) and parent / name != folder / "runs"]
+        yield from (parent / name for name in folders if (parent / name).is_symlink())
         yield from (parent / name for name in files if not name.startswith(".") and not name.endswith(".pyc"))
 
 

@@ -208,3 +208,14 @@ def test_code_that_is_too_large_is_not_unpacked(source: Path, tmp_path: Path, mo
     monkeypatch.setattr(code, "MAX_BYTES", 1000)
     with pytest.raises(UserError, match="more than 0 MiB or"):
         code.unpack(data, tmp_path)
+
+
+@pytest.mark.parametrize("in_git", [False, True])
+def test_each_symbolic_link_that_is_left_out_is_named(source: Path, in_git: bool) -> None:
+    if in_git:
+        subprocess.run(["git", "init", "-q", str(source)], check=True, timeout=60)
+    (source / "data").symlink_to(source / "pkg")
+    (source / "main.py").symlink_to("train.py")
+    said: list[str] = []
+    assert not {"data", "main.py"} & set(names(code.pack(source, say=said.append)[1]))
+    assert said == [f"{name} is not sent to the pool, because it is a symbolic link" for name in ("data", "main.py")]

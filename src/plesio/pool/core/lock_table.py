@@ -1,4 +1,4 @@
-"""The durable state of locks, counters, events and barriers. Pure.
+"""The durable state of locks, counters, events and barriers. Does no I/O, and reads no clock.
 
 Locks, read-write locks and semaphores are stored alike: as one `LockHold` for each owner. An owner is a client's thread
 or asyncio task. Each hold gets a fencing token, which is greater than all earlier tokens of all locks. So the pool

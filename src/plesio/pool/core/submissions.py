@@ -198,7 +198,7 @@ def _find_problem(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit)
 def _find_key_problem(tx: PoolTransaction, stimulus: s.Submit) -> str:
     """Return an error text if the key is already used for another function, whose result the new task would get."""
     original = tx.tasks.keys.get((stimulus.recipe.queue, stimulus.key)) if stimulus.key else None
-    if original is None or _short_name(fn := tx.tasks.records[original].recipe.fn) == _short_name(stimulus.recipe.fn):
+    if original is None or _is_same_function(fn := tx.tasks.records[original].recipe.fn, stimulus.recipe.fn):
         return ""
     return (
         f"the key {stimulus.key!r} belongs to task {name_of(original)}, which calls another function, {fn}; "
@@ -206,10 +206,11 @@ def _find_key_problem(tx: PoolTransaction, stimulus: s.Submit) -> str:
     )
 
 
-def _short_name(fn: str) -> tuple[str, str]:
-    """Return the same names of a module and its function for 'app.jobs:resize' and for '/srv/app/jobs.py:resize'."""
-    module, _, name = fn.rpartition(":")
-    return module.removesuffix(".py").removesuffix("/__init__").replace("/", ".").rpartition(".")[2], name
+def _is_same_function(one: str, other: str) -> bool:
+    """Return whether two names mean one function. A file may stand for a module: '/srv/app/jobs.py:f' is 'app.jobs:f'."""
+    short, long = sorted((one, other), key=lambda fn: (".py:" in fn, len(fn)))
+    short, long = (fn.replace("/__init__.py:", ":").replace(".py:", ":").replace("/", ".") for fn in (short, long))
+    return short == long or (".py:" in one + other and long.endswith(f".{short}"))
 
 
 def _is_postponed(tx: PoolTransaction, client: ClientRecord, id: int) -> bool:

@@ -112,7 +112,7 @@ class Directory:
         else:
             valid = [bool(Layout.from_json(text).places) for text in request.texts] == [True] * self.ranks
         if not valid:
-            raise WireError(f"a rank has sent {request.key} that do not fit a learner with {self.ranks} ranks")
+            raise WireError(f"a rank has sent an invalid {request.key!r} for a learner with {self.ranks} ranks")
 
     async def _meet(self, link: CallLink, request: m.Meet) -> m.Meeting:
         def group() -> dict[int, CallLink]:

@@ -139,7 +139,7 @@ def speed(history: RunHistory, metrics: list[Event]) -> str:
 
 
 def _steps(curve: Curve) -> list[tuple[float, float, float]]:
-    """Split the curve of a running total into time windows. Return (end, length in seconds, growth) for each window."""
+    """Split the curve of a running total into whole time windows. Return (end, length in seconds, growth) for each."""
     stride = max(1, len(curve) // WINDOWS)
     kept = curve[::stride]
     return [(t1, t1 - t0, v1 - v0) for (t0, v0), (t1, v1) in zip(kept, kept[1:], strict=False) if t1 > t0]

@@ -62,7 +62,7 @@ def unpack(text: str, kind: type[S]) -> S:
         return msgspec.msgpack.decode(base64.b85decode(text), type=kind)
     except ValueError as error:  # msgspec's errors are ValueErrors, too
         raise PlesioError(
-            f"cannot read {kind.__name__} in events.jsonl: the file is damaged or from another version of plesio ({error})"
+            f"events.jsonl is damaged or from another version of plesio ({error}); try the version that wrote it"
         ) from error
 
 

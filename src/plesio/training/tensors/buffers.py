@@ -2,7 +2,7 @@
 
 With each push, a learner sends the buffers that have changed, without a codec. The next version contains the weighted mean
 of floating-point buffers, and one learner's values of the others, such as counters. The outer optimizer changes no buffer.
-Frozen parameters are kept with the buffers, but learners send them only once; their names begin with FROZEN.
+Frozen parameters are kept with the buffers, but learners send them only once; their names begin with the prefix `FROZEN`.
 """
 
 from __future__ import annotations
