@@ -251,3 +251,13 @@ def test_a_process_that_does_not_hold_a_runs_lock_is_not_blamed_or_signalled(
             bystander.communicate(b"\n", timeout=60)
     assert bystander.returncode == 0
     assert f"fuser -v {lock}" in str(refusal.value) and "--take-over" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("words", ["acme/tiny", "script.py:Model --tokenizer acme/tiny"])
+def test_no_model_is_downloaded_where_a_stranger_could_create_a_folder_of_its_name(words: str, tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text("")
+    tmp_path.chmod(0o1777)
+    command = [sys.executable, "-P", "-m", "plesio", "serve", *words.split(), "--listen", "127.0.0.1:0"]
+    offline = os.environ | {"HF_HUB_OFFLINE": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=offline, capture_output=True, text=True, timeout=150, check=False)
+    assert done.returncode == 2 and "could create the folder acme/tiny" in done.stderr

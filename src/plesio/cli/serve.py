@@ -23,7 +23,7 @@ from plesio.cli.options import (
 from plesio.cli.output import print_json, say
 from plesio.errors import UserError
 from plesio.pool.core.options import MAX_PRIORITY
-from plesio.serving.sources import check_exists, check_owners, is_code, is_run
+from plesio.serving.sources import check_exists, check_hub_names, check_owners, is_code, is_run
 from plesio.wire.addresses import is_loopback
 
 if TYPE_CHECKING:
@@ -86,6 +86,7 @@ def serve(
     """
     check_owners(model, tokenizer, follow)
     check_exists(model)
+    check_hub_names(model, tokenizer)
     extras.require("plesio serve", "serve", "fastapi", "uvicorn", "httptools", "prometheus_client")
     import asyncio
 

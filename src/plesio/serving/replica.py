@@ -120,6 +120,7 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
             settings = m.decode("down", bodies[0])
             sources.check_present(settings.folders)  # this may be another machine
             sources.check_owners(settings.model, settings.tokenizer, settings.follow)
+            sources.check_hub_names(settings.model, settings.tokenizer)
             if settings.stages > 1:
                 engine, versions = stage_loading.load(settings, send, say), None
                 send(m.ReplicaContents({contents.WEIGHTS: engine.versions[-1]}))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import stat
 from pathlib import Path
 
 from plesio import permissions
@@ -25,6 +26,19 @@ def check_owners(*sources: str) -> None:
     """Raise UserError if another user has planted one of these folders. A source may also be empty, or no path."""
     for source in filter(os.path.exists, sources):
         permissions.check(Path(source))
+
+
+def check_hub_names(*sources: str) -> None:
+    """Raise UserError if another user could create a folder with the name of a model on Hugging Face.
+
+    transformers prefers such a folder to the download, whenever it reads a file.
+    """
+    for name in sources:
+        if name and not (os.path.exists(name) or is_code(name) or is_run(name)) and os.stat(".").st_mode & stat.S_IWOTH:
+            raise UserError(
+                f"all users can write to {Path.cwd()}, so one of them could create the folder {name} there, which would "
+                "replace the download from Hugging Face; start plesio in a folder of your own"
+            )
 
 
 def check_present(folders: tuple[str, ...]) -> None:

@@ -130,7 +130,7 @@ class Run(StateKeeper):
         """
         from plesio.training.learner.optimizer_objects import hookable
         from plesio.training.prepared.accelerated import number_process
-        from plesio.training.prepared.checkpoints import save_whole_files, steps_taken
+        from plesio.training.prepared.checkpoints import find_loaded, save_whole_files
         from plesio.training.prepared.objects import is_loader, prepare_loaders, sort
         from plesio.training.prepared.script import PreparedScript
         from plesio.training.prepared.seeds import separate
@@ -143,9 +143,9 @@ class Run(StateKeeper):
                 self._steps_alone, innermost = 0, hookable(optimizers[-1])[-1]
                 innermost.register_step_post_hook(lambda *_: setattr(self, "_steps_alone", self._steps_alone + 1))
         elif self.script is None:
-            loaded = steps_taken(optimizers)
+            loaded = find_loaded(optimizers)
             engine = self._join(models, optimizers, evaluate)
-            self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), loaded)
+            self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), *loaded)
             self.script.plateaus.install()
             atexit.register(self.script.at_exit)
             save_whole_files()

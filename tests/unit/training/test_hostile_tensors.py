@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import torch
+from safetensors.torch import load
 
 from plesio import codecs
+from plesio.codecs import pieces
 from plesio.errors import CodecError
 from plesio.records import Version
 from plesio.training.core.effects import CloseRound
 from plesio.training.learner.user_optimizers import SETTINGS, UserOptimizers
+from plesio.training.regions.sums import RegionalSums
 from plesio.training.strategies.base import Outer, Strategy
-from plesio.training.tensors import optimizers
-from plesio.training.tensors.flat import Layout
+from plesio.training.synchronizer.outer_state import OuterState
+from plesio.training.tensors import buffers, optimizers
+from plesio.training.tensors.flat import Layout, pack_state
 from plesio.training.tensors.served import ServedOptimizer, read_rule, rule_of
 from plesio.training.tensors.updates import Rows, Update
 from tests.unit.training.test_hostile_peers import loaded, state_file
@@ -91,3 +97,34 @@ def test_a_merge_refuses_inf_beside_finite_parameters(state: str) -> None:
     order = CloseRound(Version(1, 1), (("a", 1, 1),), (0.5,), 1, False, "", "")
     with pytest.raises(CodecError, match="NaN or Inf"):
         outer.merge(order, [update], [b""], strategy)
+
+
+@pytest.mark.parametrize("name", ["file.config.json", "=file.config.json", "mean:(2,):torch.float32;var"])
+def test_a_buffer_can_pass_neither_for_a_configuration_nor_for_two_buffers(name: str) -> None:
+    kept = {name: torch.tensor(list(b"{}"), dtype=torch.uint8)}
+    layout = Layout(["weight"], [(4,)], torch.float32, buffers.describe(kept))
+    with pytest.raises(CodecError, match="reserved name"):
+        OuterState("none").check_state(pack_state(layout, torch.ones(4), {}, {buffers.PREFIX + name: kept[name]}))
+
+
+@pytest.mark.parametrize(("name", "aliases"), [("file.config.json", {}), ("weight", {"file.config.json": "weight"})])
+def test_a_parameter_cannot_pass_for_a_configuration(name: str, aliases: dict[str, str]) -> None:
+    with pytest.raises(CodecError, match="reserved name"):
+        OuterState("none").check_state(pack_state(Layout([name], [(4,)], torch.float32, "", aliases), torch.ones(4), {}, {}))
+
+
+def test_a_part_of_a_model_may_be_called_file() -> None:
+    outer = loaded(pack_state(Layout(["file.weight"], [(4,)], torch.float32), torch.ones(4), {}, {}))
+    assert list(load(b"".join(outer.model_files()["model.safetensors"]))) == ["file.weight"]
+
+
+@pytest.mark.parametrize("receiver", ["run", "region"])
+def test_a_push_that_is_far_larger_than_the_model_is_not_decompressed(receiver: str, monkeypatch: Any) -> None:
+    outer, count = loaded(state_file({})), 1 << 21
+    plain = codecs.packets.header_bytes((("none", ()),), "float32", (count,)) + bytes(4 * count)
+    push = pieces.packet_of([pieces.Piece(pieces.zstd.compress(plain), len(plain))], "float32", (count,)).to_bytes()
+    assert len(codecs.decode(codecs.Packet.from_bytes(push))) == count
+    monkeypatch.setattr(pieces, "_decompressed", lambda _: pytest.fail("the push was decompressed"))
+    assert outer.layout is not None
+    with pytest.raises(CodecError, match="does not fit the model"):
+        outer.check(push, b"", b"", "local") if receiver == "run" else RegionalSums("eu", outer.layout).store("guest", push)

@@ -33,7 +33,8 @@ SAMPLES, BATCH, LEARNERS = 40, 4, 2
 class Dealer:
     """Deals the units of one data set to all learners, as the coordinator does."""
 
-    def __init__(self) -> None:
+    def __init__(self, started_unix_s: float = 1.0) -> None:
+        self.started_unix_s = started_unix_s
         self.free: dict[int, deque[int]] = {}
         self.done: list[tuple[int, int]] = []
 
@@ -59,8 +60,9 @@ class Engine:
             base=SimpleNamespace(number=base), unsent=SimpleNamespace(steps=0), in_flight={}
         )
         self.arrivals = SimpleNamespace(
-            spec=SimpleNamespace(learners=LEARNERS, epochs=None), steps=base * LEARNERS, run_over=False
-        )
+            spec=SimpleNamespace(learners=LEARNERS, epochs=None, started_unix_s=dealer.started_unix_s),
+            steps=base * LEARNERS, run_over=False,
+        )  # fmt: skip
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
         optimizers.searching = ""
         self.replica = SimpleNamespace(

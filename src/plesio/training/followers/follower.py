@@ -29,7 +29,7 @@ from plesio.training.followers.shared import SharedWeights, private_root
 from plesio.training.learner.meter import LoggedValues
 from plesio.training.reports import follower_values
 from plesio.training.reports.report import write_results
-from plesio.training.tensors.models import FILE, model_files
+from plesio.training.tensors.models import model_files, without_files
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
@@ -220,7 +220,7 @@ class Follower:
             frozen = image.frozen, load_file(self._shared.folder / (FROZEN + image.frozen))
         tensors = image.tensors() | frozen[1]
         tensors |= {name: tensors[first] for name, first in image.layout.aliases.items()}
-        pairs = loading.match(self._models, {name: x for name, x in tensors.items() if not name.startswith(FILE)})
+        pairs = loading.match(self._models, without_files(tensors))
         loaded = set(map(id, self._frozen[1].values()))
         pairs = [pair for pair in pairs if id(pair[1]) not in loaded]
 

@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -16,9 +16,24 @@ from torch.optim import Optimizer
 
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.optimizer_objects import hookable, with_inner
+from plesio.training.prepared import bookmarks
+from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
+
+
+class Progress(Protocol):
+    """What `Resumption` needs to know about a script; see PreparedScript."""
+
+    engine: LearnerEngine
+    models: list[nn.Module]
+    optimizers: list[Optimizer]
+    dealt: Any
+    late: bool
+    missed: int
+    own_steps: int
+    passes: int
 
 
 def save_whole_files() -> None:
@@ -48,12 +63,63 @@ def steps_taken(optimizers: list[Optimizer]) -> int:
     return max((int(state.get("step", (WARM_UP + 1) * ("momentum_buffer" in state))) for state in states), default=0)
 
 
+def find_loaded(optimizers: list[Optimizer]) -> tuple[int, Bookmark | None]:
+    """Return what the script has loaded into its optimizers before `run.prepare`: their steps, and their bookmark."""
+    return steps_taken(optimizers), bookmarks.take(optimizers)
+
+
 def is_of_this_run(steps: int, steps_of_run: int) -> bool:
     """Return whether an optimizer that has seen `steps` steps before `run.prepare` comes from a checkpoint of this run.
 
     A roll-back can leave a checkpoint somewhat ahead of its run. With far more steps, it is from an earlier training.
     """
     return WARM_UP < steps <= 2 * steps_of_run
+
+
+class Resumption:
+    """Where a late learner's script continues if it has loaded a checkpoint of its own. Owned by the main thread.
+
+    `loaded_steps`, `bookmark`: what the optimizers had loaded before `run.prepare`; see `steps_taken` and bookmarks.py.
+    """
+
+    def __init__(self, script: Progress, loaded_steps: int, bookmark: Bookmark | None) -> None:
+        self._script, self._state = script, KeepState(lambda: script.late)
+        self._run = str(script.engine.arrivals.spec.started_unix_s if script.engine.arrivals.spec else 0)
+        self._joined_steps = script.missed
+        self._steps_before = 0  # see Bookmark.steps
+        self._of_run: bool | None = None  # whether the loaded checkpoint is of this run; None: it has no bookmark
+        self.epoch = -1  # see Bookmark.epoch
+        if bookmark is not None:
+            self._on_bookmark(bookmark)
+        guess = is_of_this_run(loaded_steps, script.engine.arrivals.steps)
+        self._early = script.late and (guess if self._of_run is None else self._of_run)
+        if script.late:
+            self._state.watch(script.models, script.optimizers)
+        bookmarks.keep(script.optimizers, self._bookmark, self._on_bookmark)
+
+    @property
+    def resumed(self) -> bool:
+        """See PreparedScript.resumed."""
+        return self._early or (self._state.ignored if self._of_run is None else self._of_run)
+
+    def begin_pass(self) -> None:
+        self._steps_before = self._steps()
+
+    def _steps(self) -> int:
+        return self._joined_steps - max(0, self._script.missed) + self._script.own_steps
+
+    def _bookmark(self) -> Bookmark | None:
+        script = self._script
+        if not script.own_steps:  # the script may only want to know which entries it can load
+            return None
+        epoch = -1 if script.dealt is None else script.dealt.exact_epoch()
+        return Bookmark(self._run, epoch, self._steps_before if script.passes else self._steps())
+
+    def _on_bookmark(self, bookmark: Bookmark) -> None:
+        if self._script.late:
+            self._of_run = bookmark.run == self._run
+            self.epoch = bookmark.epoch if self._of_run else -1
+            self._script.missed = max(0, self._joined_steps - bookmark.steps * self._of_run)
 
 
 def _call_before_loads(model: nn.Module, hook: Callable[..., Any]) -> None:

@@ -16,6 +16,7 @@ from plesio.processes.launcher import succeeded
 from plesio.records import Dataset
 from plesio.training.core.units import UnitId
 from plesio.training.prepared.accumulation import Accumulation
+from plesio.training.prepared.bookmarks import current_epoch
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
@@ -81,6 +82,10 @@ class DealtLoader(PreparedLoader):
         """Return whether a pass with equal parts is complete. A late learner's passes lack the batches that it missed."""
         missed = max(0, self._missed) if self._script.zips else 0
         return self._script.equal_parts and self._got[0] >= self._share - missed
+
+    def exact_epoch(self) -> int:
+        """Return the run's epoch for the pass under way, or for the next one; -1 if the script leaves passes early."""
+        return -1 if self._script.equal_parts or (self._left_after and not self._passing) else self._epoch
 
     def keep_epoch(self) -> None:
         """Let the next pass get only the rest of the epoch that the script has just left."""
@@ -227,11 +232,9 @@ class DealtLoader(PreparedLoader):
     def _deal(self, seen: set[int], unused: Callable[[], bool]) -> Iterator[Any]:
         """Yield the epoch's batches for this learner. End early if the script does not train with them."""
         script, engine, dataset = self._script, self._script.engine, self._dataset()
-        if script.late and script.resumed:  # the script resumes a checkpoint: begin with the run's epoch
-            unit = engine.next_unit(dataset, 1)
-            if unit is not None:
-                self._epoch = unit[0]
-                engine.participant.units.waiting.appendleft(unit)
+        if script.late and script.resumed:  # begin with the checkpoint's epoch, or else with the run's
+            saved = script.resumption.epoch
+            self._epoch = max(self._epoch, saved) if saved >= 0 else current_epoch(engine, dataset, self._epoch)
         unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle
         self._epoch_batches, engine.participant.edits.fills = len(self._batches(self._epoch)), True
         if not self._epoch_batches:  # the epoch's units remain for the next pass
@@ -239,7 +242,7 @@ class DealtLoader(PreparedLoader):
             return
         script.replayed_edits.settle(due=engine.participant.units.pushed <= self._epoch * dataset.units)
         finished = unit is None and engine.participant.units.dealt >= (self._epoch + 1) * dataset.units
-        if finished and script.replaying and not script.resumed:
+        if finished and script.replaying:
             self._tell_replay(True)
         missed = finished and not (script.replaying or script.equal_parts or engine.arrivals.run_over)
         if missed and engine.participant.first.held and not self._behind:

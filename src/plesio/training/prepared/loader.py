@@ -129,7 +129,8 @@ class PreparedLoader:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
         self._optimizers_made = self._script.optimizers_made
-        if self._ended_steps != self._script.optimizer_steps:  # other loaders have passed over some of the missed steps
+        if self._ended_steps != self._script.optimizer_steps or self._ended_at is None:
+            # Other loaders have passed over some of the missed steps, or a checkpoint has.
             self._missed = min(self._missed, self._script.missed if self._script.replaying else 0)
         with self._script.passing(), closing(self._part()) as part:
             try:

@@ -17,8 +17,9 @@ from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import refuse_undivided
+from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.prepared.changes import ModelChanges
-from plesio.training.prepared.checkpoints import KeepState, LoadedWeights, is_of_this_run
+from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
 from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
@@ -30,7 +31,6 @@ from plesio.training.prepared.step_numbers import estimate, next_number
 
 MOST_OPTIMIZERS = 16  # the largest number of optimizers that a script may create for the run's models after it has joined
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
-# The number of first steps whose losses are all copied from the GPU. Later, at most one loss per second is copied.
 
 
 class BatchSource(Protocol):
@@ -46,6 +46,7 @@ class DealtSource(BatchSource, Protocol):
 
     def dealt_batches(self) -> int: ...
     def is_ahead(self) -> bool: ...
+    def exact_epoch(self) -> int: ...
 
 
 class PreparedScript:
@@ -54,12 +55,12 @@ class PreparedScript:
     `own_steps`: the number of this learner's optimizer steps since its process started. `between_passes`: the script is not
     in a loop over its training data now.
     `late`: the run had begun before this learner joined, and the script must not train yet.
-    `replaying`: see Run.replaying. `loaded`: how many steps the script's optimizers had seen before it joined.
+    `replaying`: see Run.replaying. `loaded`, `bookmark`: see Resumption.
     """
 
     def __init__(
         self, engine: LearnerEngine, models: list[torch.nn.Module], optimizers: list[Optimizer], index: int, loads: bool,
-        loaded: int = 0,
+        loaded: int = 0, bookmark: Bookmark | None = None,
     ) -> None:  # fmt: skip
         self.engine = engine
         self.models = models
@@ -99,14 +100,11 @@ class PreparedScript:
         self._losses = LossCopier()
         self.late = self.replaying = engine.participant.came_late
         self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
-        self._loaded = self.late and is_of_this_run(loaded, engine.arrivals.steps)
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
-        self.checkpoints, self._epoch_edits = KeepState(lambda: self.late), EpochEdits(engine)
+        self.resumption, self._epoch_edits = Resumption(self, loaded, bookmark), EpochEdits(engine)
         self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
         self._copies = StaleCopies(models if self.late else [])
-        if self.late:
-            self.checkpoints.watch(models, optimizers)
         self._hooked = engine.replica.optimizers
         self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
         self._hooked.skipping = self.late
@@ -115,7 +113,7 @@ class PreparedScript:
             trained = [p for p in model.parameters() if p.requires_grad]  # the first and the last notice each backward pass
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
                 parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
-        follow(self, 1 if loads else self.learners, self._loaded)
+        follow(self, 1 if loads else self.learners, self.resumed)
         call_for_new(Optimizer, self._on_new_optimizer)
 
     @property
@@ -127,7 +125,7 @@ class PreparedScript:
     @property
     def resumed(self) -> bool:
         """Whether this learner joined late, and its script has loaded a checkpoint. Its loop does not begin with epoch 0."""
-        return self._loaded or self.checkpoints.ignored
+        return self.resumption.resumed
 
     @property
     def counts_steps(self) -> bool:
@@ -192,6 +190,7 @@ class PreparedScript:
             self._hooked.adopt(self._made.pop(0))
         if not self.passes:
             self.samples, self._pass_began = 0, self.moment
+            self.resumption.begin_pass()
             self._epoch_edits.before_pass(self.optimizer_steps)
             self.replayed_edits.undo()
             if self.replaying and self.passed and not self.late:  # a replay's batches do not end iterations

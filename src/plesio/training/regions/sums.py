@@ -95,7 +95,7 @@ class RegionalSums:
 
     def store(self, learner: str, data: bytes | memoryview) -> m.StoredPush:
         """Check a push, and keep it. Raises CodecError."""
-        update = Update.from_bytes(data)
+        update = Update.from_bytes(data, self.layout.numel)
         if update.rows or any(stop > self.layout.numel for _, stop in update.packets):
             raise CodecError("the push does not fit the model")
         if not all(map(codecs.is_finite, update.packets.values())):

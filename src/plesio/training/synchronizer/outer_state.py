@@ -16,7 +16,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from plesio import codecs, formats
-from plesio.codecs.packets import Packet, dtype_of
+from plesio.codecs.packets import FREE_VALUES, Packet, dtype_of
 from plesio.errors import CodecError
 from plesio.records import Fragment, Version
 from plesio.training.core.effects import CloseRound
@@ -145,6 +145,7 @@ class OuterState:
         uploaded = _buffers_in(tensors)
         if buffers.describe(buffers.frozen(self.buffers) | uploaded) != layout.buffers:
             raise CodecError("the uploaded state's buffers do not match its model")
+        state_checks.check_names([*layout.names, *layout.aliases, *uploaded])
         state_checks.check_files(tensors)
         state_checks.check_buffers(uploaded, self._loaded_buffers)
         state_checks.check_optimizers(tensors, len(layout.names))
@@ -165,7 +166,7 @@ class OuterState:
         `mine`: the buffers that came with the push. `rule`: see protocol.Push. `kind`: the kind of round; see Strategy.kind.
         `cuts`: the numbers of fragments that the run's strategies have.
         """
-        update = Update.from_bytes(data)
+        update = Update.from_bytes(data, FREE_VALUES + (self.layout.numel if self.layout else 0))
         self.check_header(update.packets.keys(), mine, rule, kind, cuts)
         assert self.layout is not None
         if not all(map(codecs.is_finite, update.packets.values())):

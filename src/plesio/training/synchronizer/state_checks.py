@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -14,12 +14,23 @@ import torch
 from torch import Tensor
 
 from plesio.errors import CodecError, ValueRefused
+from plesio.training.tensors.buffers import FROZEN
 from plesio.training.tensors.models import FILE, config_names
 from plesio.training.tensors.optimizers import SETTINGS, Setting, from_tensor
 
 AllSettings = list[list[dict[str, Setting]]]  # for each optimizer and each of its parameter groups
 STATE_NAME = re.compile(r"optim\.[0-9]{1,9}\.([0-9]{0,9})\.")  # see `export_state`
 PIECE = 1 << 20  # how many values are checked at once, so that a large tensor needs little further memory
+
+
+def check_names(names: Iterable[str]) -> None:
+    """Raise CodecError if a tensor of the model could pass for a configuration file, or for several tensors.
+
+    The model's signature joins names, shapes and dtypes to one text; see `buffers.describe`.
+    """
+    for name in names:
+        if ":torch." in name or config_names([name.lstrip(FROZEN)]):
+            raise CodecError(f"the uploaded state has a tensor with the reserved name {name[:80]!r}; rename it")
 
 
 def check_files(tensors: Mapping[str, Tensor]) -> None:

@@ -123,9 +123,14 @@ def _architecture(own_class: type) -> str:
 
 def model_files(tensors: Mapping[str, Tensor]) -> dict[str, Parts]:
     """Return the files that users load; see `to_parts`. `tensors`: the states of all models, and their `config_files`."""
-    states = by_file({name: x for name, x in tensors.items() if not name.startswith(FILE)})
+    states = by_file(without_files(tensors))
     files = {name: to_parts(found, {"format": "pt"}) for name, found in states.items()}
     return files | {name: [tensors[FILE + name].numpy().tobytes()] for name in config_names(tensors)}
+
+
+def without_files(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return all tensors but the configuration files. A model may have a part with the name `file`, too."""
+    return {name: x for name, x in tensors.items() if not config_names([name])}
 
 
 def config_names(tensors: Iterable[str]) -> list[str]:

@@ -18,7 +18,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from plesio import codecs
-from plesio.codecs.packets import Packet, header_bytes
+from plesio.codecs.packets import MAX_VALUES, Packet, header_bytes, parse_packet
 from plesio.errors import CodecError, UserError
 from plesio.training.tensors.flat import Layout, Range
 from plesio.training.tensors.shards import local
@@ -90,17 +90,20 @@ class Update(NamedTuple):
         return b"".join([_HEAD.pack(MARK, len(header)), header, *pieces, save(rows) if rows else b""])
 
     @classmethod
-    def from_bytes(cls, data: bytes | memoryview) -> Update:
-        """Read an update. Its packets are views of `data`. Raises CodecError if it cannot be decoded."""
+    def from_bytes(cls, data: bytes | memoryview, most: int = MAX_VALUES) -> Update:
+        """Read an update. Its packets are views of `data`. Raises CodecError if it cannot be decoded.
+
+        `most`: how many values the packets may have together. This is checked before anything is decompressed.
+        """
         view = memoryview(data)
         if len(view) < _HEAD.size or view[: len(MARK)] != MARK:
-            return cls(dict([_read_packet(0, view)]))
+            return cls(dict([_read_packet(0, view, most)]))
         at = _HEAD.size + _HEAD.unpack_from(view)[1]
         packets: dict[Range, Packet] = {}
         try:
             for start, size_bytes in _decode_header(view[_HEAD.size : at]):
-                packets.update([_read_packet(start, view[at : at + size_bytes])])
-                at += size_bytes
+                span, packet = _read_packet(start, view[at : at + size_bytes], most)
+                packets[span], at, most = packet, at + size_bytes, most - packet.shape[0]
             found = load(bytes(view[at:])) if at < len(view) else {}
             indices = {int(name.partition(".")[0]) for name in found}
             return cls(packets, {i: Rows(found[f"{i}.indices"], found[f"{i}.values"]) for i in sorted(indices)})
@@ -167,8 +170,10 @@ def write_rows(rows: Mapping[int, Rows], layout: Layout, flat: Tensor) -> None:
         layout.view(flat, index)[indices] = values
 
 
-def _read_packet(start: int, data: memoryview) -> tuple[Range, Packet]:
-    packet = Packet.from_bytes(data)
-    if len(packet.shape) != 1:
-        raise CodecError(f"an update of the model has shape {packet.shape}, but it must be a vector")
-    return (start, start + packet.shape[0]), packet
+def _read_packet(start: int, data: memoryview, most: int) -> tuple[Range, Packet]:
+    shape = parse_packet(data).shape
+    if len(shape) != 1:
+        raise CodecError(f"an update of the model has shape {shape}, but it must be a vector")
+    if shape[0] > most:
+        raise CodecError(f"a push has shape {shape}, which does not fit the model")
+    return (start, start + shape[0]), Packet.from_bytes(data)

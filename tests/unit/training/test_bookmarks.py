@@ -1,0 +1,97 @@
+"""A restarted learner whose script loads its own checkpoint continues with the epoch of that checkpoint."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from plesio.training.prepared.checkpoints import find_loaded
+from plesio.training.prepared.objects import prepare_loaders
+from plesio.training.prepared.script import PreparedScript
+from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Engine, Learner, numbers, trained
+
+BATCHES = SAMPLES // BATCH
+
+
+def loader() -> DataLoader[Any]:
+    return DataLoader(numbers(), BATCH, shuffle=True)
+
+
+def checkpoints(learner: Learner, epochs: int) -> list[dict[str, Any]]:
+    """Train, and return the optimizer's state after each epoch."""
+    return [copy.deepcopy(learner.optimizer.state_dict()) for _ in range(epochs) if list(trained(learner))]
+
+
+def restarted(dealer: Dealer, state: dict[str, Any], steps: int, data: DataLoader[Any], early: bool = True) -> Learner:
+    """Return a late learner that has loaded `state`. `early`: before `run.prepare`. `steps`: of each learner so far."""
+    learner = Learner(dealer, 0, data, base=steps)
+    if early:
+        learner.optimizer = torch.optim.SGD(learner.model.parameters(), lr=0.1)
+        learner.optimizer.load_state_dict(state)
+        engine: Any = Engine(dealer, steps)
+        loaded = find_loaded([learner.optimizer])
+        learner.script = PreparedScript(engine, [learner.model], [learner.optimizer], 0, True, *loaded)
+        learner.loaders = prepare_loaders([data], learner.script)
+    else:
+        learner.model.load_state_dict(learner.model.state_dict())
+        learner.optimizer.load_state_dict(state)
+    assert "plesio" not in learner.optimizer.param_groups[0]
+    return learner
+
+
+def epochs_of_passes(learner: Learner, dealer: Dealer, passes: int) -> list[set[int]]:
+    """Return the run's epochs on which each of the next passes trains."""
+    found = []
+    for _ in range(passes):
+        dealer.done.clear()
+        list(trained(learner))
+        found.append({epoch for epoch, _ in dealer.done})
+    return found
+
+
+@pytest.mark.parametrize("early", [True, False], ids=["before prepare", "after prepare"])
+@pytest.mark.parametrize("saved", [1, 2, 4])
+def test_the_epochs_since_the_checkpoint_are_replayed(saved: int, early: bool) -> None:
+    dealer = Dealer()
+    states = checkpoints(Learner(dealer, 0, loader()), 4)
+    learner = restarted(dealer, states[saved - 1], 2 * BATCHES, loader(), early)
+    assert epochs_of_passes(learner, dealer, 6 - saved) == [set()] * (4 - saved) + [{4}, {5}]
+
+
+def test_a_checkpoint_from_inside_the_loop_continues_with_its_epoch() -> None:
+    dealer = Dealer()
+    checkpoints(first := Learner(dealer, 0, loader()), 1)
+    states = [first.optimizer.state_dict() for _ in trained(first)]
+    assert epochs_of_passes(restarted(dealer, states[9], BATCHES, loader()), dealer, 2) == [set(), {2}]
+
+
+@pytest.mark.parametrize("early", [True, False], ids=["before prepare", "after prepare"])
+def test_a_checkpoint_of_an_earlier_run_skips_no_epoch_of_this_one(early: bool) -> None:
+    state, dealer = checkpoints(Learner(Dealer(2.0), 0, loader()), 3)[-1], Dealer()
+    checkpoints(Learner(dealer, 0, loader()), 2)
+    assert epochs_of_passes(restarted(dealer, state, BATCHES, loader(), early), dealer, 3) == [set(), set(), {2}]
+
+
+def test_a_checkpoint_without_a_bookmark_continues_with_the_epoch_of_the_run() -> None:
+    dealer = Dealer()
+    state = checkpoints(Learner(dealer, 0, loader()), 4)[0]
+    del state["param_groups"][0]["plesio"]
+    assert epochs_of_passes(restarted(dealer, state, 2 * BATCHES, loader(), early=False), dealer, 2) == [{4}, {5}]
+
+
+class Stream(IterableDataset[Any]):
+    def __iter__(self) -> Iterator[Any]:
+        return iter(numbers())  # type: ignore[call-overload, no-any-return]
+
+
+@pytest.mark.parametrize("early", [True, False], ids=["before prepare", "after prepare"])
+def test_a_stream_skips_only_the_batches_since_the_checkpoint(early: bool) -> None:
+    dealer, share = Dealer(), BATCHES // 2
+    states = checkpoints(Learner(dealer, 0, DataLoader(Stream(), BATCH)), 3)
+    learner = restarted(dealer, states[1], 3 * share, DataLoader(Stream(), BATCH), early)
+    assert [len(list(trained(learner))) // BATCH for _ in range(2)] == [1, share]
