@@ -77,11 +77,19 @@ def test_a_checkpoint_of_an_earlier_run_skips_no_epoch_of_this_one(early: bool) 
     assert epochs_of_passes(restarted(dealer, state, BATCHES, loader(), early), dealer, 3) == [set(), set(), {2}]
 
 
-def test_a_checkpoint_without_a_bookmark_continues_with_the_epoch_of_the_run() -> None:
+def test_a_checkpoint_from_before_the_run_skips_no_epoch_of_it(capsys: pytest.CaptureFixture[str]) -> None:
+    dealer, state = Dealer(), torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).state_dict()
+    checkpoints(Learner(dealer, 0, loader()), 2)
+    assert epochs_of_passes(restarted(dealer, state, BATCHES, loader(), early=False), dealer, 3) == [set(), set(), {2}]
+    assert capsys.readouterr().err.count("without the entry 'plesio'") == 1
+
+
+def test_a_checkpoint_after_a_loop_that_was_left_continues_with_the_epoch_of_the_run() -> None:
     dealer = Dealer()
-    state = checkpoints(Learner(dealer, 0, loader()), 4)[0]
-    del state["param_groups"][0]["plesio"]
-    assert epochs_of_passes(restarted(dealer, state, 2 * BATCHES, loader(), early=False), dealer, 2) == [{4}, {5}]
+    next(trained(first := Learner(dealer, 0, loader())))
+    state = first.optimizer.state_dict()
+    checkpoints(first, 4)
+    assert epochs_of_passes(restarted(dealer, state, 2 * BATCHES, loader()), dealer, 2) == [{4}, {5}]
 
 
 class Stream(IterableDataset[Any]):

@@ -1,17 +1,64 @@
-"""Counts the samples and tokens of a batch, and checks that the script uses the prepared loader."""
+"""Counts the samples and tokens of a batch, and checks that the learners train on different batches."""
 
 from __future__ import annotations
 
 import gc
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
+from zlib import crc32
 
+import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
+from plesio.processes import logs
+from plesio.training.learner.loop import LearnerEngine
+
+COMPARED_STEPS = 4
+SAME_INPUTS = (
+    "this learner's model got the same inputs in its first steps as another learner's, so one of them adds no data. "
+    "The learners' random numbers differ only after run.prepare(...). Start a sampler's process after that line, and use "
+    "`run.index` in the seed of a generator of your own, or in the position from which you read"
+)
+
+
+class FirstInputs:
+    """Warns if a script without a prepared loader gives its model the same inputs in two learners.
+
+    The coordinator notices identical updates, but with dropout, the updates differ even then.
+    """
+
+    def __init__(self, engine: LearnerEngine, index: int, active: bool) -> None:
+        self._engine, self._index, self._active = engine, index, active
+        self._checksum = 0  # of the step under way
+        self._checksums: list[int] = []
+
+    def add(self, inputs: Any) -> None:
+        """Note the arguments of a forward pass."""
+        for value in tree_leaves(inputs) if self._active and not torch.compiler.is_compiling() else ():
+            if isinstance(value, Tensor | np.ndarray):
+                with suppress(RuntimeError, TypeError):  # a tensor may be sparse, or have no values of its own, as in vmap
+                    flat = value.reshape(-1)
+                    self._checksum = crc32(repr(flat[:: len(flat) // 256 + 1].tolist()).encode(), self._checksum)
+
+    def end_step(self) -> None:
+        if self._active:
+            self._checksums.append(self._checksum)
+            self._checksum, self._active = 0, len(self._checksums) < COMPARED_STEPS
+
+    def compare(self) -> None:
+        """Warn if another learner had the same inputs. Call this after each step, because it handles messages."""
+        if len(set(self._checksums)) == COMPARED_STEPS:  # inputs that never change, such as a whole graph, prove nothing
+            own, self._checksums = tuple(map(float, self._checksums)), []
+            self._engine.share("first inputs", (self._index, *own))
+            first = self._engine.ask_part("first inputs", 1)
+            if first is not None and first.sums[1:] == own and first.sums[0] != self._index:
+                logs.warn(SAME_INPUTS)
 
 
 def size_of(batch: Any) -> int:

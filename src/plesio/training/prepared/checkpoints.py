@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.optimizer_objects import hookable, with_inner
 from plesio.training.prepared import bookmarks
@@ -21,6 +22,11 @@ from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
+NO_BOOKMARK = (
+    "this learner was restarted or joined late, and its script has loaded an optimizer's state without the entry 'plesio'. "
+    "plesio assumes that this state is from before the run, and replays all of the run's epochs. If the script saved it "
+    "during this run, this learner will end too early; then save and load `optimizer.state_dict()` as a whole"
+)
 
 
 class Progress(Protocol):
@@ -69,7 +75,7 @@ def find_loaded(optimizers: list[Optimizer]) -> tuple[int, Bookmark | None]:
 
 
 def is_of_this_run(steps: int, steps_of_run: int) -> bool:
-    """Return whether an optimizer that has seen `steps` steps before `run.prepare` comes from a checkpoint of this run.
+    """Return whether an optimizer that has seen `steps` steps before `run.prepare` can come from a checkpoint of this run.
 
     A roll-back can leave a checkpoint somewhat ahead of its run. With far more steps, it is from an earlier training.
     """
@@ -91,19 +97,25 @@ class Resumption:
         self.epoch = -1  # see Bookmark.epoch
         if bookmark is not None:
             self._on_bookmark(bookmark)
-        guess = is_of_this_run(loaded_steps, script.engine.arrivals.steps)
-        self._early = script.late and (guess if self._of_run is None else self._of_run)
+        self._early = script.late and is_of_this_run(loaded_steps, script.engine.arrivals.steps)
+        self._warned = False
         if script.late:
             self._state.watch(script.models, script.optimizers)
         bookmarks.keep(script.optimizers, self._bookmark, self._on_bookmark)
 
     @property
     def resumed(self) -> bool:
-        """See PreparedScript.resumed."""
-        return self._early or (self._state.ignored if self._of_run is None else self._of_run)
+        """See PreparedScript.resumed. The checkpoints of a divided model can lose their bookmark, so it is a guess there."""
+        if self._of_run is not None:
+            return self._of_run
+        return (self._early or self._state.ignored) and bool(self._script.engine.replica.layout.places)
 
     def begin_pass(self) -> None:
+        """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
         self._steps_before = self._steps()
+        if (self._early or self._state.ignored) and self._of_run is None and not (self.resumed or self._warned):
+            self._warned = True
+            logs.warn(NO_BOOKMARK)
 
     def _steps(self) -> int:
         return self._joined_steps - max(0, self._script.missed) + self._script.own_steps

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from plesio.training.core.same_data import COMPARED_STEPS
 from plesio.training.learner.meter import COPY_S
-from plesio.training.prepared.batches import size_of, tokens_in
+from plesio.training.prepared.batches import FirstInputs, size_of, tokens_in
 
 # Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
 SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
@@ -95,6 +95,7 @@ class CountingScript(Protocol):
     models: list[torch.nn.Module]
     loads: bool
     guess: GuessedLoss
+    first_inputs: FirstInputs
 
     def count(self, samples: int) -> None: ...
     def log(self, values: dict[str, Any]) -> None: ...
@@ -113,6 +114,7 @@ class LossFinder:
         script = self.script
         if model is script.models[0] and model.training and torch.is_grad_enabled() and not script.loads:
             script.count(tokens_in(inputs) or size_of(inputs))  # no prepared loader exists that counts the samples
+            script.first_inputs.add(inputs)
         loss = output.get("loss") if isinstance(output, dict) else getattr(output, "loss", None)
         if loss is None and model.training:
             script.guess.offer(output)

@@ -16,7 +16,7 @@ from plesio.errors import UserError
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.adversaries import Adversaries
-from plesio.training.prepared.batches import refuse_undivided
+from plesio.training.prepared.batches import FirstInputs, refuse_undivided
 from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
@@ -104,6 +104,7 @@ class PreparedScript:
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
         self.resumption, self._epoch_edits = Resumption(self, loaded, bookmark), EpochEdits(engine)
         self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
+        self.first_inputs = FirstInputs(engine, index, self.learners > 1 and not engine.replica.layout.places)
         self._copies = StaleCopies(models if self.late else [])
         self._hooked = engine.replica.optimizers
         self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
@@ -345,6 +346,7 @@ class PreparedScript:
         counts |= self._hooked.searching == type(optimizer).__name__  # one such step can be a whole phase of the training
         if counts:
             self.own_steps += 1
+            self.first_inputs.end_step()
             self.samples, self._weight, guessed = 0, weight, self.guess.take()
             self._loss = guessed if self._loss is None else self._loss
         if self._hooked.skipping:
@@ -378,6 +380,7 @@ class PreparedScript:
             loss, self._loss = self._loss, None
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True)
             self._early.compare()
+            self.first_inputs.compare()
         elif self.engine.replica.kind != "local":
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:
