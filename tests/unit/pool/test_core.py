@@ -343,6 +343,21 @@ def test_nodes_try_again_to_import_a_function_after_the_last_node_with_it_is_gon
     assert pool.task(1).state is TaskState.DEAD
 
 
+def test_a_node_tries_an_import_again_once_another_node_has_the_failed_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.pool.core.workers.IMPORT_AGAIN_S", 0.1)  # shorter than a node may be silent
+    pool = Bench("y")
+    pool.submit(1, fn="other:function")
+    pool.slot_up("x", gpu=1.0)
+    pool.submit(2)
+    pool.fail("x", 2, failures.NOT_FOUND)
+    pool.wait(0.2)
+    assert pool.task(2).state is TaskState.READY, "it waits for the busy node"
+    pool.finish("y", 1)
+    pool.submit(3, requires=(("gpu", 1.0),))
+    pool.wait(0.2)
+    assert (pool.task(2).owner, pool.task(3).owner) == ("y", "x")
+
+
 def test_a_task_that_is_cancelled_in_the_same_batch_is_not_sent() -> None:
     pool = Bench("x")
     pool.submit(1)

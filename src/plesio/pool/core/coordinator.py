@@ -101,6 +101,7 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
     for fact in volatile.refusals.take_due(tx.now_s):
         tx.emit(fact)
     workers.end_suspected(tx)
+    workers.forget_failed_imports(tx)
     messages.requeue_abandoned(tx)
     lock_leases.end_expired(tx)
     rebalance(tx)

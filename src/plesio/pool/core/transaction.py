@@ -136,7 +136,7 @@ class VolatilePool:
         self.longest_hold_s: dict[str, float] = {}  # queue -> the longest time that a client needed to settle a message
         self.receivers: dict[str, dict[str, ReceiverActivity]] = {}  # session -> queue -> activity, for connected clients
         self.measurements: dict[str, int] = {}  # function -> how often its cost was measured
-        self.not_importable: dict[tuple[str, str], str] = {}  # (node, function) -> why the import failed
+        self.not_importable: dict[tuple[str, str], tuple[int, float]] = {}  # (node, function) -> (failed task, when)
         self.concurrent: set[str] = set()  # functions whose tasks can run concurrently in one slot
         # slot -> (id of the task that was asked to free the slot, time of this request)
         self.yield_requests: dict[str, tuple[int, float]] = {}

@@ -24,6 +24,7 @@ MAX_BACKOFF_S, MAX_GROWTH = 60.0, 32
 TIMEOUT_CLASSES = ("builtins:TimeoutError", "builtins:Exception")
 # These failures only requeue a task that has `yields_s`. Here, CANCELLED means that the pool stopped a single attempt.
 PREEMPTED = (failures.CANCELLED, failures.LOST, failures.CRASHED)
+IMPORT_AGAIN_S = 10.0  # a node that could not import a function gets no task of it for this long
 WEIGHT = 0.3  # weight of the newest measurement in a function's average cost; a slot's speed uses 0.3 * WEIGHT
 
 
@@ -294,7 +295,7 @@ def die(tx: PoolTransaction, task: TaskRecord, slot: str, kind: str, message: st
 def _try_other_nodes(tx: PoolTransaction, task: TaskRecord, slot: str, message: str) -> None:
     """Requeue a task because the slot's node cannot import its function. End the task if no suitable node can import it."""
     fn, not_importable = task.recipe.fn, tx.volatile.not_importable
-    not_importable[tx.durable.slots[slot].node, fn] = message
+    not_importable[tx.durable.slots[slot].node, fn] = task.id, tx.now_s
     nodes = {other.node for other in tx.volatile.slots.values() if other.offers(task.recipe.requires)}
     if all((node, fn) in not_importable for node in nodes):
         die(tx, task, slot, failures.NOT_FOUND, message)
@@ -302,6 +303,17 @@ def _try_other_nodes(tx: PoolTransaction, task: TaskRecord, slot: str, message: 
             not_importable.pop((node, fn), None)
     else:
         tx.emit(f.TasksReturned(slot, (task.id,), "not importable"))
+
+
+def forget_failed_imports(tx: PoolTransaction) -> None:
+    """Let nodes try again to import functions, because their files may have been updated.
+
+    A node waits while its failed task is ready. Otherwise that task could go from node to node for ever.
+    """
+    for key, (id, failed_s) in list(tx.volatile.not_importable.items()):
+        task = tx.tasks.records.get(id)
+        if tx.now_s - failed_s >= IMPORT_AGAIN_S and (task is None or task.state is not TaskState.READY):
+            del tx.volatile.not_importable[key]
 
 
 def declare_concurrent(tx: PoolTransaction, stimulus: s.DeclareConcurrent) -> None:

@@ -289,7 +289,7 @@ def follow(
     Raises ModelMismatch if the names or shapes of the weights differ, and UserError if no version arrives in time.
     """
     _check_arguments(run, models)
-    followed = FollowedRun(os.fspath(run), tokens.read(Path(token_file)) if token_file else token, tls)
+    followed = FollowedRun(os.fspath(run), tokens.read(Path(token_file)) if token_file else token.strip(), tls)
     waiting = f"waiting for a run to begin in the folder {followed.folder}"
     _wait_until(followed.has_begun, timeout_s, lambda: waiting + followed.guess())
     if not (identity := followed.identity()):

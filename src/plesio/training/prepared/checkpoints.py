@@ -29,7 +29,7 @@ NO_BOOKMARK = (
 )
 
 
-class Progress(Protocol):
+class ScriptPosition(Protocol):
     """What `Resumption` needs to know about a script; see PreparedScript."""
 
     engine: LearnerEngine
@@ -88,7 +88,7 @@ class Resumption:
     `loaded_steps`, `bookmark`: what the optimizers had loaded before `run.prepare`; see `steps_taken` and bookmarks.py.
     """
 
-    def __init__(self, script: Progress, loaded_steps: int, bookmark: Bookmark | None) -> None:
+    def __init__(self, script: ScriptPosition, loaded_steps: int, bookmark: Bookmark | None) -> None:
         self._script, self._state = script, KeepState(lambda: script.late)
         self._run = str(script.engine.arrivals.spec.started_unix_s if script.engine.arrivals.spec else 0)
         self._joined_steps = script.missed
