@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 import torch
+from torch.optim.lr_scheduler import ChainedScheduler, StepLR
 from torch.utils.data import DataLoader, IterableDataset
 
+from plesio.training.prepared import schedules
 from plesio.training.prepared.checkpoints import find_loaded
 from plesio.training.prepared.objects import prepare_loaders
 from plesio.training.prepared.script import PreparedScript
-from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Engine, Learner, numbers, trained
+from tests.unit.training.test_prepared_loader import BATCH, LEARNERS, SAMPLES, Dealer, Engine, Learner, numbers, trained
 
 BATCHES = SAMPLES // BATCH
 
@@ -90,6 +92,55 @@ def test_a_checkpoint_after_a_loop_that_was_left_continues_with_the_epoch_of_the
     state = first.optimizer.state_dict()
     checkpoints(first, 4)
     assert epochs_of_passes(restarted(dealer, state, 2 * BATCHES, loader()), dealer, 2) == [{4}, {5}]
+
+
+@pytest.mark.parametrize("early", [True, False], ids=["before prepare", "after prepare"])
+def test_a_run_that_went_back_to_its_start_deals_up_to_the_checkpoint(early: bool, capsys: Any) -> None:
+    state, dealer = checkpoints(Learner(Dealer(), 0, loader()), 2)[-1], Dealer()
+    assert epochs_of_passes(restarted(dealer, state, 0, loader(), early), dealer, 2) == [{2}, {3}]  # Dealer skips 0 and 1
+    assert capsys.readouterr().err.count("has loaded a later checkpoint") == 1
+
+
+def position_after_steps(learner: Learner, scheduler: Any, steps: int = 3) -> int:
+    """Take some steps as the only learner that trains. Return by how much the schedule is ahead of the run."""
+    for _ in range(steps):
+        schedules.catch_up()
+        learner.train()
+        scheduler.step()
+    return int(getattr(scheduler, "_schedulers", [scheduler])[0].last_epoch - learner.script.steps // LEARNERS)
+
+
+def new_scheduler(learner: Learner, **options: int) -> Any:
+    learner.optimizer.param_groups[0].setdefault("initial_lr", 0.1)
+    with pytest.MonkeyPatch.context() as patch:  # the scripts of earlier tests must not adopt it
+        patch.setattr(schedules, "_follow", lambda *_: None)
+        scheduler = StepLR(learner.optimizer, 1000, **options)
+        scheduler = scheduler if options else ChainedScheduler([scheduler])
+    schedules._follow(scheduler, learner.script, LEARNERS)
+    return scheduler
+
+
+@pytest.mark.parametrize("how", ["last_epoch", "a loop"])
+@pytest.mark.parametrize("of_run", [True, False], ids=["of this run", "of an earlier run"])
+def test_a_schedule_that_the_script_moves_to_its_checkpoint_counts_no_step_twice(how: str, of_run: bool) -> None:
+    state = checkpoints(Learner(Dealer(1.0 if of_run else 2.0), 0, loader()), 1)[0]
+    learner = restarted(Dealer(), state, 50, loader())
+    scheduler = new_scheduler(learner, last_epoch=29) if how == "last_epoch" else new_scheduler(learner)
+    for _ in range(30 if how == "a loop" else 0):
+        scheduler.step()
+    assert position_after_steps(learner, scheduler) == (0 if of_run else 30)
+
+
+@pytest.mark.parametrize("of_run", [True, False], ids=["saved in this run", "saved before"])
+def test_a_schedule_that_began_before_the_run_keeps_its_lead_after_a_restart(of_run: bool) -> None:
+    first = Learner(Dealer(), 0, loader())
+    scheduler = new_scheduler(first, last_epoch=29)
+    states = copy.deepcopy((first.optimizer.state_dict(), scheduler.state_dict()))
+    position_after_steps(first, scheduler)
+    states = (first.optimizer.state_dict(), scheduler.state_dict()) if of_run else states
+    learner = restarted(Dealer(), states[0], 50, loader(), early=False)
+    (scheduler := new_scheduler(learner, last_epoch=-1)).load_state_dict(states[1])
+    assert position_after_steps(learner, scheduler) == 30
 
 
 class Stream(IterableDataset[Any]):

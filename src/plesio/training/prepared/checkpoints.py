@@ -22,6 +22,11 @@ from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
+AHEAD = (
+    "the run has gone back to its first version, because all learners ended before its first snapshot. But the script has "
+    "loaded a later checkpoint of its own, so it may train with the wrong learning rate, or end too early. Delete that "
+    "checkpoint, and start a new run"
+)
 NO_BOOKMARK = (
     "this learner was restarted or joined late, and its script has loaded an optimizer's state without the entry 'plesio'. "
     "plesio assumes that this state is from before the run, and replays all of the run's epochs. If the script saved it "
@@ -83,14 +88,14 @@ def is_of_this_run(steps: int, steps_of_run: int) -> bool:
 
 
 class Resumption:
-    """Where a late learner's script continues if it has loaded a checkpoint of its own. Owned by the main thread.
+    """Where a restarted learner's script continues if it has loaded a checkpoint of its own. Owned by the main thread.
 
     `loaded_steps`, `bookmark`: what the optimizers had loaded before `run.prepare`; see `steps_taken` and bookmarks.py.
     """
 
     def __init__(self, script: ScriptPosition, loaded_steps: int, bookmark: Bookmark | None) -> None:
         self._script, self._state = script, KeepState(lambda: script.late)
-        self._run = str(script.engine.arrivals.spec.started_unix_s if script.engine.arrivals.spec else 0)
+        self.run = str(script.engine.arrivals.spec.started_unix_s if script.engine.arrivals.spec else 0)
         self._joined_steps = script.missed
         self._steps_before = 0  # see Bookmark.steps
         self._of_run: bool | None = None  # whether the loaded checkpoint is of this run; None: it has no bookmark
@@ -110,10 +115,15 @@ class Resumption:
             return self._of_run
         return (self._early or self._state.ignored) and bool(self._script.engine.replica.layout.places)
 
+    @property
+    def is_foreign(self) -> bool:
+        """Whether the script has loaded an optimizer's state from before this run."""
+        return (self._early or self._state.ignored or self._of_run is not None) and not self.resumed
+
     def begin_pass(self) -> None:
         """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
         self._steps_before = self._steps()
-        if (self._early or self._state.ignored) and self._of_run is None and not (self.resumed or self._warned):
+        if self.is_foreign and self._of_run is None and not self._warned:
             self._warned = True
             logs.warn(NO_BOOKMARK)
 
@@ -125,11 +135,13 @@ class Resumption:
         if not script.own_steps:  # the script may only want to know which entries it can load
             return None
         epoch = -1 if script.dealt is None else script.dealt.exact_epoch()
-        return Bookmark(self._run, epoch, self._steps_before if script.passes else self._steps())
+        return Bookmark(self.run, epoch, self._steps_before if script.passes else self._steps())
 
     def _on_bookmark(self, bookmark: Bookmark) -> None:
-        if self._script.late:
-            self._of_run = bookmark.run == self._run
+        if self._script.late or not self._script.own_steps:
+            if bookmark.run == self.run and not (self._script.late or self._of_run):
+                logs.warn(AHEAD)
+            self._of_run = bookmark.run == self.run
             self.epoch = bookmark.epoch if self._of_run else -1
             self._script.missed = max(0, self._joined_steps - bookmark.steps * self._of_run)
 

@@ -11,7 +11,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from plesio.processes import logs
+from plesio.training.prepared.checkpoints import Resumption
 
+START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
 ESTIMATED = (
     "this learner was restarted or joined late, and the script does not call `step()` of its {} in every step. So plesio "
@@ -42,6 +44,8 @@ class RunProgress(Protocol):
     late: bool
     replaying: bool
     loads: bool
+    activity: int
+    resumption: Resumption
 
     @property
     def counts_steps(self) -> bool: ...
@@ -103,6 +107,31 @@ class Following:
         self.late, self.rhythm = script.replaying, Rhythm(script.own_steps)
         self.start: Any = None  # in a late learner: the scheduler's state and the optimizer's settings before any step
         self._told = self._jumped = False
+        self.settled = self.loaded = False  # see `settle`; `loaded`: whether a late learner has loaded the scheduler's state
+        self.forwards = False  # see `is_forwarded`
+
+    def settle(self, scheduler: Any) -> None:
+        """Before the scheduler's next step: find out how many of its steps so far were steps of this run."""
+        settled, self.settled = self.settled, True
+        taken = getattr(getattr(scheduler, "_schedulers", [scheduler])[0], "last_epoch", 0)
+        if settled or (taken := getattr(scheduler, "last_epoch", taken)) <= 0:
+            return
+        resumption, (run, before) = self.script.resumption, getattr(scheduler, START, ("", 0))
+        if run == resumption.run:
+            self.done, self.start = taken - before, None
+        elif (resumption.resumed and not self.origin.own_steps) or (self.loaded and not resumption.is_foreign):
+            self.done, self.start = taken, None
+        else:
+            setattr(scheduler, START, (resumption.run, taken))
+            self.done, self.start = 0, None if self.loaded or self.forwards else self.start
+
+    def is_forwarded(self) -> bool:
+        """Return whether this call moves the scheduler to a checkpoint's place, as `for _ in range(start)` does."""
+        if self.script.own_steps or not (self.calls or self.forwards) or self.script.activity:
+            return False
+        self.calls = self.early = self.done = 0
+        self.anchor, self.rhythm, self.forwards, self.settled = (-1, 0), Rhythm(0), True, False
+        return True
 
     def called(self) -> int:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
@@ -193,17 +222,14 @@ _classes: dict[type, Any] = {}  # the reverse of `_following_classes`
 _stepping: list[LRScheduler] = []  # the scheduler whose `step` runs now; it may step further schedulers
 
 
-def follow(script: RunProgress, scale: int, resumed: bool = False) -> None:
+def follow(script: RunProgress, scale: int) -> None:
     """Make the schedulers of the script's optimizers follow the run: those that exist now, and all later ones.
 
     `scale`: how many steps of the run count as one for the schedulers that exist now.
-    `resumed`: whether these come from a checkpoint of this run, so that they have taken some of its steps.
     """
     for found in gc.get_objects():
         if issubclass(type(found), LRScheduler):
             _follow(found, script, scale)
-    for scheduler, following in _following.items() if resumed else ():
-        following.done, following.start = scheduler.last_epoch, None
     for kind in (LRScheduler, SequentialLR, ChainedScheduler):  # the last two do not call `__init__` of the first
         call_for_new(kind, lambda made: _follow(made, script, script.learners))
 
@@ -273,6 +299,7 @@ def catch_up() -> None:
     for scheduler, following in list(_following.items()):
         following.check_rhythm(scheduler)
         if following.calls:
+            following.settle(scheduler)
             _step(scheduler, following.due())
 
 
@@ -315,13 +342,16 @@ def _class_of(kind: type) -> type:
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position
             kind.step(self, *args, **kwargs)  # type: ignore[attr-defined]
             return
+        if _following[self].is_forwarded():
+            _step(self, 1)
+            return
+        _following[self].settle(self)
         _step(self, _following[self].called())
 
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
         kind.load_state_dict(self, state_dict)  # type: ignore[attr-defined]
         if self in _following and _following[self].script.late:
-            # The checkpoint is of this run, so these steps are done.
-            _following[self].done, _following[self].start = self.last_epoch, None
+            _following[self].settled, _following[self].loaded = False, True
 
     def reduce(self: Any, protocol: int) -> Any:  # a copied or unpickled scheduler gets the original class
         return object.__new__, (kind,), self.__dict__

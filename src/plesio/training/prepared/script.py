@@ -114,7 +114,7 @@ class PreparedScript:
             trained = [p for p in model.parameters() if p.requires_grad]  # the first and the last notice each backward pass
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
                 parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
-        follow(self, 1 if loads else self.learners, self.resumed)
+        follow(self, 1 if loads else self.learners)
         call_for_new(Optimizer, self._on_new_optimizer)
 
     @property
@@ -125,7 +125,7 @@ class PreparedScript:
 
     @property
     def resumed(self) -> bool:
-        """Whether this learner joined late, and its script has loaded a checkpoint. Its loop does not begin with epoch 0."""
+        """Whether the script has loaded a checkpoint of this run. Its loop then does not begin with epoch 0."""
         return self.resumption.resumed
 
     @property
