@@ -1,14 +1,16 @@
-"""A pool that is restored from a backup of its folder, while a client keeps running."""
+"""A pool that is restored from a backup of its folder, while a client or a worker keeps running."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,14 +31,14 @@ WAIT_S = 150.0
 
 
 @contextlib.contextmanager
-def pool(folder: Path, address: str) -> Iterator[Client]:
+def pool(folder: Path, address: str, workers: int = 1) -> Iterator[Client]:
     """Run `plesio up`, and yield a new client of it."""
     output = folder / "up.out"
-    command = [sys.executable, "-m", "plesio", "up", "--dir", "pool", "--workers", "1", "--token-file", "token"]
+    command = [sys.executable, "-m", "plesio", "up", "--dir", "pool", "--workers", str(workers), "--token-file", "token"]
     with output.open("w") as file:
         process = subprocess.Popen([*command, "--listen", address], cwd=folder, stderr=file)
     try:
-        wait_for(lambda: "joined the pool" in output.read_text(), "the pool runs", WAIT_S)
+        wait_for(lambda: ("joined the pool" if workers else address) in output.read_text(), "the pool runs", WAIT_S)
         with plesio.connect(address, token_file=str(folder / "token")) as client:
             yield client
         process.send_signal(signal.SIGINT)
@@ -91,3 +93,68 @@ def test_a_pool_warns_if_its_tokens_are_ahead_of_the_clock(tmp_path: Path) -> No
     asyncio.run(lead_an_hour_ahead())
     with pool(tmp_path, address):
         assert re.search(r"warning: the pool's lock tokens are 3\d{3} s ahead", (tmp_path / "up.out").read_text())
+
+
+@contextlib.contextmanager
+def worker(folder: Path, address: str) -> Iterator[None]:
+    command = [sys.executable, "-m", "plesio", "worker", "--join", address, "--token-file", "token", "--slots", "1"]
+    process = subprocess.Popen(command, cwd=folder, stderr=subprocess.DEVNULL, start_new_session=True)
+    try:
+        yield
+    finally:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def test_a_running_worker_gives_a_new_journal_no_results_of_the_old_one(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    with contextlib.ExitStack() as stack:
+        with pool(tmp_path, address, 0) as client:
+            stack.enter_context(worker(tmp_path, address))
+            old = client.submit("math:gcd", 12, 18)
+            assert old.result(WAIT_S) == 6
+        shutil.rmtree(tmp_path / "pool")
+        with pool(tmp_path, f"127.0.0.1:{free_port()}", 0) as client:  # the worker does not know this address
+            assert (name := client.submit("math:gcd", 35, 49).name) == old.name
+            client.close()
+        with pool(tmp_path, address, 0) as client:
+            assert client.follow([name])[0].result(WAIT_S) == 7
+
+
+def test_a_task_that_is_unfinished_in_the_backup_runs_again_on_a_running_worker(tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text("import plesio\ndef order():\n    plesio.connect().queue('invoices').put(1)\n")
+    address = f"127.0.0.1:{free_port()}"
+    with contextlib.ExitStack() as stack:
+        with pool(tmp_path, address, 0) as client:
+            name = client.submit(f"{tmp_path}/job.py:order").name
+            client.close()
+        shutil.copytree(tmp_path / "pool", tmp_path / "backup", ignore=shutil.ignore_patterns("*.sock", "socket"))
+        stack.enter_context(worker(tmp_path, address))
+        with pool(tmp_path, address, 0) as client:
+            client.follow([name])[0].result(WAIT_S)
+        shutil.rmtree(tmp_path / "pool")
+        (tmp_path / "backup").rename(tmp_path / "pool")
+        with pool(tmp_path, address, 0) as client:
+            client.follow([name])[0].result(WAIT_S)
+            assert len(client.queue("invoices").peek(10)) == 1
+
+
+def test_a_wait_with_a_timeout_ends_while_the_pool_is_down(tmp_path: Path) -> None:
+    address, ended = f"127.0.0.1:{free_port()}", []
+
+    def poll(client: Client) -> None:
+        future = client.submit("math:gcd", 1, 2)
+        while len(ended) < 3:  # this thread reads the socket nearly all the time, so it notices the pool's end
+            with contextlib.suppress(TimeoutError):
+                future.result(0.5)
+            ended.extend([True] * is_down.is_set())
+        assert client.queue("q").get(0.1) is None and not client.event("e").wait(0.1)
+        ended.append(True)
+
+    with pool(tmp_path, address, 0):
+        client, is_down = plesio.connect(address, token_file=str(tmp_path / "token")), threading.Event()
+        threading.Thread(target=poll, args=(client,), daemon=True).start()
+        wait_for(lambda: client.ask("counts")["waiting"], "the task is stored", WAIT_S)
+    is_down.set()
+    wait_for(lambda: len(ended) == 4, "the waits have ended", WAIT_S)
+    client.close()

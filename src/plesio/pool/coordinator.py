@@ -268,6 +268,8 @@ class PoolCoordinator:
             return
         if isinstance(effect, e.CONFIRMATIONS):
             effect = replace(effect, facts=self.state.durable.facts)
+        elif isinstance(effect, e.RunTasks) and (terms := self.state.durable.terms):
+            effect = replace(effect, seen=(terms[-1][0], self.state.durable.facts))
         if isinstance(effect, e.Disconnect):
             channel.abort()
         elif isinstance(effect, e.AcceptTasks) and not effect.soon:

@@ -24,7 +24,7 @@ from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
-from plesio.pool.client.notices import note_blocking, note_stranded, note_unacked, say
+from plesio.pool.client.notices import note_blocking, note_full_queue, note_stranded, note_unacked, say
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import effects as e
@@ -65,6 +65,7 @@ class PoolConnection:
         self.consumer = MessageConsumer(self, self._session)
         self.locks.begin_session(self._session)
         self._channel: BlockingChannel | None = None
+        self._broken: BlockingChannel | None = None  # a broken channel; a thread without a timeout replaces it
         self._queries: dict[int, m.Query | m.QueryReply] = {}  # by query number: the query, and later its reply
         self._query_numbers = itertools.count(1)
         self._error: PlesioError | None = None  # why this client cannot be used any more
@@ -186,7 +187,7 @@ class PoolConnection:
             if left_s <= 0:
                 return False
             self.refuse_in_callback()
-            self._read_or_wait(condition, left_s)
+            self._read_or_wait(condition, left_s, may_connect=timeout is None)
         return True
 
     def refuse_in_callback(self) -> None:
@@ -199,13 +200,13 @@ class PoolConnection:
         if self.address.in_task:
             context.note_waiting()
 
-    def _read_or_wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
+    def _read_or_wait(self, condition: Callable[[], bool], timeout_s: float, may_connect: bool) -> None:
         """Read the socket once, or wait while another thread reads it. Return at once if `condition()` is already true."""
         self._read_s = time.perf_counter()
-        if self._reading.acquire(blocking=False):
+        if (may_connect or self._broken is None) and self._reading.acquire(blocking=False):
             try:
                 if not condition():
-                    self._read(timeout_s)
+                    self._read(timeout_s, may_connect)
                 self._read_s = time.perf_counter()
             finally:
                 self._reading.release()
@@ -224,9 +225,7 @@ class PoolConnection:
             if self.submitter.refusals.due_s <= time.monotonic():
                 self.submitter.refusals.print_due(time.monotonic())
             self._send(self.requirements.due(time.monotonic(), self.submitter.submissions.number, self.consumer.waits))
-            if self.address.in_task and (
-                self.submitter.is_awaited or self.consumer.is_awaited or self.locks.is_awaited
-            ):
+            if self.address.in_task and (self.submitter.is_awaited or self.consumer.is_awaited or self.locks.is_awaited):
                 self.note_waiting()
             if self._wake.is_set() or self.submitter.must_release:
                 self._wake.clear()
@@ -241,7 +240,7 @@ class PoolConnection:
                 continue
             try:
                 if self._error is None:
-                    self._read(PARK_S if self._waiting else 0.02)
+                    self._read(PARK_S if self._waiting else 0.02, may_connect=True)
                 else:
                     time.sleep(0.02)
             finally:
@@ -254,18 +253,19 @@ class PoolConnection:
             self._heard_s = float("inf")
             say(f"the pool at {self.address} has not stored new tasks for {WARN_S:g} s; see its output for the reason")
 
-    def _read(self, timeout_s: float) -> None:
-        """Read the pool's messages from the socket and handle them. The caller must hold `_reading`."""
+    def _read(self, timeout_s: float, may_connect: bool) -> None:
+        """Read and handle the pool's messages. The caller must hold `_reading`. To connect again can take any time."""
         channel = self._channel
         if channel is None or self._closed:
             time.sleep(min(timeout_s, 0.01))
             return
         try:
-            messages = [m.decode("from", body) for body in channel.wait(timeout_s)]
-        except WireError:
-            if not self._closed and channel is self._channel:  # a greenlet may go on with this read after a fork
-                self._connect(channel)
-            return
+            messages = [m.decode("from", body) for body in channel.wait(timeout_s)] if self._broken is None else []
+        except WireError:  # a greenlet may go on with this read after a fork, with the parent's channel
+            messages, self._broken = [], channel if not self._closed and channel is self._channel else self._broken
+        if self._broken is not None and may_connect:
+            self._connect(self._broken)
+            self._broken = None
         for message in messages:
             self._handle(message)
         if self._waiting:
@@ -280,6 +280,8 @@ class PoolConnection:
         self._heard_s = time.monotonic()
         if isinstance(message, e.CONFIRMATIONS):
             self._seen = max(self._seen, message.facts)
+            if self.address.in_task:
+                context.note_seen(self._term, self._seen)
         message = self.large.receive(message)
         if self.submitter.receive(message) or self.consumer.receive(message) or self.locks.receive(message):
             return
@@ -356,10 +358,8 @@ class PoolConnection:
                     if seen == (seen := submissions.postponements) and not submissions.has_postponed:
                         break
                     if not said:
-                        said, left = True, submissions.unconfirmed
-                        say(f"waiting until a full queue takes {left} more tasks or messages; Ctrl-C drops them")
-                        if context.in_coroutine():
-                            say("this blocks the event loop; in a coroutine, write `async with plesio.connect()`")
+                        said = True
+                        note_full_queue(submissions.unconfirmed)
         finally:
             if submissions.unconfirmed:
                 why = self._error or "the pool did not accept them in time; to wait for longer, call flush() before close()"

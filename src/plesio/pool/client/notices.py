@@ -93,6 +93,13 @@ def note_stranded(ask: Callable[[str, str, float], int]) -> None:
             )
 
 
+def note_full_queue(count: int) -> None:
+    """Say that a closing client waits until the pool has room for this many tasks or messages."""
+    say(f"waiting until a full queue takes {count} more tasks or messages; Ctrl-C drops them")
+    if context.in_coroutine():
+        say("this blocks the event loop; in a coroutine, write `async with plesio.connect()`")
+
+
 def note_unacked(count: int) -> None:
     """Warn that a client closes with unsettled messages, unless an exception explains this."""
     if not forks.program_has_failed():

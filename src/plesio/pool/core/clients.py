@@ -34,7 +34,7 @@ def start_numbers(tx: PoolTransaction, stimulus: s.StartNumbers) -> None:
     tx.volatile.task_offset = (stimulus.term % BLOCKS + 1) * BLOCK if stimulus.skips_tasks else 0
 
 
-def _lacks(state: DurablePool, term: int, seen: int) -> bool:
+def lacks(state: DurablePool, term: int, seen: int) -> bool:
     """Does the journal lack facts that a client has seen? For the arguments, see `ClientUp`."""
     end = state.facts
     for known, began in reversed(state.terms):
@@ -55,7 +55,7 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
         lock_leases.end_leases(tx, {forgotten: "the pool forgot this client to make room for newer ones"})
         tx.emit(f.ClientJoined(tx.durable.newest_client + 1, session, forgotten))
     client = tx.durable.clients[session]
-    if rewound := _lacks(tx.durable, stimulus.term, stimulus.seen):  # the client may have released these locks
+    if rewound := lacks(tx.durable, stimulus.term, stimulus.seen):  # the client may have released these locks
         lock_leases.end_leases(tx, {client.number: "the journal lacks facts that the client has seen"})
     tx.volatile.online.add(session)
     messages.client_up(tx, client, stimulus.holds)

@@ -96,6 +96,7 @@ class RunTasks(Effect, frozen=True):
 
     slot: str
     batches: tuple[TaskBatch, ...]
+    seen: tuple[int, int] = (0, 0)  # the coordinator sets it to (its term, the number of facts); see SlotUp
 
 
 class DeliverMessages(Effect, frozen=True):
@@ -161,6 +162,7 @@ class Revoke(Effect, frozen=True):
 
     slot: str
     ids: tuple[int, ...]
+    rewound: bool = False  # the journal lacks facts that the slot has seen, so its process must end; see SlotUp
 
 
 class Disconnect(Effect, frozen=True):

@@ -13,6 +13,7 @@ DEFAULT_QUEUE = "default"
 MAX_PRIORITY = 1000
 MAX_PROGRESS_BYTES = 4096
 BACKOFF_S = 0.1
+TERMS_SEEN = 8  # how many terms a slot remembers; see SlotUp.seen
 MAX_NAME = 400  # the largest number of characters in a name, a task's key or a lock's owner
 LARGE_VALUE = b"\xc1"  # first byte of each encoded value that has large buffers; see values/encoding.py
 TOPIC = "@topic"  # the `fn` of messages to a topic; used only inside the client and never sent to the pool

@@ -125,6 +125,8 @@ class SlotUp(Stimulus, frozen=True):
     """A slot connected.
 
     `holds`: ids of unfinished tasks that the slot has, and of finished tasks whose results it will send again.
+    `seen`: for the newest terms, how many facts the slot and its tasks know to be stored; see ClientUp. If the journal lacks
+    some, it is new or a backup. The slot's results then belong to other tasks, or rely on messages that are lost.
     """
 
     slot: str
@@ -132,6 +134,7 @@ class SlotUp(Stimulus, frozen=True):
     incarnation: str
     tags: tuple[tuple[str, float], ...] = ()
     holds: tuple[int, ...] = ()
+    seen: tuple[tuple[int, int], ...] = ()
 
 
 class SlotLost(Stimulus, frozen=True):

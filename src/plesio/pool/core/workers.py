@@ -8,9 +8,9 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import failures, spares
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.clients import end_alias, propagate_end, stop_running
+from plesio.pool.core.clients import end_alias, lacks, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
-from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES, RESERVED, Recipe, with_defaults
+from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES, RESERVED, TERMS_SEEN, Recipe, with_defaults
 from plesio.pool.core.schedule import LONG_S
 from plesio.pool.core.state import SlotRecord
 from plesio.pool.core.submissions import find_recipe_problem
@@ -77,9 +77,13 @@ def slot_up(tx: PoolTransaction, stimulus: s.SlotUp) -> None:
         tx.refuse("a slot", f"its name must have 1 to {MAX_NAME} characters and must not begin with {CLIENT_PREFIX}")
         return
     record = tx.durable.slots.get(name)
-    if record is not None and record.incarnation != stimulus.incarnation:
-        end_slot(tx, record, "replaced")
+    rewound = any(lacks(tx.durable, *seen) for seen in stimulus.seen[-TERMS_SEEN:])
+    if record is not None and (rewound or record.incarnation != stimulus.incarnation):
+        end_slot(tx, record, "replaced", blameless=rewound)
         record = None
+    if rewound:
+        tx.order(e.Revoke(name, stimulus.holds, rewound=True))
+        return
     if record is None:
         tx.emit(f.SlotJoined(name, stimulus.node, stimulus.incarnation, stimulus.tags))
     record = tx.durable.slots[name]
@@ -163,7 +167,7 @@ def _forget_copies(tx: PoolTransaction, slot: str) -> None:
 
 def finished(tx: PoolTransaction, stimulus: s.Finished) -> None:
     """Record the results that a slot sent. If several slots send a result of the same task, the pool keeps the first one."""
-    if tx.durable.slots.get(stimulus.slot) is None or len(stimulus.ids) != len(stimulus.results):
+    if _find_slot(tx, stimulus.slot, stimulus.incarnation) is None or len(stimulus.ids) != len(stimulus.results):
         return
     _measure(tx, stimulus)
     records, slot = tx.tasks.records, tx.volatile.slots.get(stimulus.slot)

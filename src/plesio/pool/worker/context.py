@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from plesio.errors import CannotSend, UserError
-from plesio.pool.core.options import MAX_DEPTH, MAX_PROGRESS_BYTES
+from plesio.pool.core.options import MAX_DEPTH, MAX_PROGRESS_BYTES, TERMS_SEEN
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.status import SlotStatus
 
@@ -58,6 +58,18 @@ on_progress: Callable[[int, bytes], None] | None = None  # the slot's function t
 concurrent_task: ContextVar[tuple[int, int]] = ContextVar("task")  # (id, depth) of a coroutine's or thread's task
 plain_task = (0, 0)  # (id, depth) of the slot's latest plain task; the threads that it starts see it, too
 slot_loop: object = None  # the event loop of the slot's coroutines, which can also run a plain task
+_seen: dict[int, int] = {}  # see SlotUp.seen
+
+
+def note_seen(term: int, facts: int) -> None:
+    """Record that the pool's journal has had this many facts in this term."""
+    if facts > _seen.get(term, 0):
+        _seen[term] = facts
+
+
+def seen() -> tuple[tuple[int, int], ...]:
+    """Return the newest records of `note_seen`."""
+    return tuple(_seen.copy().items())[-TERMS_SEEN:]
 
 
 def enter(settings: SlotSettings, tls: Tls | None, status: SlotStatus) -> None:

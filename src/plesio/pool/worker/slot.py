@@ -147,7 +147,7 @@ class WorkerSlot:
             for message in self.recent:
                 holds += message.ids if isinstance(message, s.Finished) else [getattr(message, "id", 0)]
             holds += self.result_ids
-            self.send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds)))
+            self.send(s.SlotUp(known.slot, known.node, known.incarnation, known.tags, tuple(holds), context.seen()))
             for message in self.recent:
                 self.send(message)
             for fn in tuple(self._declared):  # a restarted coordinator does not know which functions are concurrent
@@ -198,8 +198,10 @@ class WorkerSlot:
         for body in self.channel.wait(timeout_s):
             message = m.decode("from", body)
             if isinstance(message, e.RunTasks):
+                context.note_seen(*message.seen)
                 self._enqueue(message)
             elif isinstance(message, e.Revoke):
+                self.leaving |= message.rewound
                 self._return_tasks(message.ids)
 
     def _enqueue(self, message: e.RunTasks) -> None:
