@@ -158,3 +158,25 @@ def test_a_wait_with_a_timeout_ends_while_the_pool_is_down(tmp_path: Path) -> No
     is_down.set()
     wait_for(lambda: len(ended) == 4, "the waits have ended", WAIT_S)
     client.close()
+
+
+def test_a_client_connects_again_while_many_threads_wait_with_short_timeouts(tmp_path: Path) -> None:
+    address, stop = f"127.0.0.1:{free_port()}", threading.Event()
+
+    def poll(future: plesio.Future) -> None:
+        while not stop.is_set():
+            with contextlib.suppress(TimeoutError):
+                future.result(0.001)
+                return
+
+    with contextlib.ExitStack() as stack:
+        with pool(tmp_path, address, 0):
+            client = plesio.connect(address, token_file=str(tmp_path / "token"))
+            stack.callback(client.close)
+            stack.callback(stop.set)
+            future = client.submit("math:gcd", 12, 18)
+            client.flush(WAIT_S)
+            for _ in range(20):
+                threading.Thread(target=poll, args=(future,), daemon=True).start()
+        with pool(tmp_path, address):
+            assert future.result(WAIT_S) == 6

@@ -202,7 +202,7 @@ class PoolConnection:
 
     def _read_or_wait(self, condition: Callable[[], bool], timeout_s: float, may_connect: bool) -> None:
         """Read the socket once, or wait while another thread reads it. Return at once if `condition()` is already true."""
-        self._read_s = time.perf_counter()
+        self._read_s = time.perf_counter() if self._broken is None else 0.0  # else the background thread must get its turn
         if (may_connect or self._broken is None) and self._reading.acquire(blocking=False):
             try:
                 if not condition():

@@ -19,7 +19,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 
-COMPARED_STEPS = 4
+INPUT_STEPS = 4  # how many first steps `FirstInputs` compares
 SAME_INPUTS = (
     "this learner's model got the same inputs in its first steps as another learner's, so one of them adds no data. "
     "The learners' random numbers differ only after run.prepare(...). Start a sampler's process after that line, and use "
@@ -49,11 +49,11 @@ class FirstInputs:
     def end_step(self) -> None:
         if self._active:
             self._checksums.append(self._checksum)
-            self._checksum, self._active = 0, len(self._checksums) < COMPARED_STEPS
+            self._checksum, self._active = 0, len(self._checksums) < INPUT_STEPS
 
     def compare(self) -> None:
         """Warn if another learner had the same inputs. Call this after each step, because it handles messages."""
-        if len(set(self._checksums)) == COMPARED_STEPS:  # inputs that never change, such as a whole graph, prove nothing
+        if len(set(self._checksums)) == INPUT_STEPS:  # inputs that never change, such as a whole graph, prove nothing
             own, self._checksums = tuple(map(float, self._checksums)), []
             self._engine.share("first inputs", (self._index, *own))
             first = self._engine.ask_part("first inputs", 1)
