@@ -1,4 +1,4 @@
-"""Run no-op tasks on two worker processes: plesio, Ray, Dramatiq and Celery, each configured as its guide advises.
+"""Run no-op tasks on two worker processes: plesio, Ray, Dramatiq and Celery, each with one task for each call.
 
 Every round runs every system once, from its start on, in an order that rotates. The result holds medians with their
 range. peers/figures.py explains the figures. The settings of a system are in its file in peers/, which can also run
