@@ -106,6 +106,7 @@ def position_after_steps(learner: Learner, scheduler: Any, steps: int = 3) -> in
     for _ in range(steps):
         schedules.catch_up()
         learner.train()
+        learner.optimizer.step()  # otherwise torch warns
         scheduler.step()
     return int(getattr(scheduler, "_schedulers", [scheduler])[0].last_epoch - learner.script.steps // LEARNERS)
 
@@ -120,6 +121,7 @@ def new_scheduler(learner: Learner, **options: int) -> Any:
     return scheduler
 
 
+@pytest.mark.filterwarnings("ignore:Detected call of")  # torch warns of the loop
 @pytest.mark.parametrize("how", ["last_epoch", "a loop"])
 @pytest.mark.parametrize("of_run", [True, False], ids=["of this run", "of an earlier run"])
 def test_a_schedule_that_the_script_moves_to_its_checkpoint_counts_no_step_twice(how: str, of_run: bool) -> None:
