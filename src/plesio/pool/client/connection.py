@@ -202,7 +202,7 @@ class PoolConnection:
 
     def _read_or_wait(self, condition: Callable[[], bool], timeout_s: float, may_connect: bool) -> None:
         """Read the socket once, or wait while another thread reads it. Return at once if `condition()` is already true."""
-        self._read_s = time.perf_counter() if self._broken is None else 0.0  # else the background thread must get its turn
+        self._read_s = time.perf_counter() if self._broken is None else 0.0  # 0: let the background thread reconnect
         if (may_connect or self._broken is None) and self._reading.acquire(blocking=False):
             try:
                 if not condition():
@@ -254,7 +254,7 @@ class PoolConnection:
             say(f"the pool at {self.address} has not stored new tasks for {WARN_S:g} s; see its output for the reason")
 
     def _read(self, timeout_s: float, may_connect: bool) -> None:
-        """Read and handle the pool's messages. The caller must hold `_reading`. To connect again can take any time."""
+        """Read and handle the pool's messages. The caller must hold `_reading`. `may_connect`: reconnect if need be."""
         channel = self._channel
         if channel is None or self._closed:
             time.sleep(min(timeout_s, 0.01))

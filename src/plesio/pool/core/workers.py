@@ -312,7 +312,8 @@ def _try_other_nodes(tx: PoolTransaction, task: TaskRecord, slot: str, message: 
 def forget_failed_imports(tx: PoolTransaction) -> None:
     """Let nodes try again to import functions, because their files may have been updated.
 
-    A node waits while its failed task is ready. Otherwise that task could go from node to node for ever.
+    A node stays excluded while the task that failed there is still queued.
+    Otherwise that task could go from node to node for ever.
     """
     for key, (id, failed_s) in list(tx.volatile.not_importable.items()):
         task = tx.tasks.records.get(id)

@@ -68,7 +68,7 @@ def note_seen(term: int, facts: int) -> None:
 
 
 def seen() -> tuple[tuple[int, int], ...]:
-    """Return the newest records of `note_seen`."""
+    """Return (term, number of facts) for the newest terms that `note_seen` has recorded."""
     return tuple(_seen.copy().items())[-TERMS_SEEN:]
 
 

@@ -97,7 +97,7 @@ def all_leased(state: DurableRun) -> bool:
 
 
 def all_merged(state: DurableRun, closing: frozenset[PushId] = frozenset()) -> bool:
-    """Return whether all units of the run are merged. `closing`: pushes of the round that closes now; they count."""
+    """Return whether all units are merged. `closing`: the pushes of the round that closes now, which count as merged."""
     return all_leased(state) and all(_is_merged(unit, closing) for unit in state.unit_table.units.values())
 
 

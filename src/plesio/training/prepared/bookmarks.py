@@ -20,7 +20,7 @@ KEY = "plesio"
 class Bookmark(NamedTuple):
     """The pass over the data that was under way, or the next one, when a script saved its optimizer."""
 
-    run: str  # when the run was started
+    run: str  # identifies the run: its start time, as text
     epoch: int  # the run's epoch for this pass; -1 if passes are not epochs
     steps: int  # how many steps each learner had taken before this pass
 

@@ -27,6 +27,10 @@ AHEAD = (
     "loaded a later checkpoint of its own, so it may train with the wrong learning rate, or end too early. Delete that "
     "checkpoint, and start a new run"
 )
+KEEPS_MODEL = (
+    "this learner continues with the run's model, not the checkpoint's. If the script skips the checkpoint's epochs, "
+    "it must also load the optimizer's state; otherwise this learner skips them twice, and ends too early"
+)
 NO_BOOKMARK = (
     "this learner was restarted or joined late, and its script has loaded an optimizer's state without the entry 'plesio'. "
     "plesio assumes that this state is from before the run, and replays all of the run's epochs. If the script saved it "
@@ -110,7 +114,7 @@ class Resumption:
 
     @property
     def resumed(self) -> bool:
-        """See PreparedScript.resumed. The checkpoints of a divided model can lose their bookmark, so it is a guess there."""
+        """See PreparedScript.resumed. A divided model's checkpoint can lack the bookmark; then the result is a guess."""
         if self._of_run is not None:
             return self._of_run
         return (self._early or self._state.ignored) and bool(self._script.engine.replica.layout.places)
@@ -178,7 +182,7 @@ class KeepState:
             groups = zip(own["param_groups"], state["param_groups"], strict=True)
             return {**own, "param_groups": [{**saved, "params": group["params"]} for group, saved in groups]}
         if not self._model:
-            print("plesio: this learner continues with the run's model, not the checkpoint's", file=sys.stderr)
+            print(f"plesio: {KEEPS_MODEL}", file=sys.stderr)
         self._model = True
         state.update({prefix + name: value for name, value in owner.state_dict().items()})
         return None

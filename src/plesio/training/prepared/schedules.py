@@ -113,8 +113,8 @@ class Following:
     def settle(self, scheduler: Any) -> None:
         """Before the scheduler's next step: find out how many of its steps so far were steps of this run."""
         settled, self.settled = self.settled, True
-        taken = getattr(getattr(scheduler, "_schedulers", [scheduler])[0], "last_epoch", 0)
-        if settled or (taken := getattr(scheduler, "last_epoch", taken)) <= 0:
+        counting = scheduler._schedulers[0] if isinstance(scheduler, ChainedScheduler) else scheduler  # a chain has no count
+        if settled or (taken := getattr(counting, "last_epoch", 0)) <= 0:
             return
         resumption, (run, before) = self.script.resumption, getattr(scheduler, START, ("", 0))
         if run == resumption.run:
