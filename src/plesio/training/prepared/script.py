@@ -17,9 +17,8 @@ from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import FirstInputs, refuse_undivided
-from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.prepared.changes import ModelChanges
-from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
+from plesio.training.prepared.checkpoints import Loaded, LoadedWeights, Resumption
 from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
@@ -55,12 +54,12 @@ class PreparedScript:
     `own_steps`: the number of this learner's optimizer steps since its process started. `between_passes`: the script is not
     in a loop over its training data now.
     `late`: the run had begun before this learner joined, and the script must not train yet.
-    `replaying`: see Run.replaying. `loaded`, `bookmark`: see Resumption.
+    `replaying`: see Run.replaying.
     """
 
     def __init__(
         self, engine: LearnerEngine, models: list[torch.nn.Module], optimizers: list[Optimizer], index: int, loads: bool,
-        loaded: int = 0, bookmark: Bookmark | None = None,
+        loaded: Loaded | None = None,
     ) -> None:  # fmt: skip
         self.engine = engine
         self.models = models
@@ -102,7 +101,7 @@ class PreparedScript:
         self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
-        self.resumption, self._epoch_edits = Resumption(self, loaded, bookmark), EpochEdits(engine)
+        self.resumption, self._epoch_edits = Resumption(self, loaded or Loaded()), EpochEdits(engine)
         self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
         self.first_inputs = FirstInputs(engine, index, self.learners > 1 and not engine.replica.layout.places)
         self._copies = StaleCopies(models if self.late else [])
