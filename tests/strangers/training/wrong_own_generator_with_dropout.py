@@ -14,5 +14,5 @@ model, optimizer = run.prepare(model, optimizer)
 for _ in range(10):
     x = torch.tensor(generator.normal(size=(8, 4)), dtype=torch.float32)
     optimizer.zero_grad()
-    nn.functional.mse_loss(model(x), x.sum(1, keepdim=True)).backward()
+    nn.functional.mse_loss(model(input=x), x.sum(1, keepdim=True)).backward()
     optimizer.step()

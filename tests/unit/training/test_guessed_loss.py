@@ -55,3 +55,10 @@ def test_a_scalar_is_the_loss_only_if_backward_gets_a_multiple_of_it(name: str) 
         loop(script, *model(torch.ones(1, 1, requires_grad=True), name == "the second"))
         script._after_step(optimizer, None)
     assert losses == [expected] * 2
+
+
+def test_without_a_loader_the_tokens_of_keyword_arguments_count() -> None:
+    model, engine = torch.nn.Embedding(3, 2), Engine(Dealer(), 0)
+    script = PreparedScript(engine, [model], [torch.optim.SGD(model.parameters())], 0, False)  # type: ignore[arg-type]
+    model(input=torch.zeros(4, 5, dtype=torch.long))
+    assert script.samples == 20

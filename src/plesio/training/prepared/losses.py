@@ -110,11 +110,11 @@ class LossFinder:
     def __init__(self, script: CountingScript) -> None:
         self.script = script
 
-    def __call__(self, model: torch.nn.Module, inputs: Any, output: Any) -> None:
-        script = self.script
+    def __call__(self, model: torch.nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+        script, inputs = self.script, args or kwargs
         if model is script.models[0] and model.training and torch.is_grad_enabled() and not script.loads:
             script.count(tokens_in(inputs) or size_of(inputs))  # no prepared loader exists that counts the samples
-            script.first_inputs.add(inputs)
+            script.first_inputs.add((args, kwargs))
         loss = output.get("loss") if isinstance(output, dict) else getattr(output, "loss", None)
         if loss is None and model.training:
             script.guess.offer(output)

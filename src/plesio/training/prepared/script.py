@@ -109,7 +109,7 @@ class PreparedScript:
         self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
         self._hooked.skipping = self.late
         for model in models:
-            torch.nn.Module.register_forward_hook(model, LossFinder(self))  # a scripted model hides this method
+            torch.nn.Module.register_forward_hook(model, LossFinder(self), with_kwargs=True)  # a scripted model hides it
             trained = [p for p in model.parameters() if p.requires_grad]  # the first and the last notice each backward pass
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
                 parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
