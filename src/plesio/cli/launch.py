@@ -240,7 +240,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     if address[1] and leader is None:
         encrypted = " --tls NODE.pem,NODE-key.pem,ca.pem" if options.tls else ""
         command = f"plesio join HOST:{address[1]} --token-file {token_file}{encrypted} {script}"
-        table.say(f"{'only this machine' if is_loopback(address[0]) else 'other machines'} can join with: {command}")
+        who = "--listen is local, so only learners on this machine" if is_loopback(address[0]) else "other machines"
+        table.say(f"{who} can join with: {command}")
     try:
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
             asyncio.run(_supervise(supervisor, copy))

@@ -198,7 +198,8 @@ def read_amounts(words: list[str] | None, what: str) -> dict[str, float]:
         except ValueError:
             name = ""
         if not name or name.startswith("@") or not 0 <= amounts[name] < float("inf"):
-            raise UserError(f"{what} {word!r} is not NAME=NUMBER, e.g. gpu=1")
+            rules = "the name must not begin with @, and the number must be finite and at least 0"
+            raise UserError(f"{what} {word!r} is not NAME=NUMBER, e.g. gpu=1; {rules}")
     return amounts
 
 

@@ -69,9 +69,9 @@ class Store(Protocol):
         """Return the number of the last blob that was ever appended, even if a snapshot has deleted it; 0 for none."""
 
     async def put_snapshot(self, epoch: int, seq: int, blob: bytes, history_from: int | None = None) -> None:
-        """Write `blob` as the new snapshot: the state after the journal's blobs 1 to `seq`. Delete these blobs.
+        """Write `blob` as the new snapshot, which is the state after the journal's entries 1 to `seq`. Delete these entries.
 
-        `history_from`: keep the blobs from this number on, so that `read` still returns them. None: keep none.
+        `history_from`: keep the entries from this number on, so that `read` still returns them. None: keep none.
 
         Idempotent. Raises Fenced, and changes nothing, unless `epoch` is the leader's. Raises InternalError when `seq` is
         lower than that of the earlier snapshot, or higher than the number of the last blob.

@@ -78,7 +78,8 @@ class Call(Body):
     priority: Priority = Field(0, description="tasks with a higher priority start earlier")
     key: Key = Field(
         "",
-        description="if the queue already has a task with this key, the new task does not run, but gets the same result",
+        description="if the queue has a task with this key that has not failed, the new task gets its result and does not "
+        "run; both must call the same function",
     )
     delay_s: Seconds = Field(0.0, description="how many seconds the task must wait before it may start")
     timeout_s: Seconds = Field(0.0, description="how many seconds one attempt may take; 0: no limit")

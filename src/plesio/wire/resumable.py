@@ -83,7 +83,7 @@ class Assembler:
         return self._expected
 
     def add(self, part: MessagePart, piece: memoryview | None) -> tuple[bytes, memoryview] | None:
-        """Add a part with the bytes `piece`. Return (body, payload) of a complete message; None before. Raises WireError."""
+        """Add a part with the bytes `piece`. If the message is now complete, return (body, payload). Raises WireError."""
         size = len(piece) if piece is not None else 0
         if piece is None or piece is not self._expected:
             self._check_next(part, size)

@@ -157,7 +157,7 @@ class ClusterScenario(Table, frozen=True):
 
 
 def load_scenario(source: str | Path | Mapping[str, Any]) -> ClusterScenario:
-    """Read a TOML file, or its content as a dict. Raises UserError, which names the wrong field and its valid values."""
+    """Load a scenario from a TOML file or from a dict. Raises UserError, which names a wrong field and its valid values."""
     if isinstance(source, Mapping):
         return _checked(source)
     try:

@@ -130,7 +130,7 @@ def _retry_s(tx: PoolTransaction, count: int) -> float:
 
 
 def invite_retries(tx: PoolTransaction) -> None:
-    """Ask each client once to submit its oldest postponed groups again, as far as their queue has room."""
+    """If a queue has room, ask clients to resubmit their postponed groups of tasks, oldest first. Ask once for each."""
     for session, postponed in tx.volatile.postponed.items():
         for (name, is_topic), waiting in postponed.by_destination.items():
             room = min(map(tx.tasks.room, _queues_of(tx, name) if is_topic else [name]), default=math.inf)

@@ -49,7 +49,7 @@ class SlotProcess:
 
     @property
     def waiting(self) -> bool:
-        """Does a task of the slot wait for the pool?"""
+        """Whether a running task of this slot waits for the pool, for example for another task's result."""
         return self.alive and self.status.is_waiting()
 
     def start(self) -> None:

@@ -68,7 +68,7 @@ class GroupMember:
 
         `layers`: a language model of transformers, an nn.Sequential, or a list of layers or of functions that make a layer.
         With functions, no rank ever holds the whole model. A language model takes tokens, and returns logits.
-        `cuts`: the first layer of each stage but the first. By default, plesio chooses them so that
+        `cuts`: the indices of the layers at which a new stage begins. By default, plesio chooses them so that
         the slowest stage is fastest. For that, it times the layers on `example`, the inputs of one micro-batch; without one,
         it counts parameters. `replicas`: how many ranks each stage has; by default one.
         Raises UserError if a cut separates tied weights.

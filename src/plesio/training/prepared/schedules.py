@@ -92,7 +92,7 @@ class Rhythm:
 
 
 class Following:
-    """Follows the run for one scheduler. `scale`: how many steps of the run count as one for this scheduler."""
+    """Keeps one scheduler at the run's progress. `scale`: how many steps of the run make one step of the scheduler."""
 
     def __init__(self, script: RunProgress, scale: int) -> None:
         self.script = script
