@@ -24,6 +24,7 @@ import transformers
 
 from chaos.processes import descendants, is_running, send_signal
 from chaos.waiting import free_port, wait_for
+from plesio.cli.serve import _read_samples
 from plesio.serving.messages import STREAM_BYTES
 from tests import background
 from tests.pages import WAIT_S
@@ -302,6 +303,7 @@ def test_a_pool_runs_the_stages_of_a_model(tmp_path: Path) -> None:
         serve(tmp_path, f"{folder} --stages 2 --link int8 --on {address} --token-file token") as served,
     ):
         before = complete(served, 0, False)
+        assert all(version.endswith("+link-int8") for version in before[1])
         os.kill(served.pid("replica-0.1", pool.process.pid), signal.SIGKILL)
         assert complete(served, 0, True) == before
 
@@ -350,3 +352,8 @@ def test_replicas_never_answer_from_two_models_side_by_side(tmp_path: Path) -> N
         new = served.ask("/predict", 1)[1]
         assert new["result"] == ["new", "new"] and new["version"] != old["version"]
         wait_for(lambda: f"now serving version {new['version']}" in served.terminal.text(), "it says so", WAIT_S)
+
+
+def test_samples_come_from_the_whole_file(tmp_path: Path) -> None:
+    (tmp_path / "samples").write_text("0\n" * 100 + "1\n" * 100)
+    assert set(_read_samples(tmp_path / "samples")) == {b"0", b"1"}

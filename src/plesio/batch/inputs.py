@@ -12,18 +12,18 @@ import hashlib
 import itertools
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgspec
 
-from plesio.batch import records
-from plesio.batch.readers import read_csv, read_lines, read_parquet
+from plesio.batch import folders, records
+from plesio.batch.readers import PLAIN_TSV, read_csv, read_lines, read_parquet
 from plesio.errors import UserError
 
 FILES, IMAGES = "files", "images"
-FORMATS = ("jsonl", "text", "csv", "parquet", FILES, IMAGES)
+FORMATS = ("jsonl", "text", "csv", PLAIN_TSV, "parquet", FILES, IMAGES)
 EXTENSIONS = {
     ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv", ".parquet": "parquet", ".txt": "text", ".text": "text",
     ".tsv": "csv",
@@ -31,6 +31,7 @@ EXTENSIONS = {
 COMPRESSED = (".gz", ".bz2", ".xz")
 FORMS = {format: format for format in FORMATS} | {
     "csv": "rows",
+    PLAIN_TSV: "rows",
     "parquet": "rows",
 }  # format -> the form of its raw records; see records.py
 BUFFER_BYTES = 1 << 20
@@ -157,7 +158,13 @@ class Input:
                     yield chunk[dropped:]
 
     def _read_rows(self, skip: int) -> Iterator[Any]:
-        read: Callable[[BinaryIO], Iterator[Any]] = read_csv if self.format == "csv" else read_parquet
+        columns = folders.partition_columns(self.paths, self.root) if self.format == "parquet" else []
+
+        def read(file: BinaryIO) -> Iterator[Any]:
+            if self.format != "parquet":
+                return read_csv(file, quotes=self.format != PLAIN_TSV)
+            return (folders.with_columns(row, columns[self._number]) for row in read_parquet(file))
+
         try:
             yield from itertools.islice((row for file in self._files() for row in read(file)), skip, None)
         except UnicodeDecodeError as error:
@@ -255,7 +262,9 @@ def find(name: str, format: str = "") -> Input:
     if fs is None and not os.path.exists(path) or fs is not None and not fs.exists(path):
         raise UserError(f"the input {name!r} does not exist")
     is_folder = os.path.isdir(path) if fs is None else fs.isdir(path)
-    paths, sizes = _list_files(fs, path) if is_folder else ([path], [_file_size(fs, path)])
+    paths = folders.list_files(fs, path) if is_folder else [path]
+    paths = folders.only_results(fs, paths) if is_folder and format != FILES else paths
+    sizes = [_file_size(fs, file) for file in paths]
     if not paths:
         raise UserError(f"the folder {name!r} has no files to read; names that start with '.' or '_' are skipped")
     root = path if is_folder else os.path.dirname(path)
@@ -278,20 +287,6 @@ def _locate(name: str) -> tuple[Any, str]:
 
 def _file_size(fs: Any, path: str) -> int:
     return os.path.getsize(path) if fs is None else int(fs.size(path) or 0)
-
-
-def _list_files(fs: Any, folder: str) -> tuple[list[str], list[int]]:
-    """Return the sorted paths of all files below `folder`, and their sizes. Leave out hidden files and folders."""
-    if fs is None:
-        found = [os.path.join(top, name) for top, _, names in os.walk(folder) for name in names]
-    else:
-        found = fs.find(folder)
-    paths = sorted(path for path in found if not _is_hidden(os.path.relpath(path, folder)))
-    return paths, [_file_size(fs, path) for path in paths]
-
-
-def _is_hidden(path: str) -> bool:
-    return any(part.startswith((".", "_")) for part in path.split("/"))
 
 
 def _guess_format(name: str, paths: list[str], is_folder: bool) -> str:

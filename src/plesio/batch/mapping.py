@@ -79,7 +79,7 @@ def map_records(
     one. If the class has a method batch(records), this method is called with lists of records. Otherwise the instance
     itself is called like a function.
     `input`: a file or a folder, on this machine or as a URL, or '-' for stdin.
-    `format`: jsonl, text, csv, parquet, files or images. The default follows from the files' names.
+    `format`: jsonl, text, csv, plain-tsv, parquet, files or images. The default follows from the files' names.
     `then`: a second function, which is called for each result of `fn`, converted to JSON and back. Only the results of the
     second function are written. Both functions run at the same time, for different records.
     `requires`, `then_requires`: the tags that the workers of each function must have, for example {'gpu': 1}.

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import re
 import secrets
 import time
 from collections.abc import Iterator
@@ -19,14 +18,14 @@ from typing import BinaryIO
 import msgspec
 
 from plesio import formats, permissions
+from plesio.batch.folders import MANIFEST, PART_NAME
 from plesio.batch.inputs import WRITTEN, Position
 from plesio.errors import OutputFailed, UserError
 from plesio.processes import logs
 
-MANIFEST, DEAD, OPEN_PART = "manifest.jsonl", "dead.jsonl", "part.tmp"
+DEAD, OPEN_PART = "dead.jsonl", "part.tmp"
 RETRIED = ".retried"  # a folder with complete files that must replace those of the output; see retries.py
 PART_S = 60.0  # A part is completed after this time, so that a killed run loses the work of about a minute at most.
-PART_NAME = re.compile(r"part-(\d{5,})\.jsonl")
 
 
 class Header(msgspec.Struct, frozen=True, tag="map"):

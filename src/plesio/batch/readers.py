@@ -5,14 +5,18 @@ from __future__ import annotations
 import csv
 import io
 import itertools
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any, BinaryIO
 
 from plesio import extras
 from plesio.errors import UserError
+from plesio.processes import logs
 
 MAX_FIELD_BYTES = 1 << 30  # the longest field in a CSV file
 DELIMITERS = ",;\t"  # a CSV file has the first of these that divides its header
+PLAIN_TSV = "plain-tsv"  # the format for tab-separated files in which a quote is an ordinary character
+NO_QUOTES = f"if quotes are ordinary characters in this file, set the format to {PLAIN_TSV}"
 PARQUET_ROWS = 1024  # how many rows of a Parquet file are read at once
 
 
@@ -25,11 +29,11 @@ def read_lines(file: Iterable[bytes], count: int, blank: bool) -> Iterator[tuple
         yield chunk if blank else [line for line in chunk if not line.isspace()], size_bytes
 
 
-def read_csv(file: BinaryIO) -> Iterator[dict[str, str] | list[str]]:
+def read_csv(file: BinaryIO, quotes: bool = True) -> Iterator[dict[str, str] | list[str]]:
     """Yield the rows after the header as dicts. If a row has too many or too few fields, yield it as a list."""
     csv.field_size_limit(MAX_FIELD_BYTES)
     with io.TextIOWrapper(file, "utf-8-sig", newline="") as text:
-        reader = _csv_rows(text)
+        reader = _csv_rows(text) if quotes else csv.reader(text, delimiter="\t", quoting=csv.QUOTE_NONE)
         header = next(reader, [])
         if len(set(header)) < len(header):
             raise UserError(f"two columns have the same name; rename one of them. The columns are: {', '.join(header)}")
@@ -41,15 +45,21 @@ def read_csv(file: BinaryIO) -> Iterator[dict[str, str] | list[str]]:
 def _csv_rows(lines: Iterator[str]) -> Iterator[list[str]]:
     first, begins = next(lines, ""), 1
     delimiter = next((x for x in DELIMITERS if len(next(csv.reader([first], delimiter=x))) > 1), ",")
+    if excel := re.fullmatch(r"sep=(.)\r?\n", first):  # Excel's line that names the delimiter
+        first, delimiter = "\n", excel[1]
     reader = csv.reader(itertools.chain([first], lines), delimiter=delimiter, strict=True)
+    may_warn = delimiter == "\t"
     try:
-        for row in reader:
+        for row in itertools.islice(reader, bool(excel), None):
+            if may_warn and reader.line_num > begins and any("\t" in field and "\n" in field for field in row):
+                logs.warn(f"a pair of quotes joins the lines {begins} to {reader.line_num} into one record; {NO_QUOTES}")
+                may_warn = False
             yield row
             begins = reader.line_num + 1
     except csv.Error as error:
         raise UserError(
             f"the CSV row that begins in line {begins} cannot be read ({error}); close each quoted field, and write a "
-            'quote inside of it as ""'
+            'quote inside of it as ""' + (f"; {NO_QUOTES}" if delimiter == "\t" else "")
         ) from error
 
 

@@ -16,8 +16,9 @@ from typing import Any
 import msgspec
 
 from plesio.batch import records
+from plesio.batch.folders import MANIFEST
 from plesio.batch.inputs import Input, Position
-from plesio.batch.output import DEAD, MANIFEST, RETRIED, End, Output, install_retried, part_name, parts_in, sync
+from plesio.batch.output import DEAD, RETRIED, End, Output, install_retried, part_name, parts_in, sync
 from plesio.batch.spans import InputSpan
 from plesio.errors import UserError
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 FN_HELP = "The function: package.module:name or path/to/script.py:name. Or a class with setup() and batch(records)."
 INPUT_HELP = "A file, a folder, a URL, or - for stdin. Reads JSONL, CSV, Parquet, text, whole files and images."
-FORMAT_HELP = "jsonl, text, csv, parquet, files or images. Default: from the file's name; for stdin, jsonl."
+FORMAT_HELP = "jsonl, text, csv, plain-tsv, parquet, files or images. Default: from the file's name; for stdin, jsonl."
 BATCHED_HELP = "The function takes a list of records and returns a list of the same length."
 SORT_HELP = "Put records of similar length into the same batch. The output keeps the input's order."
 THEN_HELP = (

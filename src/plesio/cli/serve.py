@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO, Literal, Optional
@@ -34,7 +35,7 @@ MODEL_HELP = "A folder or the name of a model of transformers; a run; or FILE.py
 FOLLOW_HELP = "A run's folder or HOST:PORT. Serve each of its committed versions, without a restart."
 UPDATE_HELP = "What a running generation does when a new version arrives. A stream always finishes."
 TOKENIZER_HELP = "The tokenizer's folder or name, if MODEL has none. A run has none."
-SAMPLES_HELP = "A JSONL file of typical records, on which --int8 and --prune are measured. Only for FILE.py:NAME."
+SAMPLES_HELP = "A JSONL file of typical records; --int8 and --prune are measured on 16 of them. Only for FILE.py:NAME."
 ON_HELP = "HOST:PORT of a pool whose workers run the replicas. They must see MODEL under the same name."
 PRIORITY_HELP = "With --on: tasks and runs with a higher priority take the slots of the replicas. By default none can."
 TLS_HELP = "CERT,KEY,CA: serve HTTPS; with --on, also encrypt the connections to the pool and the replicas."
@@ -169,7 +170,8 @@ def _is_followed(model: str, stages: int) -> bool:
 
 
 def _read_samples(path: Path | None) -> tuple[bytes, ...]:
-    return tuple(filter(bytes.strip, path.read_bytes().splitlines()))[:MAX_SAMPLES] if path is not None else ()
+    lines = [] if path is None else list(filter(bytes.strip, path.read_bytes().splitlines()))
+    return tuple(random.Random(0).sample(lines, min(len(lines), MAX_SAMPLES)))  # the file may be sorted
 
 
 def _check(settings: ReplicaSettings) -> None:

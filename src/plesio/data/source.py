@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from plesio.batch import records
+from plesio.batch import folders, records
 from plesio.batch.inputs import Input, Position, find
 from plesio.batch.readers import open_parquet
 from plesio.errors import UserError
@@ -69,8 +69,8 @@ class Source:
 def open_source(name: str, format: str = "") -> Source:
     """Open a file or a folder, on this machine or at a URL that fsspec can read. Raises UserError if this is impossible.
 
-    `format`: jsonl, text, csv, parquet, files (each file is a record) or images (each file is an image). The default
-    follows from the files' names.
+    `format`: jsonl, text, csv, plain-tsv, parquet, files (each file is a record) or images (each file is an image). The
+    default follows from the files' names.
     """
     if name == "-":
         raise UserError("single records cannot be read from stdin; write the data to a file first")
@@ -80,7 +80,7 @@ def open_source(name: str, format: str = "") -> Source:
     if found.form in records.WHOLE:
         table = _FileTable(found)
     elif found.format == "parquet" and found.fs is None:
-        table = _ParquetTable(found.paths)
+        table = _ParquetTable(found.paths, found.root)
     elif found.has_offsets:
         table = _LineTable(found.paths, found.form == "text")
     else:
@@ -140,17 +140,16 @@ def _line_spans(file: Any, blank: bool) -> np.ndarray[Any, Any]:
 
 
 class _ParquetTable:
-    def __init__(self, paths: list[str]) -> None:
-        files = [open_parquet(path) for path in paths]
-        self._groups = [(file, i) for file in files for i in range(file.metadata.num_row_groups)]
-        sizes: list[int] = [file.metadata.row_group(i).num_rows for file, i in self._groups]
+    def __init__(self, paths: list[str], root: str) -> None:
+        files = zip(map(open_parquet, paths), folders.partition_columns(paths, root), strict=True)
+        self._groups = [(file, i, columns) for file, columns in files for i in range(file.metadata.num_row_groups)]
+        sizes: list[int] = [file.metadata.row_group(i).num_rows for file, i, _ in self._groups]
         self._firsts: list[int] = [0, *itertools.accumulate(sizes)]
         self._rows: Callable[[int], list[dict[str, Any]]] = functools.lru_cache(ROW_GROUPS)(self._read)
 
     def _read(self, number: int) -> list[dict[str, Any]]:
-        file, i = self._groups[number]
-        rows: list[dict[str, Any]] = file.read_row_group(i).to_pylist()
-        return rows
+        file, i, columns = self._groups[number]
+        return [folders.with_columns(row, columns) for row in file.read_row_group(i).to_pylist()]
 
     def __len__(self) -> int:
         return self._firsts[-1]

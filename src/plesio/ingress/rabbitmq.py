@@ -21,7 +21,7 @@ from plesio.pool.client import Client, Future
 KEPT = 20_000  # the pool remembers the keys of this many acked messages, because a broker that crashes can forget acks
 RECONNECT_S = 1.0
 NOTE_S = 30.0  # the least time between two notes on one topic
-REFUSED = re.compile("ACCESS_REFUSED|NOT_ALLOWED|CERTIFICATE_VERIFY_FAILED")
+REFUSED, BAD_CERTIFICATE = re.compile("ACCESS_REFUSED|NOT_ALLOWED"), "CERTIFICATE_VERIFY_FAILED"
 NOT_FOUND = 404
 BROKER_MAX_BYTES = 512 << 20  # no setting lets RabbitMQ accept a larger body
 
@@ -48,7 +48,7 @@ class RabbitIngress:
         self.route = route
         self.parameters = parameters
         self.say = say
-        self.stopping = False
+        self.stopping = self._was_connected = False
         self._kept: deque[Future] = deque(maxlen=KEPT + route.window)
         self._refusals = BrokerRefusals()
         self._noted_s: dict[str, float] = {}
@@ -63,6 +63,7 @@ class RabbitIngress:
         while not self.stopping:
             try:
                 self._declare_queues()
+                self._was_connected = True
                 consumer = AmqpConsumer(self.route, client, self.parameters, self._kept, self._refusals, self._note)
                 error = consumer.run(lambda: self.stopping)
             except (pika.exceptions.AMQPError, AMQPConnectorException, OSError) as raised:
@@ -70,7 +71,11 @@ class RabbitIngress:
             if isinstance(error, UserError):
                 raise error
             reason = str(error) or "no connection"
-            if REFUSED.search(repr(error)):
+            if BAD_CERTIFICATE in repr(error):
+                reason = "its certificate is not trusted; check the URL's host name, and the CA that signed the certificate"
+                if not self._was_connected:  # later, a stranger on the broker's port must not end the ingress
+                    raise AccessRefused(f"{broker} cannot be used: {reason}")
+            elif REFUSED.search(repr(error)):
                 raise AccessRefused(f"{broker} cannot be used: {reason}; check the URL and the user's permissions")
             if not self.stopping:
                 self._note(type(error).__name__, f"waiting for {broker}: {reason}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import sys
 import time
@@ -14,6 +15,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from plesio.errors import StoreError, UserError
+from plesio.journal.handshakes import cut_if_blocked
 from plesio.journal.leadership import LEASE_S
 from plesio.journal.outages import OVER, WAITING
 from plesio.journal.urls import redact
@@ -125,7 +127,8 @@ class PostgresSession:
 
     async def _connect(self) -> psycopg.AsyncConnection[Any]:
         options: dict[str, Any] = {**DEFAULTS, **conninfo_to_dict(self._url), "target_session_attrs": "read-write"}
-        connection = self._connection = await psycopg.AsyncConnection.connect(autocommit=True, **options)
+        with cut_if_blocked(str(options.get("port") or os.environ.get("PGPORT", "")).split(",")):
+            connection = self._connection = await psycopg.AsyncConnection.connect(autocommit=True, **options)
         connection.add_notice_handler(self._on_warning)
         await self._attempt(connection, CONFIGURE, {}, 2 * LEASE_S)
         return connection

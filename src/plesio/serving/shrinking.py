@@ -53,8 +53,9 @@ def shrink(modules: Sequence[nn.Module], settings: ReplicaSettings) -> None:
 
 
 def version_suffix(settings: ReplicaSettings) -> str:
-    """Return what distinguishes the versions of a smaller model from those of the original."""
-    return (f"+prune{settings.prune:g}" if settings.prune else "") + ("+int8" if settings.int8 else "")
+    """Return what distinguishes the versions of a model with inexact results from those of the original."""
+    link = "" if settings.link == "none" else f"+link-{settings.link}"
+    return (f"+prune{settings.prune:g}" if settings.prune else "") + ("+int8" if settings.int8 else "") + link
 
 
 def measure(modules: Sequence[nn.Module], run_samples: Callable[[], Any]) -> ModelFigures:

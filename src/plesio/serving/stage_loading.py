@@ -15,6 +15,7 @@ from plesio import extras
 from plesio.errors import UserError
 from plesio.serving import loading
 from plesio.serving.messages import ReplicaSettings
+from plesio.serving.shrinking import version_suffix
 from plesio.training.groups.decoders import DecoderStage, layer_sizes
 from plesio.training.groups.stages import best_cuts
 
@@ -31,7 +32,8 @@ def load(settings: ReplicaSettings, send: Callable[[Any], None], say: Callable[[
 
     transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call,unused-ignore]
     folder = _folder(settings.model)
-    version, config = files_version(folder), transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    version = files_version(folder) + version_suffix(settings)
+    config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
     if loading.kind_of(config) != "ForCausalLM":
         raise UserError(f"--stages is for models that generate text, and {settings.model} is none; omit --stages")
     with torch.device("meta"):

@@ -12,6 +12,7 @@ import struct
 import threading
 import time
 import weakref
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -250,6 +251,25 @@ def _next_message(channel: BlockingChannel, where: str, timeout_s: float) -> byt
     raise WireError(f"{where} did not answer within {timeout_s:g} s")
 
 
+@contextlib.contextmanager
+def _cut_after(sock: socket.socket, limit_s: float) -> Iterator[None]:
+    """Shut the connection down if this block takes too long. OpenSSL ignores timeouts while a stranger floods it."""
+
+    def cut() -> None:
+        with contextlib.suppress(OSError):
+            _interrupt(twin)
+
+    with socket.socket(fileno=socket.dup(sock.fileno())) as twin:  # TLS takes the descriptor away from `sock`
+        timer = threading.Timer(limit_s, cut)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+
+
 def _wrapped(sock: socket.socket, tls: Tls, where: str) -> socket.socket:
     import ssl
 
@@ -257,7 +277,8 @@ def _wrapped(sock: socket.socket, tls: Tls, where: str) -> socket.socket:
 
     try:
         tls = tls.current()
-        wrapped = tls.client.wrap_socket(sock)
+        with _cut_after(sock, 2 * CONNECT_S):
+            wrapped = tls.client.wrap_socket(sock)
         tls.verify(wrapped)
     except ssl.SSLError as error:
         raise explain(where, error) from error

@@ -13,6 +13,8 @@ import pytest
 
 from plesio.batch import records
 from plesio.batch.inputs import Input, Position, find
+from plesio.batch.output import Header, Output
+from plesio.data import open_source
 from plesio.errors import UserError
 
 ROWS = [{"id": i, "text": f"line {i}\nand 'more', \"quoted\""} for i in range(25)]
@@ -201,3 +203,49 @@ def test_a_file_in_latin_1_gets_advice_on_how_to_convert_it(tmp_path: Path, name
     with pytest.raises(error, match=r"caf\\xe9.* is not UTF-8; .*iconv -f latin1") as raised:
         read(find(str(tmp_path)))
     assert error is ValueError or name in str(raised.value)  # a line fails alone, but a CSV file fails as a whole
+
+
+def test_links_to_folders_are_followed_and_no_folder_is_read_twice(tmp_path: Path) -> None:
+    for name in ("disk/2024", "data/2025", "other"):
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / "a.txt").write_text(name)
+    links = {"data/2024": "../disk/2024", "data/0": "2025", "data/z": "2024"}
+    for name, target in (links | {"data/up": "..", "disk/2024/back": "../../data"}).items():
+        (tmp_path / name).symlink_to(target)
+    assert read(find(str(tmp_path / "data"))) == ["disk/2024", "data/2025"]
+
+
+def test_only_the_results_of_a_finished_map_are_an_input(tmp_path: Path) -> None:
+    output = Output(tmp_path / "out", 1)
+    output.resume(Header("", "f", False, "in", "jsonl", ""), False)
+    output.begin()
+    output.write(b'{"a":1}\n', [b'{"index":1}\n'], 2, Position(2))
+    with pytest.raises(UserError, match="not finished"):
+        find(str(tmp_path / "out"))
+    output.end()
+    output.close()
+    (tmp_path / "manifest.jsonl").write_text('{"audio": "a.wav"}')
+    assert read(find(str(tmp_path))) == [{"audio": "a.wav"}, {"a": 1}]
+
+
+def test_partitioned_parquet_has_the_same_columns_as_in_pyarrow(tmp_path: Path) -> None:
+    import pyarrow.parquet
+
+    rows = [{"x": 1, "lang": "1", "year": 2024}, {"x": 2, "lang": None, "year": -1}, {"x": 3, "lang": "a/b", "year": None}]
+    pyarrow.parquet.write_to_dataset(pyarrow.Table.from_pylist(rows), tmp_path, ["lang", "year"])
+    assert read(find(str(tmp_path))) == list(open_source(str(tmp_path))) == rows  # type: ignore[call-overload]
+
+
+def test_quotes_that_join_the_rows_of_a_tsv_file_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "in.tsv").write_text('id\ttext\n1\t"a\n2\tb"\n')
+    assert len(read(find(str(tmp_path / "in.tsv")))) == 1 and "lines 2 to 3" in capsys.readouterr().err
+    assert read(find(str(tmp_path / "in.tsv"), "plain-tsv")) == [{"id": "1", "text": '"a'}, {"id": "2", "text": 'b"'}]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "record"),
+    [("a.jsonl", '{"a":1}', {"a": 1}), ("a.txt", "a", "a"), ("a.csv", "sep=|\r\na|b\r\n1|2", {"a": "1", "b": "2"})],
+)
+def test_marks_at_the_beginning_of_a_windows_file_are_no_data(tmp_path: Path, name: str, text: str, record: Any) -> None:
+    (tmp_path / name).write_text(text, encoding="utf-8-sig", newline="")
+    assert read(find(str(tmp_path / name))) == [record]

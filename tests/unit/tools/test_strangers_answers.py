@@ -5,15 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import ssl
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
+import psycopg
 import pytest
 
-from plesio.errors import TokenRefused, WireError
+from plesio.errors import AccessRefused, TokenRefused, UserError, WireError
+from plesio.ingress import rabbitmq
+from plesio.journal.postgres_session import PostgresSession
 from plesio.pool.client import dial
 from plesio.pool.host import PoolHost
 from plesio.pool.worker.concurrent import ConcurrentTasks
@@ -138,6 +144,47 @@ def test_a_handshake_that_drips_ends_at_its_deadline() -> None:
             stranger.join(WAIT_S)
 
 
+@contextlib.contextmanager
+def flooding(greeting: bytes) -> Iterator[int]:
+    """Yield a port that answers with TLS HelloRequests, which OpenSSL skips. Fail unless the peer gets away."""
+
+    def flood() -> None:
+        with listener.accept()[0] as link:
+            links.append(link)
+            link.recv(8)
+            link.sendall(greeting)
+            link.recv(4096)
+            until_s = time.monotonic() + WAIT_S
+            with contextlib.suppress(ConnectionError):
+                while time.monotonic() < until_s:
+                    link.sendall(b"\x16\x03\x03\x00\x01\x00" * 80_000)
+                held.set()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(WAIT_S)
+        held, links, stranger = threading.Event(), list[socket.socket](), threading.Thread(target=flood)
+        stranger.start()
+        yield listener.getsockname()[1]
+        for link in links:  # the stranger may not notice that its peer has left
+            with contextlib.suppress(OSError):
+                link.shutdown(socket.SHUT_RDWR)
+        stranger.join(WAIT_S)
+    assert not held.is_set()
+
+
+def test_a_flood_of_tls_records_does_not_hold_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blocking, "CONNECT_S", 1.0)
+    tls: Any = SimpleNamespace(client=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), current=lambda: tls)
+    tls.client.check_hostname = False
+    with flooding(b"") as port, pytest.raises((WireError, OSError)):
+        blocking.connect("127.0.0.1", port, TOKEN, "node", tls)
+
+
+def test_a_flood_of_tls_records_does_not_hold_the_connection_to_a_database() -> None:
+    with flooding(b"S") as port, pytest.raises(psycopg.OperationalError):
+        asyncio.run(PostgresSession(f"postgresql://127.0.0.1:{port}/x?sslmode=require&gssencmode=disable")._connect())
+
+
 @pytest.mark.parametrize("name", ["http.log", "page.log"])
 def test_a_pool_cuts_the_logs_that_strangers_can_fill(tmp_path: Path, name: str) -> None:
     log = tmp_path / "logs" / name
@@ -146,3 +193,15 @@ def test_a_pool_cuts_the_logs_that_strangers_can_fill(tmp_path: Path, name: str)
     journal, settings = SimpleNamespace(is_lost=bool), SimpleNamespace(folder=str(tmp_path))
     PoolHost._check(SimpleNamespace(_journal=journal, settings=settings, _kill_stopped=ignore), 0.0)
     assert log.stat().st_size == 0 < Path(f"{log}.1").stat().st_size
+
+
+def test_a_strangers_certificate_ends_an_ingress_only_before_its_first_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusal, said = ssl.SSLError("CERTIFICATE_VERIFY_FAILED"), list[str]()
+    ingress = rabbitmq.RabbitIngress(mock.Mock(window=1), mock.Mock(), said.append)
+    monkeypatch.setattr(ingress, "_declare_queues", mock.Mock(side_effect=[refusal, None, refusal, UserError("enough")]))
+    monkeypatch.setattr(rabbitmq, "AmqpConsumer", lambda *_: mock.Mock(run=lambda _: OSError()))
+    monkeypatch.setattr(rabbitmq, "RECONNECT_S", 0.0)
+    for message in ("certificate is not trusted", "enough"):
+        with pytest.raises((AccessRefused, UserError), match=message):
+            ingress.run(mock.Mock())
+    assert "certificate is not trusted" in said[-1]

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import torch
 
-from plesio import codecs
+from plesio import Follower, codecs
 from plesio.clock import SystemClock
 from plesio.errors import CodecError, WireError
 from plesio.records import Contribution, Dataset, Version
@@ -273,3 +273,10 @@ def test_the_part_of_a_tensor_that_no_rank_has_is_zero_and_not_old_memory(
     OuterState("none").check_state(data)
     (tmp_path / "snapshot").write_bytes(saved.header([len(data)]) + data)
     assert saved.SavedFragments(tmp_path / "snapshot").whole("weight").tolist() == [1, 1, 0, 0]
+
+
+def test_a_follower_refuses_a_configuration_that_names_a_kernel() -> None:
+    text = b'{"attn_implementation": "a/b"}'
+    follower = mock.Mock(_models=[], _tensors={"file.config.json": torch.tensor(list(text), dtype=torch.uint8)})
+    with pytest.raises(CodecError, match="names code"):
+        Follower.files(follower)

@@ -29,7 +29,8 @@ from plesio.training.followers.shared import SharedWeights, private_root
 from plesio.training.learner.meter import LoggedValues
 from plesio.training.reports import follower_values
 from plesio.training.reports.report import write_results
-from plesio.training.tensors.models import model_files, without_files
+from plesio.training.synchronizer.state_checks import check_files
+from plesio.training.tensors.models import FILE, config_names, model_files, without_files
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
@@ -159,6 +160,7 @@ class Follower:
         """Return the current version as model.safetensors, config.json and so on. Only for a follower without models."""
         if self._models:
             raise UserError("files() works only without a model; call plesio.follow(run) without one, or save it yourself")
+        check_files({FILE + x: self._tensors[FILE + x] for x in config_names(self._tensors)})  # a peer may pose as the run
         return {name: b"".join(parts) for name, parts in model_files(self._tensors).items()}
 
     def close(self) -> None:

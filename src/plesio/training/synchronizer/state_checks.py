@@ -44,7 +44,7 @@ def check_files(tensors: Mapping[str, Tensor]) -> None:
         try:
             json.loads(tensors[name].numpy().tobytes(), object_pairs_hook=_refuse_kernels)
         except (ValueError, RecursionError):
-            raise CodecError(f"the uploaded {name[len(FILE) :]} is no valid JSON, or names code on Hugging Face") from None
+            raise CodecError(f"the received {name[len(FILE) :]} is no valid JSON, or names code on Hugging Face") from None
 
 
 def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:

@@ -1,0 +1,75 @@
+"""Find the files of an input folder, and the columns that are in the names of its subfolders."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+from plesio.errors import UserError
+
+MANIFEST, PART_NAME = "manifest.jsonl", re.compile(r"part-(\d{5,})\.jsonl")  # in the output of a map; see output.py
+HIDDEN = (".", "_")  # files and folders whose names begin like this are no input
+NULL = "__HIVE_DEFAULT_PARTITION__"
+
+
+def list_files(fs: Any, folder: str) -> list[str]:
+    """Return the sorted paths of all files below `folder` that are not hidden. `fs`: None for files on this machine."""
+    found = _walk(folder) if fs is None else fs.find(folder)
+    return sorted(path for path in found if not _is_hidden(os.path.relpath(path, folder)))
+
+
+def _is_hidden(path: str) -> bool:
+    return any(part.startswith(HIDDEN) for part in path.split("/"))
+
+
+def _walk(folder: str) -> Iterator[str]:
+    """Yield the files below `folder`. Follow links to folders, but read no folder twice. Raises UserError."""
+
+    def refuse(error: OSError) -> None:
+        raise UserError(f"{error.filename} cannot be read: {error.strerror}; make it readable, or move it away") from error
+
+    tops, seen, root = [folder], set[str](), Path(folder).resolve()
+    for top in tops:  # links come last, so that a folder with two names is read under its own
+        for path, subfolders, files in os.walk(top, onerror=refuse):
+            if (real := os.path.realpath(path)) in seen:
+                subfolders.clear()
+                continue
+            seen.add(real)
+            subfolders[:] = sorted(name for name in subfolders if not name.startswith(HIDDEN))
+            links = (link for name in subfolders if os.path.islink(link := os.path.join(path, name)))
+            tops += [link for link in links if not root.is_relative_to(os.path.realpath(link))]
+            yield from (os.path.join(path, name) for name in files)
+
+
+def only_results(fs: Any, paths: list[str]) -> list[str]:
+    """Of each output folder of `plesio map`, keep only the parts. Raises UserError if such a map is not finished."""
+    outputs = {os.path.dirname(path) for path in paths if os.path.basename(path) == MANIFEST and _is_of_map(fs, path)}
+    return [x for x in paths if os.path.dirname(x) not in outputs or PART_NAME.fullmatch(os.path.basename(x))]
+
+
+def _is_of_map(fs: Any, path: str) -> bool:
+    with open(path, "rb") if fs is None else fs.open(path, "rb") as file:
+        if not (first := file.read(32)).startswith(b'{"type":"map","id":'):
+            return False
+        if not (first + file.read()).splitlines()[-1].startswith(b'{"type":"end"'):
+            raise UserError(f"{os.path.dirname(path)} is the output of a map that is not finished; finish that map first")
+    return True
+
+
+def partition_columns(paths: list[str], root: str) -> list[dict[str, Any]]:
+    """Return each file's columns from folder names such as `lang=de`. A column that has only integers gets ints."""
+    names = (os.path.relpath(path, root).split("/")[:-1] for path in paths)
+    pairs = [[tuple(map(unquote, name.split("=", 1))) for name in parts if "=" in name] for parts in names]
+    texts = {key for file in pairs for key, value in file if value != NULL and not re.fullmatch(r"-?[0-9]+", value)}
+    return [{key: None if x == NULL else x if key in texts else int(x) for key, x in file} for file in pairs]
+
+
+def with_columns(row: dict[str, Any], columns: dict[str, Any]) -> dict[str, Any]:
+    """Add the partition's columns to a row, unless the file has them itself."""
+    for key, value in columns.items():
+        row.setdefault(key, value)
+    return row
