@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from plesio.errors import UserError
-from plesio.training.prepared.loader import PreparedLoader
+from plesio.training.prepared.loader import LoaderProxy, PreparedLoader
 from plesio.training.prepared.script import PreparedScript
 
 _END = object()
@@ -21,7 +21,7 @@ def number_process(index: int, first: bool) -> None:
             shared.process_index = shared.local_process_index = 0 if first else max(index, 1)
 
 
-class AcceleratedLoader:
+class AcceleratedLoader(LoaderProxy):
     """A DataLoader from `accelerator.prepare`. `divided`: the loader that yields this learner's part of the batches.
 
     accelerate must know which batch is the last one: there, it ends the accumulation of gradients. Its DataLoader draws
@@ -32,11 +32,6 @@ class AcceleratedLoader:
         self._loader = loader
         self._script = script
         self.divided = divided
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "_loader":  # not set yet, e.g. in copy.copy; the last line would recurse forever
-            raise AttributeError(name)
-        return getattr(self._loader, name)
 
     def __len__(self) -> int:
         return len(self.divided)

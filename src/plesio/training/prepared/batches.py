@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
@@ -20,21 +21,30 @@ from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 
 INPUT_STEPS = 4  # how many first steps `FirstInputs` compares
+OWN_SEED = (
+    "`torch.initial_seed()` as the seed of a generator of your own. If you read in order, compute the position from "
+    "`run.index` and `run.step`"
+)
 SAME_INPUTS = (
     "this learner's model got the same inputs in its first steps as another learner's, so one of them adds no data. "
     "The learners' random numbers differ only after run.prepare(...). Start a sampler's process after that line, and use "
-    "`run.index` in the seed of a generator of your own, or in the position from which you read"
+    + OWN_SEED
+)
+REPEATED_INPUTS = (
+    "this learner was restarted, and its model got the same inputs as after an earlier start, so it trains on the same "
+    f"batches again. After run.prepare(...), use {OWN_SEED}"
 )
 
 
 class FirstInputs:
-    """Warns if a script without a prepared loader gives its model the same inputs in two learners.
+    """Warns if a script without a prepared loader gives its model the same inputs in two learners, or after a restart.
 
     The coordinator notices identical updates, but with dropout, the updates differ even then.
     """
 
-    def __init__(self, engine: LearnerEngine, index: int, active: bool) -> None:
-        self._engine, self._index, self._active = engine, index, active
+    def __init__(self, engine: LearnerEngine, index: int, learners: int, run: str) -> None:
+        self._engine, self._index, self._learners, self._run = engine, index, learners, run
+        self._active, self._late = not engine.replica.layout.places, engine.participant.came_late
         self._checksum = 0  # of the step under way
         self._checksums: list[int] = []
 
@@ -55,10 +65,24 @@ class FirstInputs:
         """Warn if another learner had the same inputs. Call this after each step, because it handles messages."""
         if len(set(self._checksums)) == INPUT_STEPS:  # inputs that never change, such as a whole graph, prove nothing
             own, self._checksums = tuple(map(float, self._checksums)), []
-            self._engine.share("first inputs", (self._index, *own))
-            first = self._engine.ask_part("first inputs", 1)
-            if first is not None and first.sums[1:] == own and first.sums[0] != self._index:
-                logs.warn(SAME_INPUTS)
+            if _was_recorded(f"{self._run} {own}") and self._late:
+                logs.warn(REPEATED_INPUTS)
+            if self._learners > 1:
+                self._engine.share("first inputs", (self._index, *own))
+                first = self._engine.ask_part("first inputs", 1)
+                if first is not None and first.sums[1:] == own and first.sums[0] != self._index:
+                    logs.warn(SAME_INPUTS)
+
+
+def _was_recorded(line: str) -> bool:
+    """Add a line to a file next to this learner's log. Return whether an earlier process has written the same line."""
+    earlier = []
+    if log := os.environ.get(logs.LOG_VARIABLE):
+        with suppress(OSError, ValueError), open(f"{log}.inputs", "a+", encoding="ascii") as file:
+            file.seek(0)
+            earlier = file.read().splitlines()
+            file.write(line + "\n")
+    return line in earlier
 
 
 def size_of(batch: Any) -> int:

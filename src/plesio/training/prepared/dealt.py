@@ -345,7 +345,7 @@ class DealtLoader(PreparedLoader):
 
     def _load(self, draw: Any) -> Iterator[Any]:
         """Yield the batches that `draw` returns, as the user's DataLoader would load them."""
-        if self._inner is None:
+        if self._inner is None or not self._loader.persistent_workers:  # the script may have changed its loader
             self._inner = load(self._loader, self._drawn)
         self._drawn.begin(draw)
         finished = False

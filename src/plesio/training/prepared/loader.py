@@ -26,11 +26,34 @@ ENDED = (
 )
 
 
-class PreparedLoader:
+class LoaderProxy:
+    """Passes for the loader that it wraps: it has that loader's attributes, and `isinstance` finds that loader's class."""
+
+    _loader: Any
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_loader":  # not set yet, e.g. in copy.copy; the last line would recurse forever
+            raise AttributeError(name)
+        return getattr(self._loader, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not name.startswith("_") and name in getattr(vars(self).get("_loader"), "__dict__", ()):
+            setattr(self._loader, name, value)
+        else:
+            super().__setattr__(name, value)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """The wrapped class, but only for the user's code. Libraries would rebuild a DataLoader, with all its batches."""
+        caller = sys._getframe(1)
+        in_library = "-packages" in caller.f_code.co_filename or caller.f_globals.get("__name__", "").startswith("plesio.")
+        return type(self) if in_library else self._loader.__class__
+
+
+class PreparedLoader(LoaderProxy):
     """A DataLoader whose batches are divided among the learners, if the script trains with them.
 
     A script that only reads its data gets all batches, for example to measure the accuracy or the mean of the data.
-    All other attributes are those of the DataLoader.
 
     `len(loader)` is one learner's part of the batches, if all learners are equally fast. After a pass, it is the number
     of batches that the script got, so that the script can compute averages. `len(loader.dataset)` counts samples likewise.
@@ -38,7 +61,7 @@ class PreparedLoader:
     """
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
-        self._loader = loader
+        self._loader: DataLoader[Any] = loader
         self._script = script
         # Whether learners shared the last pass's batches; None: there was no pass yet.
         self._divided: bool | None = None
@@ -54,11 +77,6 @@ class PreparedLoader:
         self.trains = False  # whether the script is known to train with this loader
         self.explains_replay = True  # whether this loader prints a message when a replay begins
         self.move: Callable[[Any], Any] | None = None  # moves a batch to the device, for a loader of Lightning's Fabric
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "_loader":  # not set yet, e.g. in copy.copy; the last line would recurse forever
-            raise AttributeError(name)
-        return getattr(self._loader, name)
 
     def __len__(self) -> int:
         if engine_in(sys._getframe(1)) is not None:  # see `as_epoch`

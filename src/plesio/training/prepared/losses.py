@@ -18,6 +18,7 @@ from plesio.training.prepared.batches import FirstInputs, size_of, tokens_in
 
 # Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
 SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
+HOOK_ID = -1
 FIRST_LOSSES = 2 * COMPARED_STEPS
 
 
@@ -89,6 +90,23 @@ def _listeners() -> weakref.WeakSet[GuessedLoss]:
     return listeners
 
 
+@functools.cache
+def _hide_from_torchscript() -> None:
+    """Remove the hooks of LossFinder while `torch.jit.script` runs, because it would try to compile them."""
+    real = torch.jit._recursive.create_script_module
+
+    @functools.wraps(real)
+    def create(model: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
+        hooks = {part: part._forward_hooks.pop(HOOK_ID) for part in model.modules() if HOOK_ID in part._forward_hooks}
+        try:
+            return real(model, *args, **kwargs)  # type: ignore[no-untyped-call]
+        finally:
+            for part, hook in hooks.items():
+                part._forward_hooks[HOOK_ID] = hook
+
+    torch.jit._recursive.create_script_module = create  # type: ignore[assignment]
+
+
 class CountingScript(Protocol):
     """What LossFinder needs to know about a script; see PreparedScript."""
 
@@ -109,6 +127,11 @@ class LossFinder:
 
     def __init__(self, script: CountingScript) -> None:
         self.script = script
+
+    def watch(self, model: torch.nn.Module) -> None:
+        """Hook into the model. In a pickled model, an id from `register_forward_hook` could collide with a later hook's."""
+        model._forward_hooks[HOOK_ID], model._forward_hooks_with_kwargs[HOOK_ID] = self, True
+        _hide_from_torchscript()
 
     def __call__(self, model: torch.nn.Module, args: Any, kwargs: Any, output: Any) -> None:
         script, inputs = self.script, args or kwargs

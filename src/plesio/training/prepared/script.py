@@ -103,13 +103,13 @@ class PreparedScript:
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
         self.resumption, self._epoch_edits = Resumption(self, loaded or Loaded()), EpochEdits(engine)
         self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
-        self.first_inputs = FirstInputs(engine, index, self.learners > 1 and not engine.replica.layout.places)
+        self.first_inputs = FirstInputs(engine, index, self.learners, self.resumption.run)
         self._copies = StaleCopies(models if self.late else [])
         self._hooked = engine.replica.optimizers
         self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
         self._hooked.skipping = self.late
         for model in models:
-            torch.nn.Module.register_forward_hook(model, LossFinder(self), with_kwargs=True)  # a scripted model hides it
+            LossFinder(self).watch(model)
             trained = [p for p in model.parameters() if p.requires_grad]  # the first and the last notice each backward pass
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
                 parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]

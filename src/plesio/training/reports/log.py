@@ -38,7 +38,7 @@ def identical_updates(learners: Sequence[str]) -> str:
     return (
         f"{names} compute identical updates: they train on the same data, so they are no faster than one of them; "
         "give your DataLoader to `run.prepare`, or "
-        "use `run.index` in your seed, for example `torch.Generator().manual_seed(run.index)`"
+        "seed your own generator after that call, as in `torch.Generator().manual_seed(torch.initial_seed())`"
     )
 
 

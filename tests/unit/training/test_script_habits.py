@@ -1,0 +1,65 @@
+"""What a script does with its model and its loader alone, it can also do after `run.prepare`."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from plesio.processes.logs import LOG_VARIABLE
+from plesio.training.prepared.script import PreparedScript
+from tests.unit.training.test_prepared_loader import BATCH, Dealer, Engine, Learner, numbers, trained
+
+
+def test_a_prepared_loader_is_a_dataloader_for_the_script_but_not_for_libraries() -> None:
+    (loader,) = Learner(Dealer(), 0, DataLoader(numbers(), BATCH)).loaders
+    assert isinstance(loader, DataLoader)
+    assert not eval(compile("isinstance(*pair)", "/lib/site-packages/x.py", "eval"), {"pair": (loader, DataLoader)})
+
+
+@pytest.mark.parametrize("prepared", [True, False], ids=["of the prepared loader", "of the original"])
+def test_a_new_collate_function_is_used_from_the_next_epoch_on(prepared: bool) -> None:
+    learner = Learner(Dealer(), 0, original := DataLoader(numbers(), BATCH))
+    assert len(set(trained(learner))) > 1
+    (learner.loaders[0] if prepared else original).collate_fn = lambda _: [[-1]]
+    assert set(trained(learner)) == {-1}
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_torchscript_compiles_a_prepared_model_and_its_copy() -> None:
+    learner, x = Learner(Dealer(), 0), torch.ones(1, 1)
+    learner.script.loads = False
+    for model in (learner.model, copy.deepcopy(learner.model)):
+        assert torch.jit.script(model)(x).shape == (1, 1)
+    learner.model(x)
+    assert learner.script.samples == 1
+
+
+def test_a_pickled_model_takes_new_hooks_in_another_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.utils.hooks.RemovableHandle, "next_id", 0)
+    model, calls = pickle.loads(pickle.dumps(Learner(Dealer(), 0).model)), []
+    monkeypatch.setattr(torch.utils.hooks.RemovableHandle, "next_id", 0)
+    for _ in range(20):
+        model.register_forward_hook(lambda model, inputs, output: calls.append(1))
+    model(torch.ones(1, 1))
+    assert len(calls) == 20
+
+
+@pytest.mark.parametrize(("seed", "warns"), [(0, True), (1, False)])
+def test_a_restarted_learner_warns_if_it_gets_the_same_inputs_again(
+    seed: int, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
+    for base, own_seed in ((0, 0), (9, seed)):
+        engine: Any = Engine(Dealer(), base)
+        engine.arrivals.spec.learners, model = 1, torch.nn.Linear(1, 1)
+        script = PreparedScript(engine, [model], [optimizer := torch.optim.SGD(model.parameters())], 0, False)
+        for x in torch.randn(6, 1, 1, generator=torch.Generator().manual_seed(own_seed)):
+            model(x).sum().backward()
+            script._after_step(optimizer, None)
+    assert ("trains on the same batches again" in capsys.readouterr().err) == warns
