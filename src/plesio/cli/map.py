@@ -98,6 +98,8 @@ def execute(pool: Callable[[], Client], as_json: bool, **options: Any) -> None:
     if as_json:
         print_json(msgspec.structs.asdict(summary))
     say(_summary_text(summary, options["out"]))
+    if summary.records == summary.resumed_from > 0 and not summary.dead:
+        say("nothing was computed; if you have changed the function, add --restart")
     if summary.dead:
         say(_first_error(options["out"]))
         say("add --retry-failed to compute only the failed records again, or --restart to compute all records again")

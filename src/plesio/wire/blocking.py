@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from plesio.errors import PlesioError, WireError
 from plesio.wire.addresses import HostPort, LeaderFile, LeaderSearch, is_list, split
+from plesio.wire.dialing import dial
 from plesio.wire.frames import BEFORE_AUTH, HEADER, Limits, lengths
 from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROBE, ClientHandshake, Ticket, binding_of, set_options
 from plesio.wire.polling import AdaptivePoller
@@ -195,7 +196,7 @@ def connect(
         return channel
     local = host.startswith("/")
     where = host if local else f"{host}:{port}"
-    sock = socket.socket(socket.AF_UNIX) if local else socket.create_connection((host, port), timeout=CONNECT_S)
+    sock = socket.socket(socket.AF_UNIX) if local else dial(host, port, CONNECT_S)
     try:
         if local:
             sock.settimeout(CONNECT_S)

@@ -19,6 +19,7 @@ from typing import Any
 from plesio.errors import PlesioError, TlsRefused, WireError
 from plesio.wire.addresses import find_in_thread, is_list
 from plesio.wire.blocking import leader_search
+from plesio.wire.dialing import destination
 from plesio.wire.frames import BEFORE_AUTH, FrameReader, Limits, header
 from plesio.wire.handshake import (
     AUTH_DEADLINE_S,
@@ -369,13 +370,14 @@ async def _open(host: str, port: int, make: Callable[[], Channel], tls: Tls | No
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(CONNECT_S):
         if tls is None:
-            _, channel = await loop.create_connection(make, host, port)
+            _, channel = await loop.create_connection(make, **await destination(host, port))
             return channel
         tls = tls.current()
         try:
             transport, channel = await loop.create_connection(
-                make, host, port, ssl=tls.client, ssl_handshake_timeout=CONNECT_S, ssl_shutdown_timeout=CLOSE_S
-            )
+                make, **await destination(host, port), ssl=tls.client, server_hostname=host,
+                ssl_handshake_timeout=CONNECT_S, ssl_shutdown_timeout=CLOSE_S,
+            )  # fmt: skip
             tls.verify(transport.get_extra_info("ssl_object"))
         except ssl.SSLError as error:
             raise explain(f"{host}:{port}", error) from error

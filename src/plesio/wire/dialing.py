@@ -1,0 +1,69 @@
+"""Opens TCP connections. A repeated connection uses small packets, in case the link has dropped the large ones.
+
+A VPN with a wrong MTU passes handshakes and heartbeats, but no full packet. Without this, a peer would reconnect for ever.
+Small packets cost about 1 % of an ordinary link's bandwidth. The limit that a client announces holds in both directions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from plesio.wire.addresses import HostPort, is_loopback
+
+SMALL_BYTES = 1200  # the data in one packet; with its headers, it fits the smallest MTU that IPv6 allows
+REPEATED_S = 10.0  # less than DEAD_S; connections that a peer opens together are no repetition
+_first_s: dict[HostPort, float] = {}  # when this process first tried to connect to each address
+
+
+def is_repeated(host: str, port: int) -> bool:
+    """Record an attempt to connect. Return whether an earlier connection can have failed because of its packets' size."""
+    now_s = time.monotonic()
+    return not is_loopback(host) and now_s - _first_s.setdefault((host, port), now_s) >= REPEATED_S
+
+
+def dial(host: str, port: int, timeout_s: float) -> socket.socket:
+    """Return a connected socket. Raises OSError."""
+    if not is_repeated(host, port):
+        return socket.create_connection((host, port), timeout=timeout_s)
+    errors: list[OSError] = []
+    for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+        try:
+            with _small_packets(found, timeout_s) as sock:
+                sock.connect(found[4])
+                return sock
+        except OSError as error:
+            errors.append(error)
+    raise errors[-1]
+
+
+async def destination(host: str, port: int) -> dict[str, Any]:
+    """Return the arguments that tell asyncio's `create_connection` where to connect. Raises OSError."""
+    if not is_repeated(host, port):
+        return {"host": host, "port": port}
+    loop, errors = asyncio.get_running_loop(), list[OSError]()
+    for found in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+        try:
+            with _small_packets(found, 0.0) as sock:
+                await loop.sock_connect(sock, found[4])
+                return {"sock": sock}
+        except OSError as error:
+            errors.append(error)
+    raise errors[-1]
+
+
+@contextmanager
+def _small_packets(found: tuple[Any, ...], timeout_s: float) -> Iterator[socket.socket]:
+    """Yield a new socket for a result of `getaddrinfo`. If the block fails, close the socket."""
+    sock = socket.socket(*found[:3])
+    try:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SMALL_BYTES)
+        sock.settimeout(timeout_s)
+        yield sock
+    except BaseException:
+        sock.close()
+        raise
