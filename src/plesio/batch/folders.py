@@ -14,6 +14,7 @@ from plesio.errors import UserError
 MANIFEST, PART_NAME = "manifest.jsonl", re.compile(r"part-(\d{5,})\.jsonl")  # in the output of a map; see output.py
 HIDDEN = (".", "_")  # files and folders whose names begin like this are no input
 NULL = "__HIVE_DEFAULT_PARTITION__"
+INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")  # without leading zeros, and within 64 bits
 
 
 def list_files(fs: Any, folder: str) -> list[str]:
@@ -61,10 +62,10 @@ def _is_of_map(fs: Any, path: str) -> bool:
 
 
 def partition_columns(paths: list[str], root: str) -> list[dict[str, Any]]:
-    """Return each file's columns from folder names such as `lang=de`. A column that has only integers gets ints."""
+    """Return each file's columns from folder names such as `lang=de`. A column with only plain integers gets ints."""
     names = (os.path.relpath(path, root).split("/")[:-1] for path in paths)
     pairs = [[tuple(map(unquote, name.split("=", 1))) for name in parts if "=" in name] for parts in names]
-    texts = {key for file in pairs for key, value in file if value != NULL and not re.fullmatch(r"-?[0-9]+", value)}
+    texts = {key for file in pairs for key, value in file if value != NULL and not INTEGER.fullmatch(value)}
     return [{key: None if x == NULL else x if key in texts else int(x) for key, x in file} for file in pairs]
 
 

@@ -45,7 +45,7 @@ def read_csv(file: BinaryIO, quotes: bool = True) -> Iterator[dict[str, str] | l
 def _csv_rows(lines: Iterator[str]) -> Iterator[list[str]]:
     first, begins = next(lines, ""), 1
     delimiter = next((x for x in DELIMITERS if len(next(csv.reader([first], delimiter=x))) > 1), ",")
-    if excel := re.fullmatch(r"sep=(.)\r?\n", first):  # Excel's line that names the delimiter
+    if excel := re.fullmatch(r'"?sep=(.)"?\r?\n', first, re.IGNORECASE):  # Excel's line that names the delimiter
         first, delimiter = "\n", excel[1]
     reader = csv.reader(itertools.chain([first], lines), delimiter=delimiter, strict=True)
     may_warn = delimiter == "\t"

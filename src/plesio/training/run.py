@@ -143,12 +143,12 @@ class Run(StateKeeper):
                 self._steps_alone, innermost = 0, hookable(optimizers[-1])[-1]
                 innermost.register_step_post_hook(lambda *_: setattr(self, "_steps_alone", self._steps_alone + 1))
         elif self.script is None:
-            loaded = find_loaded(models, optimizers)
+            loaded = find_loaded(optimizers)
             engine = self._join(models, optimizers, evaluate)
-            self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), loaded)
+            self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), *loaded)
             self.script.plateaus.install()
             atexit.register(self.script.at_exit)
-            save_whole_files(self.script.resumption.on_save)
+            save_whole_files()
             separate(self.index, engine.push_log.base.number if engine.push_log.base is not None else 0)
             engine.participant.first.on_take_over = lambda: number_process(self.index, not self.rank)
             number_process(self.index, not self.rank and engine.participant.first.held)

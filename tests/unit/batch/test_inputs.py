@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from plesio.batch import records
+from plesio.batch.folders import partition_columns
 from plesio.batch.inputs import Input, Position, find
 from plesio.batch.output import Header, Output
 from plesio.data import open_source
@@ -249,3 +250,8 @@ def test_quotes_that_join_the_rows_of_a_tsv_file_are_reported(tmp_path: Path, ca
 def test_marks_at_the_beginning_of_a_windows_file_are_no_data(tmp_path: Path, name: str, text: str, record: Any) -> None:
     (tmp_path / name).write_text(text, encoding="utf-8-sig", newline="")
     assert read(find(str(tmp_path / name))) == [record]
+
+
+@pytest.mark.parametrize("value", ["01234", "9" * 24])
+def test_a_partition_stays_text_if_an_int_would_change_it(value: str) -> None:
+    assert partition_columns([f"/d/id={value}/a", "/d/id=1/a"], "/d") == [{"id": value}, {"id": "1"}]

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.processes.logs import LOG_VARIABLE
 from plesio.training.prepared import schedules
-from plesio.training.prepared.checkpoints import find_loaded, save_whole_files
+from plesio.training.prepared.checkpoints import find_loaded
 from plesio.training.prepared.objects import prepare_loaders
 from plesio.training.prepared.script import PreparedScript
 from tests.unit.training.test_prepared_loader import BATCH, LEARNERS, SAMPLES, Dealer, Engine, Learner, numbers, trained
@@ -38,8 +38,8 @@ def restarted(dealer: Dealer, state: dict[str, Any], steps: int, data: DataLoade
         learner.optimizer = torch.optim.SGD(learner.model.parameters(), lr=0.1)
         learner.optimizer.load_state_dict(state)
         engine: Any = Engine(dealer, steps)
-        loaded = find_loaded([learner.model], [learner.optimizer])
-        learner.script = PreparedScript(engine, [learner.model], [learner.optimizer], 0, True, loaded)
+        loaded = find_loaded([learner.optimizer])
+        learner.script = PreparedScript(engine, [learner.model], [learner.optimizer], 0, True, *loaded)
         learner.loaders = prepare_loaders([data], learner.script)
     else:
         learner.model.load_state_dict(learner.model.state_dict())
@@ -103,43 +103,38 @@ def test_a_run_that_went_back_to_its_start_deals_up_to_the_checkpoint(early: boo
     assert capsys.readouterr().err.count("has loaded a later checkpoint") == 1
 
 
-def restarted_with_weights(tmp_path: Path, patch: pytest.MonkeyPatch, extra: dict[str, Any], early: bool, run: float) -> Any:
-    """Train four epochs, and restart with the weights of the second. Return the epochs of the next three passes."""
-    patch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
-    patch.setattr(torch, "save", torch.save)  # undoes `save_whole_files` afterwards
-    first = Learner(dealer := Dealer(), 0, loader())
-    save_whole_files(first.script.resumption.on_save)
-    for epoch in range(4):
-        list(trained(first))
-        torch.nn.init.constant_(first.model.weight, epoch)
-        torch.save({"model": first.model.state_dict(), **extra}, tmp_path / f"{epoch}.pt")
-    patch.setenv(LOG_VARIABLE, str(tmp_path / "learner-1.log"))
-    dealer.started_unix_s = run
-    learner, weights = Learner(dealer, 0, loader(), base=2 * BATCHES), torch.load(tmp_path / "1.pt")["model"]
-    if early:
-        learner.model = torch.nn.Linear(1, 1)
-        learner.model.load_state_dict(weights)
-        engine: Any = Engine(dealer, 2 * BATCHES)
-        loaded = find_loaded([learner.model], [learner.optimizer])
-        learner.script = PreparedScript(engine, [learner.model], [learner.optimizer], 0, True, loaded)
-        learner.loaders = prepare_loaders([loader()], learner.script)
-    else:
-        learner.model.load_state_dict(weights)
-    return epochs_of_passes(learner, dealer, 3)
+def one_pass(learner: Learner, dealer: Dealer) -> set[int]:
+    dealer.done.clear()
+    list(trained(learner))
+    return {epoch for epoch, _ in dealer.done}
 
 
-@pytest.mark.parametrize("early", [True, False], ids=["before prepare", "after prepare"])
-@pytest.mark.parametrize(
-    ("extra", "run", "third", "warning"),
-    [({"epoch": 1}, 1.0, {4}, "continues there"), ({"loss": 1}, 1.0, set(), "skips"), ({"epoch": 1}, 2.0, set(), "")],
-    ids=["with a counter", "without a counter", "of an earlier run"],
-)
-def test_weights_of_this_run_are_recognized_without_the_optimizer(
-    extra: Any, run: float, third: set[int], warning: str, early: bool, tmp_path: Path, monkeypatch: Any, capsys: Any
+def with_for(learner: Learner, dealer: Dealer, start: int, stop: int) -> list[set[int]]:
+    found = []
+    for _phase in (1,):
+        for number in range(start + 1, stop + 1):
+            found.append(one_pass(learner, dealer))
+            assert number > start  # the variable is still there
+    return found
+
+
+def with_while(learner: Learner, dealer: Dealer, epoch: int, stop: int) -> list[set[int]]:
+    found = []
+    while epoch < stop:
+        found, epoch = [*found, one_pass(learner, dealer)], epoch + 1
+    return found
+
+
+@pytest.mark.parametrize("loop", [with_for, with_while])
+@pytest.mark.parametrize("start", [0, 2, 4])
+def test_a_script_that_skips_epochs_without_its_optimizer_trains_all_others(
+    loop: Any, start: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert restarted_with_weights(tmp_path, monkeypatch, extra, early, run) == [set(), set(), third]
-    printed = capsys.readouterr().err
-    assert printed.count("weights of this run") == bool(warning) and warning in printed
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
+    loop(Learner(dealer := Dealer(), 0, loader()), dealer, 0, 4)
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-1.log"))
+    assert loop(Learner(dealer, 1, loader(), base=2 * BATCHES), dealer, start, 6) == [set()] * (4 - start) + [{4}, {5}]
+    assert loop(Learner(dealer, 0, loader(), base=3 * BATCHES), dealer, start, 7) == [set()] * (6 - start) + [{6}]
 
 
 def position_after_steps(learner: Learner, scheduler: Any, steps: int = 3) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
@@ -19,11 +18,12 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
+from plesio.training.prepared import notes
 
 INPUT_STEPS = 4  # how many first steps `FirstInputs` compares
 OWN_SEED = (
-    "`torch.initial_seed()` as the seed of a generator of your own. If you read in order, compute the position from "
-    "`run.index` and `run.step`"
+    "`torch.initial_seed()`, read after run.prepare(...), as the seed of your own generator. If you read in order, "
+    "compute the position from `run.index` and `run.step`"
 )
 SAME_INPUTS = (
     "this learner's model got the same inputs in its first steps as another learner's, so one of them adds no data. "
@@ -32,7 +32,7 @@ SAME_INPUTS = (
 )
 REPEATED_INPUTS = (
     "this learner was restarted, and its model got the same inputs as after an earlier start, so it trains on the same "
-    f"batches again. After run.prepare(...), use {OWN_SEED}"
+    f"batches again. To prevent this, use {OWN_SEED}"
 )
 
 
@@ -65,24 +65,14 @@ class FirstInputs:
         """Warn if another learner had the same inputs. Call this after each step, because it handles messages."""
         if len(set(self._checksums)) == INPUT_STEPS:  # inputs that never change, such as a whole graph, prove nothing
             own, self._checksums = tuple(map(float, self._checksums)), []
-            if _was_recorded(f"{self._run} {own}") and self._late:
+            if self._late and notes.find("inputs", (self._run, self._index, own)):
                 logs.warn(REPEATED_INPUTS)
+            notes.add("inputs", (self._run, self._index, own))
             if self._learners > 1:
                 self._engine.share("first inputs", (self._index, *own))
                 first = self._engine.ask_part("first inputs", 1)
                 if first is not None and first.sums[1:] == own and first.sums[0] != self._index:
                     logs.warn(SAME_INPUTS)
-
-
-def _was_recorded(line: str) -> bool:
-    """Add a line to a file next to this learner's log. Return whether an earlier process has written the same line."""
-    earlier = []
-    if log := os.environ.get(logs.LOG_VARIABLE):
-        with suppress(OSError, ValueError), open(f"{log}.inputs", "a+", encoding="ascii") as file:
-            file.seek(0)
-            earlier = file.read().splitlines()
-            file.write(line + "\n")
-    return line in earlier
 
 
 def size_of(batch: Any) -> int:

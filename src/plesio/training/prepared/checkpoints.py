@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.optimizer_objects import hookable, with_inner
-from plesio.training.prepared import bookmarks, saved_weights
+from plesio.training.prepared import bookmarks, notes, place
 from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.tensors import buffers
 
@@ -27,16 +27,10 @@ AHEAD = (
     "loaded a later checkpoint of its own, so it may train with the wrong learning rate, or end too early. Delete that "
     "checkpoint, and start a new run"
 )
-KEEPS_MODEL = "this learner continues with the run's model, not the checkpoint's"
-ONLY_WEIGHTS = (
-    "this learner was restarted or joined late, and its script has loaded weights of this run without the optimizer's "
-    "state. {} To remove this doubt, also save and load `optimizer.state_dict()`"
+KEEPS_MODEL = (
+    "this learner continues with the run's model, not the checkpoint's. If the script skips the checkpoint's epochs, "
+    "make sure that it loads the optimizer's state, too; otherwise this learner may skip them twice, and end too early"
 )
-CONTINUES = (
-    "The file also holds a counter, so plesio assumes that the script continues there. If the script begins with its "
-    "first epoch instead, this learner will train too long."
-)
-BEGINS_ANEW = "plesio assumes that the script begins with its first epoch. If it skips epochs, this learner ends too early."
 NO_BOOKMARK = (
     "this learner was restarted or joined late, and its script has loaded an optimizer's state without the entry 'plesio'. "
     "plesio assumes that this state is from before the run, and replays all of the run's epochs. If the script saved it "
@@ -54,20 +48,17 @@ class ScriptPosition(Protocol):
     late: bool
     missed: int
     own_steps: int
+    optimizer_steps: int
     passes: int
-    between_passes: bool
+    equal_parts: bool
 
 
-def save_whole_files(on_save: Callable[[Any], None] = lambda _: None) -> None:
-    """Make `torch.save` replace a file in one step, because other learners may save or load it at the same time.
-
-    `on_save` first gets each object that is saved.
-    """
+def save_whole_files() -> None:
+    """Make `torch.save` replace a file in one step, because other learners may save or load it at the same time."""
     save = torch.save  # replaced, because torch has no hook for it
 
     @functools.wraps(save)
     def save_and_rename(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        on_save(obj)
         path = os.path.realpath(f) if isinstance(f, (str, os.PathLike)) else None
         if path is None or (os.path.exists(path) and not os.path.isfile(path)):
             save(obj, f, *args, **kwargs)
@@ -89,17 +80,9 @@ def steps_taken(optimizers: list[Optimizer]) -> int:
     return max((int(state.get("step", (WARM_UP + 1) * ("momentum_buffer" in state))) for state in states), default=0)
 
 
-class Loaded(NamedTuple):
-    """What a script's objects hold before `run.prepare`."""
-
-    steps: int = 0  # see `steps_taken`
-    bookmark: Bookmark | None = None
-    weights: tuple[str, ...] = ()  # each model's checksum; see saved_weights.py
-
-
-def find_loaded(models: list[nn.Module], optimizers: list[Optimizer]) -> Loaded:
-    weights = tuple(saved_weights.checksum(model.parameters()) for model in models)
-    return Loaded(steps_taken(optimizers), bookmarks.take(optimizers), weights)
+def find_loaded(optimizers: list[Optimizer]) -> tuple[int, Bookmark | None]:
+    """Return what the script has loaded into its optimizers before `run.prepare`: their steps, and their bookmark."""
+    return steps_taken(optimizers), bookmarks.take(optimizers)
 
 
 def is_of_this_run(steps: int, steps_of_run: int) -> bool:
@@ -111,25 +94,24 @@ def is_of_this_run(steps: int, steps_of_run: int) -> bool:
 
 
 class Resumption:
-    """Where a restarted learner's script continues if it has loaded a checkpoint of its own. Owned by the main thread."""
+    """Where a restarted learner's script continues if it has loaded a checkpoint of its own. Owned by the main thread.
 
-    def __init__(self, script: ScriptPosition, loaded: Loaded) -> None:
-        self._script, self._state = script, KeepState(lambda: script.late, self._on_weights)
+    `loaded_steps`, `bookmark`: what the optimizers had loaded before `run.prepare`; see `steps_taken` and bookmarks.py.
+    """
+
+    def __init__(self, script: ScriptPosition, loaded_steps: int, bookmark: Bookmark | None) -> None:
+        self._script, self._state = script, KeepState(lambda: script.late)
         self.run = str(script.engine.arrivals.spec.started_unix_s if script.engine.arrivals.spec else 0)
         self._joined_steps = script.missed
         self._steps_before = 0  # see Bookmark.steps
         self._of_run: bool | None = None  # whether the loaded checkpoint is of this run; None: it has no bookmark
         self.epoch = -1  # see Bookmark.epoch
-        self._assumed = ""  # what plesio assumes of weights that were loaded without a bookmark
-        self._warned = self._has_passed = False
-        self._first_weights = loaded.weights
-        if loaded.bookmark is not None:
-            self._on_bookmark(loaded.bookmark)
-        self._on_weights(*loaded.weights)
-        self._early = script.late and is_of_this_run(loaded.steps, script.engine.arrivals.steps)
-        for model in script.models:
-            hook = BetweenPasses(script, self.on_save)
-            nn.Module.register_state_dict_pre_hook(model, hook)  # type: ignore[no-untyped-call]
+        if bookmark is not None:
+            self._on_bookmark(bookmark)
+        self._early = script.late and is_of_this_run(loaded_steps, script.engine.arrivals.steps)
+        self._warned = False
+        self._counters: list[tuple[str, int]] = []  # the script's loop variables when the newest pass began
+        self._notes_due = True  # false while each pass has only one step, because notes would then take too long
         if script.late:
             self._state.watch(script.models, script.optimizers)
         bookmarks.keep(script.optimizers, self._bookmark, self._on_bookmark)
@@ -148,24 +130,32 @@ class Resumption:
 
     def begin_pass(self) -> None:
         """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
+        self._counters = place.loop_counters() if self._notes_due else []
+        if self._counters and self._of_run is None and not self._script.optimizer_steps:
+            self._find_by_counters()
         self._steps_before = self._steps()
-        self._has_passed = True
-        if not self._warned and (self._assumed or (self.is_foreign and self._of_run is None)):
+        if self._counters:
+            notes.add("passes", (self.run, self._counters), (self._steps_before, max(self._exact_epoch(), self.epoch)))
+        if self.is_foreign and self._of_run is None and not self._warned:
             self._warned = True
-            logs.warn(ONLY_WEIGHTS.format(self._assumed) if self._assumed else NO_BOOKMARK)
+            logs.warn(NO_BOOKMARK)
 
-    def on_save(self, saved: Any = None) -> None:
-        """Record that the script may save its current weights, as a part of `saved`."""
-        if not self._script.engine.replica.layout.places and (bookmark := self._bookmark()) is not None:
-            checksums = {saved_weights.checksum(model.parameters()) for model in self._script.models}
-            saved_weights.record(checksums - set(self._first_weights), bookmark, saved_weights.has_counter(saved))
+    def end_pass(self, steps: int) -> None:
+        """Call this after each pass, with its number of steps. The script may save now, and die before the next pass."""
+        self._notes_due = steps > 1 or not self._script.equal_parts
+        if self._counters and steps and self._notes_due:
+            (name, value), *outer = self._counters
+            notes.add("ends", (self.run, [(name, value + 1), *outer]), (self._steps(), self._exact_epoch()))
 
-    def _on_weights(self, *checksums: str) -> None:
-        if self._of_run is None and not self._has_passed and (found := saved_weights.find(checksums, self.run)):
-            bookmark, counted = found
-            if counted:
-                self._on_bookmark(bookmark)
-            self._assumed = CONTINUES if counted else BEGINS_ANEW
+    def _find_by_counters(self) -> None:
+        """Notice a script that skips epochs without loading its optimizer: its loop variables are those of a later pass."""
+        begun, ended = (notes.find(kind, (self.run, self._counters)) for kind in ("passes", "ends"))
+        steps, epoch = min(begun) if begun else max(ended, default=(0, 0))
+        if steps > 0:
+            self._on_bookmark(Bookmark(self.run, epoch, steps))
+
+    def _exact_epoch(self) -> int:
+        return -1 if self._script.dealt is None else int(self._script.dealt.exact_epoch())
 
     def _steps(self) -> int:
         return self._joined_steps - max(0, self._script.missed) + self._script.own_steps
@@ -174,14 +164,13 @@ class Resumption:
         script = self._script
         if not script.own_steps:  # the script may only want to know which entries it can load
             return None
-        epoch = -1 if script.dealt is None else script.dealt.exact_epoch()
-        return Bookmark(self.run, epoch, self._steps_before if script.passes else self._steps())
+        return Bookmark(self.run, self._exact_epoch(), self._steps_before if script.passes else self._steps())
 
     def _on_bookmark(self, bookmark: Bookmark) -> None:
         if self._script.late or not self._script.own_steps:
             if bookmark.run == self.run and not (self._script.late or self._of_run):
                 logs.warn(AHEAD)
-            self._of_run, self._assumed = bookmark.run == self.run, ""
+            self._of_run = bookmark.run == self.run
             self.epoch = bookmark.epoch if self._of_run else -1
             self._script.missed = max(0, self._joined_steps - bookmark.steps * self._of_run)
 
@@ -198,8 +187,8 @@ class KeepState:
     An optimizer's state alone is none either, because accelerate reloads every optimizer's own state.
     """
 
-    def __init__(self, late: Callable[[], bool], on_weights: Callable[[str], None] = lambda _: None) -> None:
-        self.late, self._on_weights = late, on_weights  # `on_weights` gets the checksum of ignored weights
+    def __init__(self, late: Callable[[], bool]) -> None:
+        self.late = late
         self._model = self._optimizer = False  # whether the script has tried to load such a state
 
     @property
@@ -220,7 +209,6 @@ class KeepState:
         if not self._model:
             print(f"plesio: {KEEPS_MODEL}", file=sys.stderr)
         self._model = True
-        self._on_weights(saved_weights.checksum(state.get(prefix + name) for name, _ in owner.named_parameters()))
         state.update({prefix + name: value for name, value in owner.state_dict().items()})
         return None
 
@@ -232,19 +220,6 @@ class KeepState:
             _call_before_loads(model, self)
         for optimizer in (found for outer in optimizers for found in hookable(outer)):
             optimizer.register_load_state_dict_pre_hook(self)
-
-
-class BetweenPasses:
-    """A hook for `state_dict`, which notices saves without `torch.save`. Inside a loop, it would run too often."""
-
-    def __init__(self, script: ScriptPosition, call: Callable[[], None]) -> None:
-        self._script, self._call = script, call
-
-    def __call__(self, *_: Any) -> None:
-        if self._script.between_passes:
-            self._call()
-
-    __reduce__ = KeepState.__reduce__
 
 
 class LoadedWeights:

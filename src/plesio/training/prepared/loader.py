@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
 from plesio.training.prepared.order import BatchOrder, is_endless, load
-from plesio.training.prepared.place import ScriptPlace
+from plesio.training.prepared.place import ScriptPlace, is_library
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import mix
 
@@ -45,9 +45,7 @@ class LoaderProxy:
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         """The wrapped class, but only for the user's code. Libraries would rebuild a DataLoader, with all its batches."""
-        caller = sys._getframe(1)
-        in_library = "-packages" in caller.f_code.co_filename or caller.f_globals.get("__name__", "").startswith("plesio.")
-        return type(self) if in_library else self._loader.__class__
+        return type(self) if is_library(sys._getframe(1)) else self._loader.__class__
 
 
 class PreparedLoader(LoaderProxy):

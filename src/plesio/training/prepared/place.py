@@ -1,10 +1,19 @@
-"""Tells whether a script is after its last loop over a loader, or has come back to the lines before this loop."""
+"""Tells where a script is: before or after its loop over a loader, and in which iteration of the loops around it."""
 
 from __future__ import annotations
 
+import dis
+import functools
+import inspect
+import itertools
+import os
 import sys
+import traceback
 from collections.abc import Iterator
 from types import CodeType, FrameType
+from typing import Any
+
+_PYTHON = (os.path.dirname(os.__file__) + os.sep, "<frozen ")
 
 
 def _calls() -> Iterator[tuple[CodeType, int]]:
@@ -26,3 +35,43 @@ class ScriptPlace:
         return next(
             (offset < self._offsets[id(code)][1] for code, offset in _calls() if id(code) in self._offsets), False
         )
+
+
+def is_library(frame: FrameType) -> bool:
+    """Return whether this frame runs code of an installed package, of plesio, or of Python itself."""
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    return "-packages" in frame.f_code.co_filename or package == "plesio" or frame.f_code.co_filename.startswith(_PYTHON)
+
+
+def loop_counters() -> list[tuple[str, int]]:
+    """Return (name, value) for the integer variables of the user's `for` loops that run now, innermost first.
+
+    Without such a loop, return the variables `epoch` and `self.epoch`. A name also says to which loop it belongs.
+    """
+    frames, found = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if not is_library(frame)], []
+    for frame in frames:
+        loops = [(n, name) for n, (name, body) in enumerate(_loops(frame.f_code)) if frame.f_lasti in body]
+        found += [(f"{frame.f_code.co_name} {n} {name}", _variable(frame, name)) for n, name in reversed(loops)]
+    if not any(type(value) is int for _, value in found):
+        found = [("epoch", _variable(frame, "epoch")) for frame in frames]
+        found += [("self.epoch", getattr(_variable(frame, "self"), "__dict__", {}).get("epoch")) for frame in frames]
+    return [(name, value) for name, value in found if type(value) is int]
+
+
+@functools.cache
+def _loops(code: CodeType) -> list[tuple[str, range]]:
+    """Return the variable and the body's offsets of each `for` loop that has a single variable."""
+    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    return [
+        (store.argval[0] if isinstance(store.argval, tuple) else store.argval, range(store.offset, loop.argval))
+        for loop, store in itertools.pairwise(steps)
+        if loop.opname == "FOR_ITER" and store.opname.startswith("STORE_")
+    ]
+
+
+def _variable(frame: FrameType, name: str) -> Any:
+    variables = frame.f_locals
+    value = variables.get(name, frame.f_globals.get(name))
+    if type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and frame.f_trace is None:
+        variables.clear()  # before Python 3.13, this copy would keep the function's tensors alive
+    return value

@@ -17,8 +17,9 @@ from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import FirstInputs, refuse_undivided
+from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.prepared.changes import ModelChanges
-from plesio.training.prepared.checkpoints import Loaded, LoadedWeights, Resumption
+from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
 from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
@@ -54,12 +55,12 @@ class PreparedScript:
     `own_steps`: the number of this learner's optimizer steps since its process started. `between_passes`: the script is not
     in a loop over its training data now.
     `late`: the run had begun before this learner joined, and the script must not train yet.
-    `replaying`: see Run.replaying.
+    `replaying`: see Run.replaying. `loaded`, `bookmark`: see Resumption.
     """
 
     def __init__(
         self, engine: LearnerEngine, models: list[torch.nn.Module], optimizers: list[Optimizer], index: int, loads: bool,
-        loaded: Loaded | None = None,
+        loaded: int = 0, bookmark: Bookmark | None = None,
     ) -> None:  # fmt: skip
         self.engine = engine
         self.models = models
@@ -101,7 +102,7 @@ class PreparedScript:
         self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
-        self.resumption, self._epoch_edits = Resumption(self, loaded or Loaded()), EpochEdits(engine)
+        self.resumption, self._epoch_edits = Resumption(self, loaded, bookmark), EpochEdits(engine)
         self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
         self.first_inputs = FirstInputs(engine, index, self.learners, self.resumption.run)
         self._copies = StaleCopies(models if self.late else [])
@@ -205,6 +206,7 @@ class PreparedScript:
             if not self.passes:
                 self.between_passes = True
                 self.engine.meter.phase = "between epochs"
+                self.resumption.end_pass(self.own_steps - steps)
                 if self.replaying and self.passed > passed and not self.equal_parts:
                     self.replayed_edits.after_pass()
                 elif self.own_steps > steps + 1 and not self.replaying:  # a pass for each step would make this too slow
