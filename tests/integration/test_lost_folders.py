@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import plesio
 from chaos.postgres import Postgres
 from chaos.waiting import wait_for
 from plesio.errors import UserError
@@ -94,3 +96,12 @@ def test_an_ending_host_leaves_the_address_of_another_pool(tmp_path: Path) -> No
     announce(tmp_path, other)
     withdraw(tmp_path)
     assert running_pool(tmp_path) == other
+
+
+def test_no_pool_runs_in_a_copy_of_a_running_pools_folder(tmp_path: Path) -> None:
+    with plesio.connect(folder=tmp_path / "pool", workers=1) as client:
+        assert client.submit("math:gcd", 4, 6).result(150) == 2
+        (tmp_path / "copy").mkdir(mode=0o700)
+        shutil.copy(tmp_path / "pool" / "address.json", tmp_path / "copy")
+        (tmp_path / "link").symlink_to("pool")
+        assert [running_pool(tmp_path / name) is not None for name in ("pool", "link", "copy")] == [True, True, False]

@@ -93,7 +93,7 @@ def serve(
             host, port = listener.getsockname()[:2]
             record = RunningPool(
                 host=reachable_host(host), port=port, pid=os.getpid(), started=start_ticks(os.getpid()), embedded=False,
-                token_file=str(token_path), tls=files, listens=host, shared=bool(url),
+                token_file=str(token_path), tls=files, listens=host, shared=bool(url), folder=str(folder.absolute()),
             )  # fmt: skip
             local = None if url else bind_socket(folder)
             announce(folder, record)

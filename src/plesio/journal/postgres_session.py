@@ -35,6 +35,7 @@ SELECT set_config('lock_timeout', '{LEASE_S:g}s', false), set_config('client_min
 """
 REFUSALS = ("authentication failed", "does not exist", "no password supplied", "pg_hba.conf", "invalid ")
 LIMITS = ("too many clients", "too many connections", "remaining connection slots")
+READ_ONLY = "session is read-only"
 LIMIT_ADVICE = "close other connections to it, or raise max_connections or the CONNECTION LIMIT of its user or database"
 TRANSIENT = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
@@ -165,7 +166,9 @@ def _reason(error: psycopg.Error) -> str:
     lines = str(error).splitlines() or [type(error).__name__]
     telling = (line for parts in (REFUSALS, LIMITS, ("FATAL:",)) for line in lines if any(part in line for part in parts))
     reason = next(telling, lines[0]).rpartition("failed: ")[2]
-    return reason.replace("session is read-only", "only a standby or a read-only server answers")
+    if READ_ONLY in str(error) and READ_ONLY not in reason and lines[0].endswith(reason):
+        reason += "; another server answers, but it is a standby or read-only"
+    return reason.replace(READ_ONLY, "only a standby or a read-only server answers")
 
 
 def _is_limit(reason: str) -> bool:

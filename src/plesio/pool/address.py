@@ -76,6 +76,7 @@ class RunningPool(msgspec.Struct, frozen=True, kw_only=True):
     listens: str = "127.0.0.1"
     workers: int = 0
     shared: bool = False  # whether the journal is in a database; then clients connect to `leader_host`
+    folder: str = ""  # the absolute path; a copy of the folder has this file, too, but no running pool
 
 
 def leader_host(folder: str | Path) -> str:
@@ -148,7 +149,8 @@ def running_pool(folder: Path) -> RunningPool | None:
     """Return the pool that runs in this folder, or None. Raises UserError if another user has planted the folder."""
     try:
         pool = msgspec.json.decode(permissions.read(folder / ADDRESS), type=RunningPool)
-        return pool if start_ticks(pool.pid) == pool.started else None
+        copied = os.path.exists(pool.folder) and not folder.samefile(pool.folder)
+        return pool if start_ticks(pool.pid) == pool.started and not copied else None
     except (OSError, msgspec.MsgspecError):
         return None
 

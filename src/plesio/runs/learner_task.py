@@ -50,7 +50,13 @@ def learner(membership: dict[str, object]) -> str:
 
     Raises PlesioError with the script's error message if the script fails, and `Stopped` if the pool stops this task.
     """
-    member = msgspec.convert(membership, Membership)
+    try:
+        return _run_learner(msgspec.convert(membership, Membership))
+    except OSError as error:  # such as a full disk
+        raise PlesioError(f"slot {context.slot().slot} cannot start the learner: {error}") from error
+
+
+def _run_learner(member: Membership) -> str:
     slot, tls = context.slot(), context.tls()
     work_folder = Path(slot.logs).parent
     folder = work_folder / "members" / member.run

@@ -12,11 +12,12 @@ import os
 import sys
 import time
 from functools import partial
+from itertools import starmap
 from pathlib import Path
 
 import msgspec
 
-from plesio.errors import PlesioError, PortInUse, UserError
+from plesio.errors import PlesioError, PortInUse, TaskFailed, UserError
 from plesio.pool.address import running_pool
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
@@ -48,6 +49,7 @@ class PoolSupervisor(Supervisor):
         self.client = client
         self.learner_tasks: list[Future] = []
         self.written_s = 0.0
+        self.failures: dict[str, str] = {}  # a message for each learner whose task has failed
         self.work, self.work_s = m.SynchronizerStatus(), 0.0  # what the synchronizer does, and since when
 
     async def run(self) -> None:
@@ -69,7 +71,7 @@ class PoolSupervisor(Supervisor):
 
     async def _wait_for_tasks(self) -> None:
         """End the run when the scripts of all learners have ended. If every script has failed, the run fails, too."""
-        ends = await asyncio.gather(*self.learner_tasks, return_exceptions=True)
+        ends = await asyncio.gather(*starmap(self._watch, enumerate(self.learner_tasks)), return_exceptions=True)
         errors = [end for end in ends if isinstance(end, BaseException)]
         if self.ending or self.finished.is_set():
             return
@@ -77,6 +79,16 @@ class PoolSupervisor(Supervisor):
             self.give_up(UserError(f"all learners have failed: {storage.error_text(errors[0])}"))
         else:
             self.on_all_done()
+
+    async def _watch(self, index: int, task: Future) -> None:
+        try:
+            await task
+        except TaskFailed as error:
+            if not (self.ending or self.finished.is_set()):
+                name, mend = f"pool-{index}", "to start it again, mend the cause, and stop and resume the run"
+                self.failures[name] = f"{name} has failed, and is not replaced: {storage.error_text(error)}; {mend}"
+                self.say(self.failures[name])
+            raise
 
     async def stop(self, children: list[ManagedProcess], grace_s: float) -> None:
         """Stop `children`. An empty list means the learners, which are tasks: cancel them, and wait until they have left."""
@@ -104,7 +116,7 @@ class PoolSupervisor(Supervisor):
             "tokens": status.tokens, "until": status.target, "units": list(status.units), "live": status.live,
             "loss": sum(losses) / len(losses) if losses else None,
             "held_out": status.losses[-1][1] if status.losses else None,
-            "hangs": {x.name: describe_hang(x) for x in status.learners if x.stack} | slow,
+            "hangs": {x.name: describe_hang(x) for x in status.learners if x.stack} | slow | self.failures,
         }  # fmt: skip
         with contextlib.suppress(OSError):
             storage.write_whole(self.plan.run_dir / storage.PROGRESS, msgspec.json.encode(progress))

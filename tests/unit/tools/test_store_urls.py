@@ -3,9 +3,11 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from plesio.errors import UserError
+from plesio.journal.postgres_session import _reason
 from plesio.journal.urls import check_url, check_verified
 
 
@@ -55,3 +57,8 @@ def test_with_tls_a_verified_database_and_a_unix_socket_are_accepted(rest: str) 
 def test_with_tls_no_option_may_override_sslmode(option: str) -> None:
     with pytest.raises(UserError, match="overrides sslmode"):
         check_verified(f"postgresql://db/x?sslmode=verify-full&{option}")
+
+
+def test_a_read_only_server_is_named_beside_one_that_is_down() -> None:
+    error = psycopg.OperationalError("connection failed: No route to host\n- a: connection failed: session is read-only")
+    assert _reason(error) == "No route to host; another server answers, but it is a standby or read-only"

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from plesio.cli.launch import _write_report
+from plesio.errors import TaskFailed
 from plesio.processes.launcher import Exit, ProcessSpec
 from plesio.records import Version
 from plesio.runs.storage import PROGRESS
@@ -256,3 +257,18 @@ def test_the_two_signals_of_timeout_count_as_one(tmp_path: Path, signum: str, la
             group.on_signal(signal.Signals[signum])
         assert group.stop_requested.is_set() is requested
         group.stop_requested.clear()
+
+
+def test_the_progress_of_a_run_on_a_pool_names_a_failed_learner(tmp_path: Path) -> None:
+    async def fail() -> None:
+        raise TaskFailed("raised", "OSError: No space left on device")
+
+    async def scenario() -> None:
+        spec = RunSpec(run="r", learners=2, schedule=Schedule.of(Sync()))
+        group = PoolSupervisor(Plan(spec=spec, run_dir=tmp_path, token="t", local=False), mock.Mock(), mock.Mock())
+        group.learner_tasks, group.on_all_done = [asyncio.sleep(0), fail()], lambda: None  # type: ignore
+        await group._wait_for_tasks()
+        group.show(STATUS)
+
+    asyncio.run(scenario())
+    assert "pool-1 has failed, and is not replaced: No space left on device" in (tmp_path / PROGRESS).read_text()

@@ -237,7 +237,7 @@ class EmbeddedPool:
             local.close()
         pool = RunningPool(
             host=host, port=port, pid=process.pid, started=start_ticks(process.pid), embedded=True,
-            token_file=str(token_file), workers=self.workers,
+            token_file=str(token_file), workers=self.workers, folder=str(self.folder.absolute()),
         )  # fmt: skip
         announce(self.folder, pool)
         self.host = process
