@@ -6,6 +6,7 @@ import contextlib
 import gc
 import json
 import os
+import signal
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
@@ -17,6 +18,9 @@ import pytest
 import torch
 
 from plesio import permissions
+
+# A shell's `&` makes its commands ignore Ctrl-C. The processes that the tests start and interrupt would inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"  # run GPU kernels as Python; triton reads this when it is imported
