@@ -10,7 +10,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from plesio.wire.addresses import HostPort, is_loopback
@@ -46,7 +46,7 @@ async def destination(host: str, port: int) -> dict[str, Any]:
     if not is_repeated(host, port):
         return {"host": host, "port": port}
     loop, errors = asyncio.get_running_loop(), list[OSError]()
-    for found in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+    for found in await _resolve(host, port):
         try:
             with _small_packets(found, 0.0) as sock:
                 await loop.sock_connect(sock, found[4])
@@ -54,6 +54,15 @@ async def destination(host: str, port: int) -> dict[str, Any]:
         except OSError as error:
             errors.append(error)
     raise errors[-1]
+
+
+async def _resolve(host: str, port: int) -> list[Any]:
+    with suppress(socket.gaierror):
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    try:
+        return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except RuntimeError:  # a learner may reconnect while Python exits, and then gets no thread for the lookup
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
 
 @contextmanager

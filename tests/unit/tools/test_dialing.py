@@ -38,3 +38,14 @@ def test_the_server_sends_small_packets_only_to_a_repeated_connection(connect: A
     assert small == [False, False, True]
     with pytest.raises(ConnectionRefusedError):
         connect(port)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_a_repeated_connection_needs_no_thread(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def connect() -> None:
+        await asyncio.get_running_loop().shutdown_default_executor()  # as at Python's exit
+        (await dialing.destination(host, listener.getsockname()[1]))["sock"].close()
+
+    monkeypatch.setattr(dialing, "is_repeated", lambda *_: True)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        asyncio.run(connect())
