@@ -229,7 +229,7 @@ def test_only_the_results_of_a_finished_map_are_an_input(tmp_path: Path) -> None
     assert read(find(str(tmp_path))) == [{"audio": "a.wav"}, {"a": 1}]
 
 
-def test_partitioned_parquet_has_the_same_columns_as_in_pyarrow(tmp_path: Path) -> None:
+def test_partitioned_parquet_gets_the_columns_in_its_folder_names(tmp_path: Path) -> None:
     import pyarrow.parquet
 
     rows = [{"x": 1, "lang": "1", "year": 2024}, {"x": 2, "lang": None, "year": -1}, {"x": 3, "lang": "a/b", "year": None}]

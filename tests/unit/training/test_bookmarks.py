@@ -50,12 +50,7 @@ def restarted(dealer: Dealer, state: dict[str, Any], steps: int, data: DataLoade
 
 def epochs_of_passes(learner: Learner, dealer: Dealer, passes: int) -> list[set[int]]:
     """Return the run's epochs on which each of the next passes trains."""
-    found = []
-    for _ in range(passes):
-        dealer.done.clear()
-        list(trained(learner))
-        found.append({epoch for epoch, _ in dealer.done})
-    return found
+    return [one_pass(learner, dealer) for _ in range(passes)]
 
 
 @pytest.mark.parametrize("early", [True, False], ids=["before prepare", "after prepare"])
@@ -112,9 +107,8 @@ def one_pass(learner: Learner, dealer: Dealer) -> set[int]:
 def with_for(learner: Learner, dealer: Dealer, start: int, stop: int) -> list[set[int]]:
     found = []
     for _phase in (1,):
-        for number in range(start + 1, stop + 1):
+        for _number in range(start + 1, stop + 1):
             found.append(one_pass(learner, dealer))
-            assert number > start  # the variable is still there
     return found
 
 

@@ -1,4 +1,4 @@
-"""What a script does with its model and its loader alone, it can also do after `run.prepare`."""
+"""A script can use its model and its loader in the same ways before and after `run.prepare`."""
 
 from __future__ import annotations
 
