@@ -117,6 +117,24 @@ def test_a_run_of_higher_priority_takes_a_slot_and_gives_it_back_at_its_end(pool
     assert " was interrupted on here." in log
 
 
+@pytest.mark.slow
+def test_a_failed_learner_is_replaced_while_another_one_trains(pool: PoolCommand, tmp_path: Path) -> None:
+    lines = [
+        "import pathlib, sys, time, plesio",
+        "run, starts = plesio.join(), pathlib.Path(sys.argv[1])",
+        "if any('pool-1.log' in value for value in os.environ.values()):",
+        "    starts.write_text(starts.read_text() + '+')",
+        "    assert len(starts.read_text()) > 2, 'the disk is full'",
+    ]
+    waiting = "    while starts.read_text() != '+++':\n        time.sleep(0.1)\n    time.sleep(0"
+    script = (SCRIPTS / "steady.py").read_text().replace("run = plesio.join()", "\n".join(lines))
+    (pool.code / "flaky.py").write_text(script.replace("    time.sleep(0.2 if", waiting + " if"))
+    (starts := tmp_path / "starts").touch()
+    run = pool.command("run", "--on", str(pool.folder), "--name", "flaky", *STRATEGY, "flaky.py", str(starts))
+    _, words = run.communicate(timeout=240)
+    assert run.returncode == 0 and "1024 of 1024 units" in words, words
+
+
 def test_a_script_that_raises_fails_its_run_with_its_message(pool: PoolCommand) -> None:
     run = pool.command("run", "--on", str(pool.folder), "--name", "broken", "--learners", "1", "broken.py")
     _, words = run.communicate(timeout=180)

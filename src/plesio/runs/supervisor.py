@@ -12,7 +12,6 @@ import os
 import sys
 import time
 from functools import partial
-from itertools import starmap
 from pathlib import Path
 
 import msgspec
@@ -35,6 +34,7 @@ from plesio.training.launch.waits import describe_hang, describe_synchronizer
 from plesio.wire.tls import load
 
 RETRIES = 1  # how often a learner's task is retried after its script has failed
+REPLACE_S = (10.0, 60.0, 600.0)  # while other learners train, a failed learner gets a new task after each of these pauses
 LEAVE_S = 30.0  # how many seconds the supervisor waits for the learners to leave the run
 PROGRESS_S = 0.5  # seconds between two writes of the run's progress file
 PORTS = range(20000, 32000, 2)  # ports for runs, lower than the ports that systems use for outgoing connections
@@ -71,7 +71,7 @@ class PoolSupervisor(Supervisor):
 
     async def _wait_for_tasks(self) -> None:
         """End the run when the scripts of all learners have ended. If every script has failed, the run fails, too."""
-        ends = await asyncio.gather(*starmap(self._watch, enumerate(self.learner_tasks)), return_exceptions=True)
+        ends = await asyncio.gather(*map(self._watch, range(len(self.learner_tasks))), return_exceptions=True)
         errors = [end for end in ends if isinstance(end, BaseException)]
         if self.ending or self.finished.is_set():
             return
@@ -80,15 +80,37 @@ class PoolSupervisor(Supervisor):
         else:
             self.on_all_done()
 
-    async def _watch(self, index: int, task: Future) -> None:
-        try:
-            await task
-        except TaskFailed as error:
-            if not (self.ending or self.finished.is_set()):
-                name, mend = f"pool-{index}", "to start it again, mend the cause, and stop and resume the run"
-                self.failures[name] = f"{name} has failed, and is not replaced: {storage.error_text(error)}; {mend}"
+    async def _watch(self, index: int) -> None:
+        """Wait for the end of this learner's script. Raises TaskFailed if it has failed, and is not replaced."""
+        name = f"pool-{index}"
+        for pause_s in (*REPLACE_S, None):
+            try:
+                await self.learner_tasks[index]
+                return
+            except TaskFailed as error:
+                if not self._goes_on():
+                    raise
+                plan = f"starts again after {pause_s:.0f} s" if pause_s else "is not replaced until the run is resumed"
+                self.failures[name] = f"{name} has failed, and {plan}: {storage.error_text(error)}"
                 self.say(self.failures[name])
-            raise
+                if pause_s is None or not await self._replace(index, pause_s):
+                    raise
+                del self.failures[name]
+
+    def _goes_on(self) -> bool:
+        return bool(self.running_scripts()) and not (self.ending or self.finished.is_set())
+
+    async def _replace(self, index: int, pause_s: float) -> bool:
+        """Submit a learner's task again after a pause. Return False if the other learners end first."""
+        until_s = time.monotonic() + pause_s
+        while self._goes_on():
+            if time.monotonic() >= until_s:
+                with contextlib.suppress(TimeoutError):
+                    task = await asyncio.to_thread(submit_learner, self.client, self.record, self.plan.spec, index)
+                    self.learner_tasks[index] = task
+                    return True
+            await asyncio.sleep(PROGRESS_S)
+        return False
 
     async def stop(self, children: list[ManagedProcess], grace_s: float) -> None:
         """Stop `children`. An empty list means the learners, which are tasks: cancel them, and wait until they have left."""
@@ -124,19 +146,19 @@ class PoolSupervisor(Supervisor):
 
 def submit_learners(client: Client, record: storage.Record, spec: RunSpec) -> list[Future]:
     """Submit a task for each learner. If an earlier supervisor of this run submitted these tasks, they continue."""
-    futures = []
-    for i in range(record.learners):
-        member = learner_task.Membership(
-            run=record.run, name=f"pool-{i}", port=record.port, digest=record.digest, script=spec.script,
-            argv=spec.argv, priority=record.priority,
-        )  # fmt: skip
-        futures.append(
-            submit_once(
-                client, f"{record.run}/{i} at {record.port}", learner_task.FUNCTION, msgspec.to_builtins(member),
-                priority=record.priority, requires=record.requires, retries=RETRIES, yields_s=learner_task.YIELDS_S,
-            )
-        )  # fmt: skip
-    return futures
+    return [submit_learner(client, record, spec, index) for index in range(record.learners)]
+
+
+def submit_learner(client: Client, record: storage.Record, spec: RunSpec, index: int) -> Future:
+    """Submit the task of one learner, unless the pool still has it."""
+    member = learner_task.Membership(
+        run=record.run, name=f"pool-{index}", port=record.port, digest=record.digest, script=spec.script,
+        argv=spec.argv, priority=record.priority,
+    )  # fmt: skip
+    return submit_once(
+        client, f"{record.run}/{index} at {record.port}", learner_task.FUNCTION, msgspec.to_builtins(member),
+        priority=record.priority, requires=record.requires, retries=RETRIES, yields_s=learner_task.YIELDS_S,
+    )  # fmt: skip
 
 
 def main() -> None:

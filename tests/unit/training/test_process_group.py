@@ -259,16 +259,19 @@ def test_the_two_signals_of_timeout_count_as_one(tmp_path: Path, signum: str, la
         group.stop_requested.clear()
 
 
-def test_the_progress_of_a_run_on_a_pool_names_a_failed_learner(tmp_path: Path) -> None:
-    async def fail() -> None:
-        raise TaskFailed("raised", "OSError: No space left on device")
-
-    async def scenario() -> None:
+def test_a_run_on_a_pool_replaces_a_failed_learner_a_few_times_and_names_it(tmp_path: Path) -> None:
+    async def scenario() -> int:
         spec = RunSpec(run="r", learners=2, schedule=Schedule.of(Sync()))
         group = PoolSupervisor(Plan(spec=spec, run_dir=tmp_path, token="t", local=False), mock.Mock(), mock.Mock())
-        group.learner_tasks, group.on_all_done = [asyncio.sleep(0), fail()], lambda: None  # type: ignore
-        await group._wait_for_tasks()
+        healthy, failed = asyncio.Future[None](), asyncio.Future[None]()
+        failed.set_exception(TaskFailed("raised", "OSError: No space left on device"))
+        group.learner_tasks, group.on_all_done = [healthy, failed], lambda: None  # type: ignore
+        group.say = lambda text: healthy.set_result(None) if "not replaced" in text else None
+        submit = mock.Mock(return_value=failed)
+        with mock.patch.multiple("plesio.runs.supervisor", REPLACE_S=(0.01, 0.01), PROGRESS_S=0.01, submit_learner=submit):
+            await asyncio.wait_for(group._wait_for_tasks(), 30)
         group.show(STATUS)
+        return submit.call_count
 
-    asyncio.run(scenario())
-    assert "pool-1 has failed, and is not replaced: No space left on device" in (tmp_path / PROGRESS).read_text()
+    assert asyncio.run(scenario()) == 2
+    assert "pool-1 has failed, and is not replaced until the run is resumed: No space" in (tmp_path / PROGRESS).read_text()
