@@ -63,3 +63,10 @@ def test_a_restarted_learner_warns_if_it_gets_the_same_inputs_again(
             model(x).sum().backward()
             script._after_step(optimizer, None)
     assert ("trains on the same batches again" in capsys.readouterr().err) == warns
+
+
+def test_the_iterator_of_a_prepared_loader_has_a_length() -> None:
+    (loader,) = Learner(Dealer(), 0, original := DataLoader(numbers(), BATCH)).loaders
+    assert len(iter(loader)) == len(loader) < len(original)
+    with torch.no_grad():
+        assert len(iter(loader)) == len(original)

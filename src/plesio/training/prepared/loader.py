@@ -48,6 +48,23 @@ class LoaderProxy:
         return type(self) if is_library(sys._getframe(1)) else self._loader.__class__
 
 
+class LoaderIterator(map):  # type: ignore[type-arg]
+    """What `iter(loader)` returns. Like torch's iterator, it has a length.
+
+    Its base class adds no frame to the stack, so the generator `batches` sees the script as its caller.
+    """
+
+    loader: PreparedLoader
+    batches: Generator[Any, None, str | None]
+
+    def __len__(self) -> int:
+        return self.loader.planned
+
+    def close(self) -> None:
+        """End the pass."""
+        self.batches.close()
+
+
 class PreparedLoader(LoaderProxy):
     """A DataLoader whose batches are divided among the learners, if the script trains with them.
 
@@ -83,6 +100,11 @@ class PreparedLoader(LoaderProxy):
         return self._length(len(self._loader), 0 if self._script.equal_parts or before_loop else self._got[0])
 
     @property
+    def planned(self) -> int:
+        """How many batches a new pass has, if all learners are equally fast."""
+        return self._length(len(self._loader), 0) if torch.is_grad_enabled() else len(self._loader)
+
+    @property
     def _share(self) -> int:
         return -(-len(self._loader) // self._script.learners)
 
@@ -110,7 +132,13 @@ class PreparedLoader(LoaderProxy):
         after_pass = not self._passing and self._optimizers_made == self._script.optimizers_made
         return got if got and after_pass else -(-whole // self._script.learners)
 
-    def __iter__(self) -> Generator[Any, None, str | None]:
+    def __iter__(self) -> LoaderIterator:
+        batches = self._batches_for_caller()
+        iterator = LoaderIterator(lambda batch: batch, batches)
+        iterator.loader, iterator.batches = self, batches
+        return iterator
+
+    def _batches_for_caller(self) -> Generator[Any, None, str | None]:
         batches = self._any_pass() if self.move is None else self._moved_pass(self.move)
         if (ignite := engine_in(sys._getframe(1))) is None:
             return (yield from batches)
@@ -162,7 +190,7 @@ class PreparedLoader(LoaderProxy):
     def is_cycled(self) -> bool:
         """Return whether `itertools.cycle` loops over this loader now. It then repeats the batches of this one pass."""
         loops = gc.get_referents(*(found for found in gc.get_objects() if type(found) is itertools.cycle))
-        return any(loop.gi_frame.f_locals.get("self") is self for loop in loops if getattr(loop, "gi_frame", None))
+        return any(type(loop) is LoaderIterator and loop.loader is self for loop in loops)
 
     def _part(self) -> Generator[Any, None, None]:
         """Yield this learner's batches of the next epoch, or all if the script does not train with them."""

@@ -12,7 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from plesio.training.prepared.dealt import DealtLoader
-from plesio.training.prepared.loader import SplitLoader
+from plesio.training.prepared.loader import LoaderIterator, SplitLoader
 from plesio.training.prepared.order import is_in_order
 from plesio.training.prepared.script import PreparedScript
 
@@ -32,12 +32,12 @@ class TurnLoader(DealtLoader, SplitLoader):
         self._edges = 0  # how often a pass of this loader has begun or ended
         self._main_edges = 0  # `_edges` of the main loader when the script last called `iter` on this one
 
-    def __iter__(self) -> Generator[Any, None, str | None]:
+    def __iter__(self) -> LoaderIterator:
         assert isinstance(self._script.main, TurnLoader)
         self._main_edges = self._script.main._edges
-        batches = super().__iter__()
-        self._iterators.add(batches)
-        return batches
+        iterator = super().__iter__()
+        self._iterators.add(iterator.batches)
+        return iterator
 
     @property
     def last(self) -> bool:
