@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 import plesio
 from chaos.linearizability import NEVER_S, Operation, RegisterModel, is_linearizable
 from plesio.errors import UserError
+from plesio.pool.client.averaging import _mean
 from plesio.training.core import shared
 from plesio.training.core import stimuli as s
 from plesio.training.core.state import Member
@@ -153,3 +154,11 @@ def test_workers_that_hold_10_20_and_30_get_20_also_if_one_dies(tmp_path: Path) 
             client.average("loss", 11, rank=0, parties=3)
         with pytest.raises(TimeoutError, match=r"waits for the ranks \[1\]"):
             client.average("pair", 1.0, rank=0, parties=2, timeout=0.05)
+
+
+@pytest.mark.parametrize("convert", [torch.clone, torch.Tensor.numpy], ids=["tensor", "array"])
+def test_an_average_does_not_overflow_the_dtype_of_its_values(convert: Any) -> None:
+    value = {"half": convert(torch.ones(2).half()), "bytes": convert(torch.full((2,), 200, dtype=torch.uint8))}
+    mean = _mean([value, value], [40000, 40000])
+    assert mean["half"].tolist() == [1, 1] and mean["half"].dtype == value["half"].dtype
+    assert mean["bytes"].tolist() == [200, 200]

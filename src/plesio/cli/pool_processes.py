@@ -166,7 +166,7 @@ def _invitation(host: str, port: int, token_path: Path, with_tls: bool, standby:
     name = socket.gethostname() if host in ("0.0.0.0", "::") else host  # noqa: S104  it is compared, not bound
     copy = f"first copy {token_path} to them as the file `token`"
     if standby:  # the leader's address is not known yet; see `track_leader`
-        return f"the command for workers on other machines follows when this host has found the leader; {copy}"
+        return f"once this host has found the leader, it prints the command with which workers join; {copy}"
     return f"other machines join with: {join_command(f'{name}:{port}', with_tls)}   ({copy})"
 
 

@@ -149,7 +149,10 @@ def little_length(arrivals_per_s: float, time_s: float) -> float:
 
 @_checked
 def kingman_wait_s(utilisation: float, service_s: float, arrival_cv: float = 1.0, service_cv: float = 1.0) -> float:
-    """Return the mean wait for one server, for any distributions. `cv`: deviation / mean. Precise only at a high load."""
+    """Return the approximate mean wait for one server. It is precise only at a high load.
+
+    `arrival_cv`, `service_cv`: standard deviation / mean of the times between arrivals, and of the service times.
+    """
     return utilisation / (1 - utilisation) * (arrival_cv**2 + service_cv**2) / 2 * service_s if utilisation < 1 else math.inf
 
 

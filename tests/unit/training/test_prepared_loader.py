@@ -478,7 +478,9 @@ def test_a_file_that_is_saved_is_never_seen_half_written(tmp_path: Path, monkeyp
     path = tmp_path / "checkpoint.pt"
     monkeypatch.setattr(torch, "save", torch.save)  # restored after the test
     save_whole_files()
+    path.touch(0o600)
     torch.save({"epoch": 1}, path)
+    assert path.stat().st_mode & 0o777 == 0o600
     monkeypatch.setattr(torch, "save", fail)
     save_whole_files()
     with pytest.raises(OSError, match="full"):

@@ -399,6 +399,21 @@ def test_an_optimizer_that_was_not_prepared_is_refused_if_it_trains_frozen_param
         plain(learner.model, other, torch.ones(2, 4).double(), torch.ones(2, 3).double(), 0)
 
 
+def test_a_change_of_one_number_in_a_frozen_parameter_is_noticed(joined: Any) -> None:
+    def frozen(model: Any) -> Any:
+        model[0].requires_grad_(False)
+        return torch.optim.SGD(model[2].parameters(), lr=0.1)
+
+    learner = joined(frozen)
+    learner.replica.keep_state()
+    learner.replica.check_frozen()
+    assert "buffer.=0.weight" not in learner.replica.state_tensors()
+    learner.model[0].weight.data[0, 0] += 1
+    assert "buffer.=0.weight" in learner.replica.state_tensors()
+    with pytest.raises(UserError, match=r"changes the frozen parameter '0\.weight'"):
+        learner.replica.check_frozen()
+
+
 def test_an_optimizer_of_another_model_is_only_announced(joined: Any, capfd: pytest.CaptureFixture[str]) -> None:
     joined(MAKERS["sgd"])
     for _ in range(2):

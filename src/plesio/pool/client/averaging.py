@@ -80,7 +80,18 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
         return {key: _mean([value[key] for value in values], weights) for key in first}
     if isinstance(first, list | tuple):
         return [_mean(parts, weights) for parts in zip(*values, strict=True)]
-    return sum(value * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
+    mean = sum(_wide(value) * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
+    if not hasattr(first, "dtype"):
+        return mean
+    dtype = (first / 1).dtype  # the mean of integers is no integer
+    return mean.to(dtype) if hasattr(mean, "detach") else np.asarray(mean).astype(dtype)[()]
+
+
+def _wide(value: Any) -> Any:
+    """Return an array or a tensor with 64 bits for each real number, so that a weighted sum does not overflow."""
+    if hasattr(value, "detach"):
+        return value.cdouble() if value.is_complex() else value.double()
+    return value.astype(np.promote_types(value.dtype, np.float64)) if hasattr(value, "astype") else value
 
 
 def _form(value: Any) -> Any:

@@ -250,7 +250,7 @@ def _apply_defaults(tx: PoolTransaction, task: TaskRecord, slot: str, defaults: 
         die(tx, task, slot, failures.NOT_FOUND, f"the options in @plesio.task of {recipe.fn} cannot apply: {problem}")
     else:
         stop_running(tx, task, slot)
-        tx.emit(f.TasksReturned(slot, (task.id,), "it now has the options of its function", recipe=recipe))
+        tx.emit(f.TasksReturned(slot, (task.id,), "to apply the options of its @plesio.task", recipe=recipe))
 
 
 def report_progress(tx: PoolTransaction, stimulus: s.ReportProgress) -> None:

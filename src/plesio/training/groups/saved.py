@@ -109,7 +109,7 @@ class SavedFragments:
         return whole
 
     def _optimizer_state(self, name: str, index: int, box: tuple[slice, ...]) -> dict[str, Tensor]:
-        """Return the optimizers' states for a box of a parameter, named for its new `index`; see `export_state`."""
+        """Return the optimizers' states for a part of a parameter. The keys use its new `index`; see `export_state`."""
         file, layout = next(pair for pair in zip(self.files, self.layouts, strict=True) if name in pair[1].names)
         found, old, place = {}, str(layout.names.index(name)), layout.places[name]
         for key in (key for key in file.shapes if _parameter_index(key) == old):

@@ -82,7 +82,7 @@ class CodecThread:
         self._submit(self._push, push, value, own_buffers, rule, fragment)
 
     def share(self, request: ShareWork, work: Tensor) -> None:
-        """Encode the learner's unmerged work, (n,), and send it to the regional synchronizer."""
+        """Encode the learner's unmerged work, a flat tensor, and send it to the regional synchronizer."""
         self._submit(lambda: self.connection.share(request, sums.encode(work, request.codec).to_bytes()))
 
     def upload(self, version: Version, pack: Callable[[], bytes], width: int) -> None:

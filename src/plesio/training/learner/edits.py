@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-
 from plesio.processes import logs
 from plesio.training.core.versions import VersionMade
 from plesio.training.learner.replica import Replica
@@ -19,7 +17,6 @@ from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.optimizers import read_step
 
 TABLE_STEPS = 20  # sparse tables can be huge, so they are only compared in this many first steps
-INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 MISSED = "it has applied a step without the script's change of the weights"
 UNEQUAL = (
     "the script changes weights outside of its optimizer, for example with clamp_ or a moving average, and this learner has "
@@ -57,14 +54,12 @@ class WeightEdits:
         self._warned = False
 
     def checksums(self) -> dict[str, float]:
-        """Return a number for each parameter. Torch's own counters of changes miss writes through `parameter.data`."""
+        """Return a number for each parameter, which changes with its values."""
         replica, skipped = self._replica, self._replica.layout.sparse if self._steps > TABLE_STEPS else ()
         names = replica.layout.names
         own = {names[i]: shards.local(p).detach() for i, p in enumerate(replica.parameters) if i not in skipped}
-        sums = [x.view(kind := INTEGERS[x.element_size()]).sum(dtype=kind) for x in own.values()]
-        found = torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else []
         marks = {name: mark for name, mark in buffers.marks(replica.buffers).items() if mark == mark}  # without NaN
-        return dict(zip(own, found, strict=True)) | marks
+        return {**buffers.checksums(own), **marks}
 
     def _compare(self) -> list[str]:
         """Return the parameters that the script has edited since plesio's last change."""

@@ -24,6 +24,7 @@ from plesio.training.tensors.models import config_files, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
+LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
 
 
 class Replica:
@@ -48,7 +49,8 @@ class Replica:
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers = buffers.copy(self.buffers)
-        self._marks: dict[str, float] | None = None  # the result of `buffers.marks` at the last `load`
+        self._frozen_sums: dict[str, int] | None = None  # the frozen parameters' checksums at the last `load`
+        self._checks = 0  # how often `check_frozen` was called
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
         self.layout = Layout.of(tensors.trained, described, tensors.aliases, tensors.untrained, tensors.sparse, places)
@@ -177,16 +179,17 @@ class Replica:
             buffers.check_shape(name, self.buffers[name], before)
 
     def check_frozen(self) -> None:
-        """Raise UserError if the script has changed frozen parameters. In local rounds, learners do not synchronize them."""
+        """Raise UserError if the script has resized a buffer, or changed a frozen parameter, which no push contains."""
         self._check_shapes()
-        now = buffers.marks(self.buffers)
-        changed = next(
-            (name.removeprefix(buffers.FROZEN) for name, mark in (self._marks or {}).items() if now[name] != mark), None
-        )
+        self._checks += 1
+        all_due = self._checks.bit_count() == 1 or self._checks % LARGE_EVERY == 0
+        due = {name: x for name, x in buffers.frozen(self.buffers).items() if all_due or x.numel() < LARGE}
+        now, before = buffers.checksums(due), self._frozen_sums or {}
+        changed = next((name.removeprefix(buffers.FROZEN) for name in now if now[name] != before.get(name, now[name])), None)
         if changed is not None:
             raise UserError(
                 f"the script changes the frozen parameter {changed!r}, but learners only synchronize buffers and the "
-                "parameters of an optimizer. If it is a counter or a statistic, such as a variance, make it a buffer with "
+                "parameters of an optimizer. If it is a counter, a statistic or a codebook, make it a buffer with "
                 "`register_buffer`. Only if it belongs to a target network that follows the model, give it to the "
                 "optimizer, too: an optimizer does not change parameters without gradients"
             )
@@ -200,8 +203,9 @@ class Replica:
         if self.kind != "local":  # the model is the base, or there is no base yet
             found = dict(zip(found, map(shards.local, self.parameters), strict=True))
         kept = buffers.copy(self.buffers)
-        if self.layout.places or buffers.marks(self.buffers) != self._marks:  # else the synchronizer has them already
-            kept |= buffers.frozen(self.buffers)
+        frozen = buffers.frozen(self.buffers)
+        if self.layout.places or buffers.checksums(frozen) != self._frozen_sums:  # else the synchronizer has them already
+            kept |= frozen
         found |= {buffers.PREFIX + name: buffer for name, buffer in kept.items()}
         return found | self.optimizers.export() | config_files(self.models)
 
@@ -236,7 +240,7 @@ class Replica:
         self.anchor.copy_(self.base)
 
     def _remember_buffers(self) -> None:
-        self.base_buffers, self._marks = buffers.copy(self.buffers), buffers.marks(self.buffers)
+        self.base_buffers, self._frozen_sums = buffers.copy(self.buffers), buffers.checksums(buffers.frozen(self.buffers))
 
     def advance(
         self, kind: str, value: Values, new_buffers: bytes, step: bytes, in_flight: Iterable[bytes] = ()

@@ -5,9 +5,12 @@ from __future__ import annotations
 import atexit
 import functools
 import os
+import shutil
+import stat
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Protocol
 
 import torch
@@ -54,7 +57,7 @@ class ScriptPosition(Protocol):
 
 
 def save_whole_files() -> None:
-    """Make `torch.save` replace a file in one step, because other learners may save or load it at the same time."""
+    """Make `torch.save` replace a file atomically, because other learners may save or load it at the same time."""
     save = torch.save  # replaced, because torch has no hook for it
 
     @functools.wraps(save)
@@ -65,7 +68,11 @@ def save_whole_files() -> None:
             return
         part = f"{path}.{os.getpid()}.part"
         try:
+            with suppress(OSError):  # keep the permissions of an older file
+                Path(part).touch(stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR)
             save(obj, part, *args, **kwargs)
+            with suppress(OSError):  # the umask may have removed some
+                shutil.copymode(path, part)
             os.replace(part, path)
         finally:
             with suppress(FileNotFoundError):

@@ -21,9 +21,9 @@ ESTIMATED = (
     "Call `step()` in every step, as with StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
 )
 JUMPS = (
-    "the script calls `step()` of its {} only every {} steps of this learner. In that time, the run passed several steps of "
-    "the schedule, so the learning rate changes in larger jumps than without plesio, and differs between the learners. "
-    "Call `step()` in every step, as with StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
+    "the script calls `step()` of its {} only every {} steps of this learner. So the learning rate changes in larger jumps "
+    "than without plesio, and differs between the learners. Call the scheduler after each step of the optimizer, and give "
+    "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`"
 )
 
 

@@ -17,6 +17,7 @@ from plesio.errors import CodecError, UserError
 
 PREFIX = "buffer."
 FROZEN = "="
+INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their size in bytes
 LIMIT_BYTES = 15 << 20  # the largest total size of the buffers in a message; a message's body has at most 16 MiB
 
 
@@ -116,8 +117,15 @@ def mean(parts: Sequence[Mapping[str, Tensor]], weights: Sequence[float]) -> dic
     return found
 
 
+def checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
+    """Return a number for each tensor, which changes with its values. Torch's own counters miss writes through `.data`."""
+    real = (torch.view_as_real(x.detach()) if x.is_complex() else x.detach() for x in tensors.values())
+    sums = [x.view(kind := INTEGERS[x.element_size()]).sum(dtype=kind) for x in real]
+    return dict(zip(tensors, torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else [], strict=True))
+
+
 def marks(buffers: Mapping[str, Tensor]) -> dict[str, float]:
-    """Return the last number in each frozen parameter. If it changes, the parameter is not really frozen."""
+    """Return the last number in each frozen parameter. That is cheaper than `checksums`, but misses some changes."""
     last = {name: b.detach()[(-1,) * b.ndim] for name, b in frozen(buffers).items() if b.numel()}
     if not last:
         return {}
