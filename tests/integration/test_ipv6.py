@@ -6,6 +6,7 @@ import ctypes
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ import pytest
 
 import plesio
 from chaos.waiting import wait_for
+from plesio.cli.listeners import open_listener
 from plesio.errors import PortInUse
 from plesio.pool.address import running_pool
 from plesio.training.launch.supervisor import bind
@@ -49,6 +51,15 @@ def train(folder: Path, *words: str) -> None:
 def test_a_run_binds_an_ipv6_address_or_says_why_it_cannot() -> None:
     with bind("::1", 0) as listener, pytest.raises(PortInUse, match="already in use; choose"):
         bind(*listener.getsockname()[:2])
+
+
+@pytest.mark.parametrize(("own", "other", "family"), [("0.0.0.0", "::", socket.AF_INET6), ("::", "0.0.0.0", socket.AF_INET)])
+def test_no_other_program_can_listen_in_the_other_address_family(own: str, other: str, family: int) -> None:
+    for start in (lambda: open_listener((own, 7710)), lambda: bind(own, 7710)):
+        with start(), pytest.raises(OSError, match="in use"):
+            socket.create_server((other, 7710), family=family).close()
+        with socket.create_server((other, 7710), family=family), pytest.raises(PortInUse):
+            start().close()
 
 
 def test_a_run_trains_on_an_ipv6_address(tmp_path: Path) -> None:

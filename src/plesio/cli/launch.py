@@ -244,7 +244,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         table.say(f"{who} can join with: {command}")
     try:
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
-            asyncio.run(_supervise(supervisor, copy))
+            asyncio.run(_supervise(supervisor, copy, store))
     finally:
         unsaved = [*output.warnings[-1:], *supervisor.lasting_warnings()]
         summary = _write_report(run_dir, *unsaved) if supervisor.reports else {}
@@ -279,10 +279,11 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
     return msgspec.structs.replace(spec, script=own.script, argv=own.argv, learners=own.learners), leader
 
 
-async def _supervise(supervisor: Supervisor, copy: WorkingCopy | None) -> None:
+async def _supervise(supervisor: Supervisor, copy: WorkingCopy | None, store: str) -> None:
     if copy is not None:
         copy.say, copy.secrets = supervisor.say, supervisor.launcher.secrets  # the launcher adds to this set
         copy.secrets.update((supervisor.token, supervisor.secret, supervisor.follow_token, supervisor.plan.ranks.token))
+        copy.secrets.add(store)  # it is no longer in the environment
         copy.leads = supervisor.may_upload
         supervisor.spawn(copy.keep_current())
     await supervisor.run()

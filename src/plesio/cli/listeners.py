@@ -6,6 +6,7 @@ import errno
 import socket
 
 from plesio.errors import PortInUse, UserError
+from plesio.wire.addresses import listen
 
 DEFAULT_ADDRESS = ("127.0.0.1", 7710)  # of a pool
 BACKLOG = 128
@@ -22,9 +23,8 @@ def open_listener(address: tuple[str, int] | None, option: str = "--listen", pub
     `public`: whether other machines must reach this default address.
     """
     host, port = address or ("0.0.0.0" if public else DEFAULT_ADDRESS[0], DEFAULT_ADDRESS[1])
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, port), family=family, backlog=BACKLOG)
+        return listen(host, port, BACKLOG)
     except OSError as error:
         if address is None and port:
             return open_listener((host, 0))

@@ -196,7 +196,7 @@ def _supervise(folder: Path, pool: Reach) -> None:
 def _free_port(host: str, last: int) -> int:
     """Find two consecutive free ports, and return the first. Prefer `last`, the run's earlier port: its learners know it."""
     begin = os.getpid() * 2 % len(PORTS)
-    for port in [last] * bool(last) + [PORTS[(begin + i) % len(PORTS)] for i in range(200)]:
+    for port in [last] * (last in PORTS) + [PORTS[(begin + i) % len(PORTS)] for i in range(200)]:
         with contextlib.suppress(PortInUse):
             bind(host, port).close()
             bind(host, port + 1).close()

@@ -56,6 +56,38 @@ def split(host: str, port: int) -> list[HostPort]:
     return [(name.strip("[]"), int(number)) for name, _, number in parts]
 
 
+class Listener(socket.socket):
+    """A listening socket that also reserves its port in the other address family, IPv6 or IPv4.
+
+    A host's name often has addresses of both families. Peers would reach any program that listens in the other one.
+    """
+
+    reserved: socket.socket | None = None
+
+    def close(self) -> None:
+        if self.reserved is not None:
+            self.reserved.close()
+        super().close()
+
+
+def listen(host: str, port: int, backlog: int | None = None) -> Listener:
+    """Listen on a TCP port. Raises OSError, also if `host` means all addresses, and the other family has a listener."""
+    family, other = (socket.AF_INET6, socket.AF_INET) if ":" in host else (socket.AF_INET, socket.AF_INET6)
+    listener = Listener(fileno=socket.create_server((host, port), family=family, backlog=backlog).detach())
+    try:
+        listener.reserved = reserved = socket.socket(other)
+        if other == socket.AF_INET6:
+            reserved.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # closed connections may still have the port
+        reserved.bind(("", listener.getsockname()[1]))
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+    except OSError as error:  # a machine may have no IPv6; two addresses of one machine may use the same port
+        if error.errno == errno.EADDRINUSE and port and host in ("0.0.0.0", "::"):  # noqa: S104  it is only compared
+            listener.close()
+            raise
+    return listener
+
+
 def stop_listening(listener: socket.socket) -> None:
     """Refuse connections, as a standby must, but keep the port of this TCP socket. Raises PortInUse."""
     address = listener.getsockname()

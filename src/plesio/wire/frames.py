@@ -33,6 +33,8 @@ def lengths(buffer: memoryview | bytes | bytearray, offset: int, limits: Limits)
             raise WireError("the client uses TLS and this server does not; start both with --tls, or both without")
         if limits is BEFORE_AUTH and bytes(buffer[offset : offset + 5]) == b"HTTP/":
             raise WireError("an HTTP server answers at this port; name the port of the pool's or the run's --listen")
+        if limits is BEFORE_AUTH:  # the sizes would show the first bytes of a foreign service
+            raise WireError("a frame is over the limit for a handshake; the peer does not speak plesio's protocol")
         raise WireError(
             f"a frame is over the limit: its body has {body} bytes ({limits.body_bytes} are allowed), "
             f"its payload {payload} bytes ({limits.payload_bytes} are allowed)"

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from plesio.errors import PortInUse, ProtocolRefused, UserError, WireError
-from plesio.wire.addresses import start_listening
+from plesio.wire.addresses import listen, start_listening
 from plesio.wire.channel import CLOSE_S, Channel, OnClose, OnMessage
 from plesio.wire.frames import BEFORE_AUTH, Limits
 from plesio.wire.handshake import (
@@ -249,7 +249,7 @@ async def serve(
 
 def _bind(host: str, port: int) -> socket.socket:
     try:
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        return listen(host, port)
     except OSError as error:
         advice = "choose another with --listen HOST:PORT"
         if error.errno == errno.EADDRINUSE:

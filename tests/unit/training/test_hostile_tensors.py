@@ -62,6 +62,12 @@ def test_a_fused_optimizer_gets_no_state_of_another_size(
     assert key not in optimizer.state[weight]
 
 
+def test_a_parameter_that_joins_a_fused_optimizer_later_gets_no_state_of_another_size() -> None:
+    head, body = (torch.nn.Parameter(torch.zeros(8)) for _ in range(2))
+    with pytest.raises(CodecError, match="exp_avg"):
+        optimizers.load_state({"optim.0.1.exp_avg": torch.zeros(1)}, [torch.optim.AdamW([head], fused=True)], [head, body])
+
+
 def test_another_learners_settings_cannot_make_an_optimizer_fused() -> None:
     weight = torch.nn.Parameter(torch.zeros(8))
     optimizer = torch.optim.AdamW([weight])

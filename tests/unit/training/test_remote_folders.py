@@ -222,13 +222,13 @@ def test_no_secret_that_this_or_an_earlier_command_has_given_to_a_script_is_uplo
     script.write_text("import os\nprint(os.environ['NEW_KIND'], os.environ['PLESIO_TICKET'].split()[1])")
     earlier = {"PLESIO_TICKET": " ".join(Ticket.issue("old", "token")), "PLESIO_NAME_PROOF": names.proof("a", "b", "c")}
     (folder / "logs").mkdir(parents=True)
-    (folder / "logs/learner-0.log").write_text(f"{earlier} commit {'f' * 40}\n")
+    (folder / "logs/learner-0.log").write_text(f"{earlier} commit {'f' * 40} Passw0rd\n")
     (tmp_path / "shared" / owners.FOLDER).mkdir(parents=True)
     copy = WorkingCopy(shared(tmp_path), folder, print)
     plan = Plan(spec=RunSpec(run="r", learners=1, schedule=parse("sync")), run_dir=folder, token="the-token")
-    asyncio.run(launch._supervise(Printing(plan, print, print), copy))
+    asyncio.run(launch._supervise(Printing(plan, print, print), copy, "postgresql://u:Passw0rd@host/db"))
     copy.close()
-    cleaned = f"{dict.fromkeys(earlier, '[secret]')} commit {'f' * 40}\n[secret] [secret]\n"
+    cleaned = f"{dict.fromkeys(earlier, '[secret]')} commit {'f' * 40} [secret]\n[secret] [secret]\n"
     assert (tmp_path / "shared/logs/learner-0.log").read_text() == cleaned
 
 

@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
+from plesio.core.refusals import printable_lines
 from plesio.errors import LeaseLost, UserError, WouldDeadlock
 from plesio.pool.client.future import Future, in_loop
 from plesio.pool.client.link import Link
@@ -229,7 +230,7 @@ class LockRequests:
             with self._lock:  # if the pool has granted the lock meanwhile, the answer names the caller itself
                 self._asked_s, is_open = math.inf, HOLDERS - message.number in self._unreported
             if is_open and not message.error and (text := msgspec.json.decode(message.body)):
-                print(f"plesio: {text}", file=sys.stderr, flush=True)
+                print(f"plesio: {printable_lines(text)}", file=sys.stderr, flush=True)
         else:
             return False
         return True

@@ -28,6 +28,7 @@ from plesio.training.launch.faults import InjectedFault
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.training.synchronizer import snapshots
+from plesio.wire.addresses import listen
 from plesio.wire.tls import Tls
 
 GRACE_S = 10.0  # seconds between a learner's SIGTERM and SIGKILL; other processes get half of it
@@ -316,8 +317,7 @@ def bind_pair(host: str, port: int, attempts: int = 100) -> tuple[socket.socket,
 def bind(host: str, port: int) -> socket.socket:
     """Return a socket that listens on host:port. Raises PortInUse if that is not possible."""
     try:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = socket.create_server((host, port), family=family, backlog=256)
+        listener = listen(host, port, backlog=256)
     except OSError as error:
         # `os.strerror` does not know the errors of host name lookups.
         reason = str(error.strerror).partition(" (while")[0]

@@ -176,7 +176,7 @@ class WorkingCopy:
 
     def _without_secrets(self, log: bytes) -> bytes:
         found = [value.strip() for name, value in os.environ.items() if SECRET_NAME.search(name)]
-        in_urls = [x for value in os.environ.values() for x in _passwords_in(value)]
+        in_urls = [x for value in (*os.environ.values(), *self.secrets) for x in _passwords_in(value)]
         secrets = {x for x in (*self.secrets, *found, *in_urls, *map(unquote, in_urls)) if len(x) >= MIN_SECRET_CHARACTERS}
         for secret in sorted(secrets, key=len, reverse=True):  # one secret can contain another
             log = log.replace(os.fsencode(secret), b"[secret]")
