@@ -60,10 +60,11 @@ def test_weights_that_a_script_loads_after_its_training_are_not_the_runs_model(
     assert "measured 2.0" in (tmp_path / "logs/learner-0.log").read_text()
 
 
-def train_from_start(folder: Path, strategy: str, learners: int, case: str) -> tuple[float, str]:
+def train_from_start(folder: Path, strategy: str, learners: int, case: str, epochs: int | None = None) -> tuple[float, str]:
     """Return the saved weight, and the command's messages."""
     script, said = str(SCRIPT.with_name("initializes_late.py")), []
-    spec = RunSpec(run="r", learners=learners, schedule=parse(strategy), script=script, argv=(str(folder), case))
+    argv = (str(folder), case)
+    spec = RunSpec(run="r", learners=learners, schedule=parse(strategy), script=script, argv=argv, epochs=epochs)
     supervisor = Supervisor(Plan(spec=spec, run_dir=folder, token="0" * 32), lambda _: None, said.append)
     asyncio.run(asyncio.wait_for(supervisor.run(), 180))
     return load_file(folder / "model.safetensors")["weight"].item(), "\n".join(said)
@@ -89,6 +90,18 @@ def test_a_last_step_of_lbfgs_is_saved_and_a_strategy_that_merges_it_badly_is_na
 def test_a_script_that_prunes_between_epochs_is_warned_of_local_steps(tmp_path: Path, case: str) -> None:
     _, said = train_from_start(tmp_path, "localsgd(every=2)", 1, case)
     assert ("has changed 'weight' between two epochs" in said) == (case == "pruned")
+
+
+@pytest.mark.parametrize("case", ["pruned", "random"])
+def test_learners_that_reset_their_models_differently_are_warned(tmp_path: Path, case: str) -> None:
+    _, said = train_from_start(tmp_path, "sync", 2, case)
+    assert ("between two epochs, and not alike" in said) == (case == "random")
+
+
+@pytest.mark.parametrize("epochs", [1, 3])
+def test_a_script_with_more_epochs_than_its_run_is_warned(tmp_path: Path, epochs: int) -> None:
+    _, said = train_from_start(tmp_path, "sync", 1, "alike", epochs)
+    assert said.count("the script begins a further epoch") == (epochs < 3)
 
 
 @pytest.mark.parametrize("strategy", ["localsgd(every=1)", "sync"])

@@ -212,3 +212,14 @@ def test_a_trainer_that_cannot_take_part_is_refused(setting: dict[str, Any], rea
     trainer = Trainer(torch.nn.Linear(1, 1), arguments, train_dataset=[])
     with pytest.raises(UserError, match=reason):
         attach(trainer, Run(SimpleNamespace(name="learner-1"), first=False))
+
+
+@pytest.mark.slow
+def test_a_restarted_learner_ignores_lightnings_checkpoint_but_a_new_run_refuses_it(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "plesio", "run", "--json", "--learners", "1", str(SCRIPTS / "resumes_lightning.py")]
+    first, second = (
+        subprocess.run([*command[:4], "--name", name, *command[4:]], cwd=tmp_path, capture_output=True, timeout=300)
+        for name in ("first", "second")
+    )
+    assert first.returncode == 0 and json.loads(first.stdout)["units"]["applied"] == 4 * 12, first
+    assert second.returncode == 2 and b"a new run cannot resume" in second.stderr, second

@@ -2,7 +2,7 @@
 
 Arguments: a folder, and a case. 'dies': the learner dies once. 'different': each learner chooses another first weight.
 'lbfgs': the script ends with a step of LBFGS. 'pruned': it sets the weight to 0 after each epoch. 'rounded': it changes only
-the weight's last digits then.
+the weight's last digits then. 'random': each learner multiplies it by another number then.
 """
 
 import os
@@ -29,7 +29,7 @@ for epoch in range(3):
         (-model(batch).sum()).backward()
         optimizer.step()
         optimizer.zero_grad()
-    model.weight.data.mul_({"pruned": 0, "rounded": 1 + 1e-6}.get(case, 1))
+    model.weight.data.mul_({"pruned": 0, "rounded": 1 + 1e-6, "random": 2 + run.index}.get(case, 1))
 
 
 def closure() -> torch.Tensor:

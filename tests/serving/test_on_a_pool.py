@@ -35,6 +35,7 @@ def served_on_one_slot(folder: Path, options: str = "") -> Iterator[tuple[Served
         serve(folder, f"model.py:pid --on {address} --token-file token {options}") as served,
         contextlib.closing(plesio.connect(address, token_file=str(folder / "token"))) as client,
     ):
+        assert "serves another" not in served.terminal.text()
         yield served, client
 
 
@@ -54,6 +55,19 @@ def test_a_replica_of_a_low_priority_leaves_its_slot_and_the_command_says_why(tm
     with served_on_one_slot(tmp_path, "--priority 0") as (served, client):
         client.submit("os:getpid", priority=1).result(WAIT_S)
         wait_for(lambda: "higher priority" in served.terminal.text(), "the command names the cause", WAIT_S)
+
+
+@pytest.mark.slow
+def test_the_command_warns_if_a_worker_has_another_file_of_the_model(tmp_path: Path) -> None:
+    address, here = f"127.0.0.1:{free_port()}", tmp_path / "here"
+    here.mkdir()
+    for folder in (tmp_path, here):
+        (folder / "model.py").write_text(f"def name(record): return {folder.name!r}\n")
+    with (
+        background.plesio(tmp_path, f"up --workers 1 --listen {address} --token-file token", "listens on"),
+        serve(here, f"model.py:name --on {address} --token-file ../token") as served,
+    ):
+        assert "replica-0 serves another model.py:name than the one here" in served.terminal.text()
 
 
 @pytest.mark.slow

@@ -9,7 +9,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
+import msgspec
+
 from plesio.errors import UserError
+from plesio.processes import logs
 
 MANIFEST, PART_NAME = "manifest.jsonl", re.compile(r"part-(\d{5,})\.jsonl")  # in the output of a map; see output.py
 HIDDEN = (".", "_")  # files and folders whose names begin like this are no input
@@ -56,9 +59,34 @@ def _is_of_map(fs: Any, path: str) -> bool:
     with open(path, "rb") if fs is None else fs.open(path, "rb") as file:
         if not (first := file.read(32)).startswith(b'{"type":"map","id":'):
             return False
-        if not (first + file.read()).splitlines()[-1].startswith(b'{"type":"end"'):
+        if not (lines := (first + file.read()).splitlines())[-1].startswith(b'{"type":"end"'):
             raise UserError(f"{os.path.dirname(path)} is the output of a map that is not finished; finish that map first")
+    warn_of_changed_parts(fs, os.path.dirname(path), lines)
     return True
+
+
+def part_name(number: int) -> str:
+    """Return the file name of a part."""
+    return f"part-{number:05}.jsonl"
+
+
+def warn_of_changed_parts(fs: Any, folder: str, manifest: list[bytes]) -> None:
+    """Warn if a part that these lines of a map's manifest list is missing, or has another size."""
+    if fs is None:
+        sizes = {entry.name: entry.stat().st_size for entry in os.scandir(folder) if entry.is_file()}
+    else:
+        sizes = {os.path.basename(entry["name"]): entry["size"] for entry in fs.ls(folder, detail=True)}
+    changed = []
+    for part in (msgspec.json.decode(line) for line in manifest if line.startswith(b'{"type":"part"')):
+        name = part_name(part["number"])
+        if name not in sizes or part.get("size_bytes") not in (None, sizes[name]):
+            changed.append(name)
+    if changed:
+        shown = ", ".join(changed[:3]) + (f" and {len(changed) - 3} more" if changed[3:] else "")
+        logs.warn(
+            f"warning: {folder} may lack results, because something has deleted or changed {shown}; to compute all parts "
+            "again, run the map that wrote them with --restart"
+        )
 
 
 def partition_columns(paths: list[str], root: str) -> list[dict[str, Any]]:

@@ -18,7 +18,7 @@ from typing import BinaryIO
 import msgspec
 
 from plesio import formats, permissions
-from plesio.batch.folders import MANIFEST, PART_NAME
+from plesio.batch.folders import MANIFEST, PART_NAME, part_name, warn_of_changed_parts
 from plesio.batch.inputs import WRITTEN, Position
 from plesio.errors import OutputFailed, UserError
 from plesio.processes import logs
@@ -51,6 +51,7 @@ class OutputPart(msgspec.Struct, frozen=True, tag="part"):
     dead_bytes: int  # the size of dead.jsonl when the part was complete
     next: Position  # the input's position after the part
     versions: tuple[dict[str, str], ...] = ()  # see Completed
+    size_bytes: int | None = None  # the size of the part's file; None in the manifests of older versions
 
 
 class End(msgspec.Struct, frozen=True, tag="end"):
@@ -157,6 +158,9 @@ class Output:
                 f"{header.input} was written again after this map began, and is too large to compare. If its records have "
                 f"changed, {self.folder} has results of the old ones; replace them with --restart"
             )
+        if self.completed.parts:
+            manifest = (self.folder / MANIFEST).read_bytes()[: self.completed.size_bytes]
+            warn_of_changed_parts(None, str(self.folder), manifest.splitlines())
         self.completed.header = header
         return header
 
@@ -243,9 +247,8 @@ class Output:
         if written.records:
             os.rename(self.folder / OPEN_PART, self.folder / part_name(number))
             sync(self.folder)
-            self._add_to_manifest(
-                OutputPart(number, written.records, written.dead, written.dead_bytes, written.next, self.completed.versions)
-            )
+            counts = written.records, written.dead, written.dead_bytes
+            self._add_to_manifest(OutputPart(number, *counts, written.next, self.completed.versions, written.size_bytes))
         else:
             os.unlink(self.folder / OPEN_PART)
         part, self._part, self._open = self._part, None, OpenPart(dead_bytes=written.dead_bytes)
@@ -273,11 +276,6 @@ class Output:
             if file is not None:
                 with contextlib.suppress(OSError):
                     file.close()
-
-
-def part_name(number: int) -> str:
-    """Return the file name of a part."""
-    return f"part-{number:05}.jsonl"
 
 
 def parts_in(folder: Path) -> list[OutputPart]:

@@ -16,9 +16,9 @@ from typing import Any
 import msgspec
 
 from plesio.batch import records
-from plesio.batch.folders import MANIFEST
+from plesio.batch.folders import MANIFEST, part_name
 from plesio.batch.inputs import Input, Position
-from plesio.batch.output import DEAD, RETRIED, End, Output, install_retried, part_name, parts_in, sync
+from plesio.batch.output import DEAD, RETRIED, End, Output, install_retried, parts_in, sync
 from plesio.batch.spans import InputSpan
 from plesio.errors import UserError
 
@@ -96,6 +96,7 @@ def _write_files(output: Output, staging: Path, indices: Iterator[int], outcomes
                         else:
                             dead.write(msgspec.json.encode(outcome | {"index": index}) + b"\n")
                             still_dead += 1
+                    part = msgspec.structs.replace(part, size_bytes=file.tell())
             entries.append(msgspec.structs.replace(part, dead=still_dead, dead_bytes=dead.tell()))
     entries.append(End(output.completed.records))
     (staging / MANIFEST).write_bytes(b"".join(msgspec.json.encode(entry) + b"\n" for entry in entries))

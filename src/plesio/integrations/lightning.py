@@ -41,6 +41,17 @@ def _averagers(trainer: Any) -> list[Any]:
     return [x for x in trainer.callbacks if any(kind.__name__.endswith("WeightAveraging") for kind in type(x).__mro__)]
 
 
+def _ignore_checkpoint(connector: Any) -> None:
+    """Keep Lightning from loading the `ckpt_path` of this `fit`. It has no public way for that."""
+
+    def skip(path: Any = None, *_: Any, **__: Any) -> None:
+        del connector.resume_start
+        if path:
+            print(f"plesio: this learner continues where the run is, and not from the checkpoint {path}", file=sys.stderr)
+
+    connector.resume_start = skip
+
+
 def _package() -> str:
     """Return the name of the package that the script has imported."""
     older = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
@@ -130,6 +141,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
         self._missed_steps = self.run.step
+        if self.run.script.engine.continues_run:
+            _ignore_checkpoint(trainer._checkpoint_connector)
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(
             on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),
@@ -144,10 +157,15 @@ class PlesioStrategy(SingleDeviceStrategy):
             else:  # with `max_steps`, the schedule counts one learner's steps; otherwise all learners' steps
                 set_scale(config.scheduler, self.run.script.learners if trainer.max_steps > 0 else 1)
 
+    @property
+    def restore_checkpoint_after_setup(self) -> bool:
+        """True for `fit`, because only `setup` finds out whether this learner is late."""
+        return not self.run.alone and self.lightning_module is not None and self.lightning_module.trainer.state.fn == "fit"
+
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
-        if not self.run.alone and self.lightning_module is not None and self.lightning_module.trainer.state.fn == "fit":
+        if self.restore_checkpoint_after_setup:
             raise UserError(
-                "a run cannot resume from a checkpoint of Lightning; to begin with its weights, load the model with "
+                "a new run cannot resume from a checkpoint of Lightning; to begin with its weights, load the model with "
                 "load_from_checkpoint(path), and call trainer.fit(...) without ckpt_path"
             )
         self._loaded = self.run.script is not None

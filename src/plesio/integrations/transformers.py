@@ -82,7 +82,7 @@ class AttachedTrainer(Trainer):
         if self.args.max_steps > 0 and self.lr_scheduler is not None and self.run.script is not None:
             set_scale(self.lr_scheduler, self.run.script.learners)  # the script's schedule counts one learner's steps
         if self._checkpoint and self.run.script is not None:
-            if not self.run.script.late:
+            if not self.run.script.engine.continues_run:
                 raise UserError(
                     f"a new run cannot resume from the Trainer's checkpoint {self._checkpoint}; choose another output_dir, "
                     "or load the model with from_pretrained(checkpoint), and call trainer.train() without it"

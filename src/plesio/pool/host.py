@@ -234,7 +234,9 @@ def _last_log_line(process: ForkedProcess) -> str:
 
 def main() -> None:
     """Run the host of an embedded pool."""
-    settings = msgspec.json.decode(sys.stdin.buffer.readline(), type=HostSettings)
+    if not (line := sys.stdin.buffer.readline()):  # Ctrl-C has ended the program that was starting this pool
+        return
+    settings = msgspec.json.decode(line, type=HostSettings)
     logs.redirect_output(Path(settings.folder) / "logs" / "host.log")
     try:
         PoolHost(settings).run()

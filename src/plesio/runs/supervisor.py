@@ -88,9 +88,10 @@ class PoolSupervisor(Supervisor):
                 await self.learner_tasks[index]
                 return
             except TaskFailed as error:
-                if not self._goes_on():
+                if self.ending:
                     raise
-                plan = f"starts again after {pause_s:.0f} s" if pause_s else "is not replaced until the run is resumed"
+                later = f"starts again after {pause_s:.0f} s" if pause_s else "is not replaced until the run is resumed"
+                plan = later if self._goes_on() else "is not replaced"
                 self.failures[name] = f"{name} has failed, and {plan}: {storage.error_text(error)}"
                 self.say(self.failures[name])
                 if pause_s is None or not await self._replace(index, pause_s):

@@ -77,6 +77,13 @@ def _checksum(path: str) -> str:
     return digest.hexdigest()[:16]
 
 
+def has_other_code(contents: Contents, model: str) -> bool:
+    """Return whether `model` is FILE.py:NAME, and a replica with these contents has not loaded this machine's FILE.py."""
+    file = model.rpartition(":")[0]
+    own = file.endswith(".py") and not modules.is_installed(os.path.abspath(file)) and modules.file_digest(file)
+    return bool(own) and own not in contents.values()
+
+
 def version_of(contents: Contents) -> str:
     """Return one checksum of all contents. Their names do not count, because paths may differ between machines."""
     return hashlib.sha256(" ".join(sorted(contents.values())).encode()).hexdigest()[:8]

@@ -17,7 +17,7 @@ from plesio.errors import UserError, WireError
 from plesio.processes.restarts import RestartPolicy
 from plesio.serving import messages as m
 from plesio.serving.chains import StageChain
-from plesio.serving.contents import RUN, Contents, difference
+from plesio.serving.contents import RUN, Contents, difference, has_other_code
 from plesio.serving.placement import ReplicaPlacement
 from plesio.serving.router import SILENT_S, RequestRouter
 from plesio.wire import server
@@ -33,6 +33,7 @@ DIFFERS = (
     "it has loaded another model than the replicas that serve (different: {}); give all machines the same files, use no "
     "random weights, and restart `plesio serve`"
 )
+OTHER_CODE = "warning: {} serves another {} than the one here; copy your file to its worker, and restart `plesio serve`"
 OTHER_RUN = "it follows a new run in the folder, but the other replicas serve the earlier run; restart `plesio serve`"
 
 
@@ -214,6 +215,8 @@ class ModelService:
             return False
         if names:
             self.say(f"now serving version {status.versions[-1]}: no replica has the earlier model; changed: {names}")
+        if replica.contents != self._served and has_other_code(replica.contents, self.settings.model):
+            self.say(OTHER_CODE.format(replica.name, self.settings.model))
         self._served, replica.differs = replica.contents, ""
         return True
 

@@ -255,3 +255,22 @@ def test_marks_at_the_beginning_of_a_windows_file_are_no_data(tmp_path: Path, na
 @pytest.mark.parametrize("value", ["01234", "9" * 24])
 def test_a_partition_stays_text_if_an_int_would_change_it(value: str) -> None:
     assert partition_columns([f"/d/id={value}/a", "/d/id=1/a"], "/d") == [{"id": value}, {"id": "1"}]
+
+
+def test_a_deleted_or_shortened_part_of_a_map_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def read_and_resume() -> str:
+        find(str(tmp_path))
+        Output(tmp_path, 1).resume(header, False)
+        return capsys.readouterr().err
+
+    output, header = Output(tmp_path, 1), Header("", "f", False, "in", "jsonl", "")
+    output.resume(header, False)
+    output.begin()
+    for number in range(3):
+        output.write(b"1\n2\n", [], 2, Position(2 * number + 2))
+    output.end()
+    output.close()
+    assert read_and_resume() == ""
+    (tmp_path / "part-00000.jsonl").unlink()
+    (tmp_path / "part-00002.jsonl").write_bytes(b"1\n")
+    assert read_and_resume().count("deleted or changed part-00000.jsonl, part-00002.jsonl;") == 2

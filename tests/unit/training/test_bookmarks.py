@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch.optim.lr_scheduler import ChainedScheduler, StepLR
@@ -119,7 +120,15 @@ def with_while(learner: Learner, dealer: Dealer, epoch: int, stop: int) -> list[
     return found
 
 
-@pytest.mark.parametrize("loop", [with_for, with_while])
+def with_numpy(learner: Learner, dealer: Dealer, start: int, stop: int) -> list[set[int]]:
+    return [one_pass(learner, dealer) for _number in np.arange(start, stop)]
+
+
+def with_enumerate(learner: Learner, dealer: Dealer, start: int, stop: int) -> list[set[int]]:
+    return [one_pass(learner, dealer) for _number, _rate in enumerate([0.1] * (stop - start), start)]
+
+
+@pytest.mark.parametrize("loop", [with_for, with_while, with_numpy, with_enumerate])
 @pytest.mark.parametrize("start", [0, 2, 4])
 def test_a_script_that_skips_epochs_without_its_optimizer_trains_all_others(
     loop: Any, start: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -129,6 +138,28 @@ def test_a_script_that_skips_epochs_without_its_optimizer_trains_all_others(
     monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-1.log"))
     assert loop(Learner(dealer, 1, loader(), base=2 * BATCHES), dealer, start, 6) == [set()] * (4 - start) + [{4}, {5}]
     assert loop(Learner(dealer, 0, loader(), base=3 * BATCHES), dealer, start, 7) == [set()] * (6 - start) + [{6}]
+
+
+def in_two_lines(learner: Learner, dealer: Dealer, ranges: dict[str, tuple[int, int]]) -> list[set[int]]:
+    first = with_for(learner, dealer, *ranges["first"])
+    return first + with_for(learner, dealer, *ranges["second"])
+
+
+def in_a_loop(learner: Learner, dealer: Dealer, ranges: dict[str, tuple[int, int]]) -> list[set[int]]:
+    found = []
+    for phase in ranges:
+        found += with_for(learner, dealer, *ranges[phase])
+    return found
+
+
+@pytest.mark.parametrize("phases", [in_two_lines, in_a_loop])
+def test_two_phases_with_the_same_loop_are_told_apart(phases: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    dealer, found = Dealer(), []
+    for ranges, index in (({"first": (0, 3), "second": (0, 2)}, 0), ({"first": (3, 3), "second": (1, 4)}, 1)):
+        (logs := tmp_path / f"joined-pool-{index}/logs").mkdir(parents=True)  # as on a pool
+        monkeypatch.setenv(LOG_VARIABLE, str(logs / "learner.log"))
+        found = phases(Learner(dealer, index, loader(), base=index * 5 * BATCHES // 2), dealer, ranges)
+    assert found == [set(), {5}, {6}]
 
 
 def position_after_steps(learner: Learner, scheduler: Any, steps: int = 3) -> int:

@@ -66,7 +66,10 @@ def test_a_restarted_learner_warns_if_it_gets_the_same_inputs_again(
 
 
 def test_the_iterator_of_a_prepared_loader_has_a_length() -> None:
-    (loader,) = Learner(Dealer(), 0, original := DataLoader(numbers(), BATCH)).loaders
+    learner = Learner(Dealer(), 0, original := DataLoader(numbers(), BATCH))
+    (loader,) = learner.loaders
     assert len(iter(loader)) == len(loader) < len(original)
     with torch.no_grad():
         assert len(iter(loader)) == len(original)
+    learner.model.eval()
+    assert len(iter(loader)) == len(original)

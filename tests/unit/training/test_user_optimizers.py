@@ -408,10 +408,21 @@ def test_a_change_of_one_number_in_a_frozen_parameter_is_noticed(joined: Any) ->
     learner.replica.keep_state()
     learner.replica.check_frozen()
     assert "buffer.=0.weight" not in learner.replica.state_tensors()
+    learner.model[0].weight.data.add_(1e3).sub_(1e3)  # like an adapter that is merged for an evaluation
+    learner.replica.check_frozen()
     learner.model[0].weight.data[0, 0] += 1
     assert "buffer.=0.weight" in learner.replica.state_tensors()
     with pytest.raises(UserError, match=r"changes the frozen parameter '0\.weight'"):
         learner.replica.check_frozen()
+
+
+def test_a_frozen_embedding_may_limit_the_norms_of_its_rows() -> None:
+    model = torch.nn.Sequential(torch.nn.Embedding.from_pretrained(torch.ones(3, 4), max_norm=1), torch.nn.Linear(4, 1))
+    replica = Replica([model], [torch.optim.SGD(model[1].parameters())], None)
+    replica.keep_state()
+    model(torch.tensor([0]))
+    assert model[0].weight[0, 0] < 1
+    replica.check_frozen()
 
 
 def test_an_optimizer_of_another_model_is_only_announced(joined: Any, capfd: pytest.CaptureFixture[str]) -> None:

@@ -81,9 +81,9 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
     if isinstance(first, list | tuple):
         return [_mean(parts, weights) for parts in zip(*values, strict=True)]
     mean = sum(_wide(value) * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
-    if not hasattr(first, "dtype"):
+    if (array := next((value for value in values if hasattr(value, "dtype")), None)) is None:
         return mean
-    dtype = (first / 1).dtype  # the mean of integers is no integer
+    dtype = (array / 1).dtype  # the mean of integers is no integer
     return mean.to(dtype) if hasattr(mean, "detach") else np.asarray(mean).astype(dtype)[()]
 
 

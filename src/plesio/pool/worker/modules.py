@@ -112,7 +112,7 @@ def _not_installed(path: tuple[str, ...]) -> tuple[str, ...]:
 def digest_of(module: ModuleType) -> str:
     """Return the digest of a module's file; '' if it has no readable file."""
     loaded = _loaded.get(module.__name__)
-    return loaded.digest if loaded is not None else _file_digest(getattr(module, "__file__", None) or "")
+    return loaded.digest if loaded is not None else file_digest(getattr(module, "__file__", None) or "")
 
 
 def loaded_names() -> set[str]:
@@ -255,7 +255,7 @@ def _places(name: str, folders: tuple[str, ...]) -> Iterator[Path]:
 def unload_if_edited() -> None:
     """Unload the user's modules if the content of one of their files has changed."""
     files = tuple(_loaded.values())
-    if any(_stamp(file.path) != file.stamp and _file_digest(file.path) != file.digest for file in files):
+    if any(_stamp(file.path) != file.stamp and file_digest(file.path) != file.digest for file in files):
         _unload()
 
 
@@ -326,7 +326,8 @@ def _read(path: str) -> bytes:
         return b""
 
 
-def _file_digest(path: str) -> str:
+def file_digest(path: str) -> str:
+    """Return the digest of a module's file; '' if the file cannot be read."""
     try:
         return _digest(Path(path).read_bytes())
     except OSError:

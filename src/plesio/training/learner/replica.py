@@ -24,6 +24,7 @@ from plesio.training.tensors.models import config_files, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
+EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
 
 
@@ -50,6 +51,7 @@ class Replica:
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers = buffers.copy(self.buffers)
         self._frozen_sums: dict[str, int] | None = None  # the frozen parameters' checksums at the last `load`
+        self._frozen_sizes: dict[str, tuple[float, float]] = {}  # likewise, their sums and norms
         self._checks = 0  # how often `check_frozen` was called
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
@@ -183,15 +185,15 @@ class Replica:
         self._check_shapes()
         self._checks += 1
         all_due = self._checks.bit_count() == 1 or self._checks % LARGE_EVERY == 0
-        due = {name: x for name, x in buffers.frozen(self.buffers).items() if all_due or x.numel() < LARGE}
-        now, before = buffers.checksums(due), self._frozen_sums or {}
-        changed = next((name.removeprefix(buffers.FROZEN) for name in now if now[name] != before.get(name, now[name])), None)
+        due = {name: x for name in self._frozen_sizes if (x := self.buffers[name]).numel() < LARGE or all_due}
+        other = (name for name, now in buffers.checksums(due).items() if now != (self._frozen_sums or {})[name])
+        changed = next((x for x in other if not buffers.is_only_rounded(due[x], self._frozen_sizes[x])), None)
         if changed is not None:
             raise UserError(
-                f"the script changes the frozen parameter {changed!r}, but learners only synchronize buffers and the "
-                "parameters of an optimizer. If it is a counter, a statistic or a codebook, make it a buffer with "
-                "`register_buffer`. Only if it belongs to a target network that follows the model, give it to the "
-                "optimizer, too: an optimizer does not change parameters without gradients"
+                f"the script changes the frozen parameter {changed.removeprefix(buffers.FROZEN)!r}, but learners only "
+                "synchronize buffers and the parameters of an optimizer. If it is a counter, a statistic or a codebook, "
+                "make it a buffer with `register_buffer`. Only if it belongs to a target network that follows the model, "
+                "give it to the optimizer, too: an optimizer does not change parameters without gradients"
             )
 
     def state_tensors(self) -> dict[str, Tensor]:
@@ -240,7 +242,12 @@ class Replica:
         self.anchor.copy_(self.base)
 
     def _remember_buffers(self) -> None:
-        self.base_buffers, self._frozen_sums = buffers.copy(self.buffers), buffers.checksums(buffers.frozen(self.buffers))
+        frozen, before = buffers.frozen(self.buffers), self._frozen_sums
+        self.base_buffers, self._frozen_sums = buffers.copy(self.buffers), buffers.checksums(frozen)
+        if self._frozen_sums != before:
+            # an embedding with `max_norm` shortens each row that it reads, which does not change the model's results
+            limited = {id(x.weight) for m in self.models for x in m.modules() if isinstance(x, EMBEDDINGS) and x.max_norm}
+            self._frozen_sizes = {name: buffers.measure(x) for name, x in frozen.items() if id(x) not in limited}
 
     def advance(
         self, kind: str, value: Values, new_buffers: bytes, step: bytes, in_flight: Iterable[bytes] = ()

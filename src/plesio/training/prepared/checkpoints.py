@@ -118,6 +118,7 @@ class Resumption:
         self._early = script.late and is_of_this_run(loaded_steps, script.engine.arrivals.steps)
         self._warned = False
         self._counters: list[tuple[str, int]] = []  # the script's loop variables when the newest pass began
+        self._path = ""  # the result of `place.call_path` at that time
         self._notes_due = True  # false while each pass has only one step, because notes would then take too long
         if script.late:
             self._state.watch(script.models, script.optimizers)
@@ -138,11 +139,13 @@ class Resumption:
     def begin_pass(self) -> None:
         """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
         self._counters = place.loop_counters() if self._notes_due else []
+        self._path = place.call_path() if self._counters else ""
         if self._counters and self._of_run is None and not self._script.optimizer_steps:
             self._find_by_counters()
         self._steps_before = self._steps()
         if self._counters:
-            notes.add("passes", (self.run, self._counters), (self._steps_before, max(self._exact_epoch(), self.epoch)))
+            epoch = max(self._exact_epoch(), self.epoch)
+            notes.add("passes", (self.run, self._counters), (self._steps_before, epoch, self._path))
         if self.is_foreign and self._of_run is None and not self._warned:
             self._warned = True
             logs.warn(NO_BOOKMARK)
@@ -152,12 +155,14 @@ class Resumption:
         self._notes_due = steps > 1 or not self._script.equal_parts
         if self._counters and steps and self._notes_due:
             (name, value), *outer = self._counters
-            notes.add("ends", (self.run, [(name, value + 1), *outer]), (self._steps(), self._exact_epoch()))
+            notes.add("ends", (self.run, [(name, value + 1), *outer]), (self._steps(), self._exact_epoch(), self._path))
 
     def _find_by_counters(self) -> None:
         """Notice a script that skips epochs without loading its optimizer: its loop variables are those of a later pass."""
         begun, ended = (notes.find(kind, (self.run, self._counters)) for kind in ("passes", "ends"))
-        steps, epoch = min(begun) if begun else max(ended, default=(0, 0))
+        if any(self._path in note for note in (*begun, *ended)):  # otherwise, a resumed script may take another branch
+            begun, ended = ([note for note in found if self._path in note] for found in (begun, ended))
+        steps, epoch, *_ = min(begun) if begun else max(ended, default=(0, 0))
         if steps > 0:
             self._on_bookmark(Bookmark(self.run, epoch, steps))
 

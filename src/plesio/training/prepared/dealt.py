@@ -20,7 +20,7 @@ from plesio.training.prepared.bookmarks import current_epoch
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
-from plesio.training.prepared.overruns import GUARD, explain_index_error
+from plesio.training.prepared.overruns import GUARD, explain_index_error, watching_the_end
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import ENDED_IN_REPLAY
@@ -159,8 +159,8 @@ class DealtLoader(PreparedLoader):
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
-        activity, ahead, self._counted = self._script.activity, 0, False
-        with closing(self._pass()) as dealt, closing(self.accumulation.observe(dealt)) as batches:
+        activity, ahead, self._counted, end = self._script.activity, 0, False, watching_the_end(self._script)
+        with end, closing(self._pass()) as dealt, closing(self.accumulation.observe(dealt)) as batches:
             for batch in batches:
                 self._left_after += 1
                 yield batch

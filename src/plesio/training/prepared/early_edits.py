@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import sys
+from typing import NamedTuple
 from zlib import crc32
 
 import torch
 
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
+from plesio.training.protocol import MODELS_DIFFER
 from plesio.training.tensors import buffers
 
 DIFFERENT = (
-    "the script has changed {!r} between run.prepare(...) and its first step, and not alike in all learners. So their "
-    "models stay different, and the training gets worse. Initialize the model before `prepare`. If a layer initializes "
+    "the script has changed {!r} between run.prepare(...) and its first step, and not alike in all learners. So "
+    f"{MODELS_DIFFER}, and the training gets worse. Initialize the model before `prepare`. If a layer initializes "
     "itself from its first batch, as ActNorm does, call the model on a batch before `prepare`"
 )
 UNDONE = (
@@ -24,6 +27,11 @@ BETWEEN_EPOCHS = (
     "the script has changed {!r} between two epochs, for example to prune or reset it. With local steps, such a change is "
     "merged like training, so it does not stay exact: pruned weights do not stay zero. Apply a mask in the forward pass, "
     "use `--strategy sync`, or start a new run for each stage"
+)
+NOT_ALIKE = (
+    "the script has changed {!r} between two epochs, and not alike in all learners. So "
+    f"{MODELS_DIFFER}, and the training gets worse. If the change is random, make it in `with torch.random.fork_rng():`, "
+    "after `torch.manual_seed(epoch)`. If it depends on data, give each learner the same. Then start a new run"
 )
 SHARED_NAME = "early edits"
 
@@ -72,16 +80,27 @@ class EarlyEdits:
                 logs.warn(DIFFERENT.format(name))
 
 
-class EpochEdits:
-    """Warns once if the script changes trained weights between two passes over its data, and learners take local steps.
+class EpochChange(NamedTuple):
+    """A change between two epochs. `total`: the sum of the changed weights. Other hardware can round it differently."""
 
+    name: str  # of one changed parameter
+    key: str  # the same for all learners that have changed this version
+    total: float
+    tolerance: float
+
+
+class EpochEdits:
+    """Warns once if the script changes trained weights between two passes over its data, and that does harm.
+
+    It does with local steps, and in synchronous rounds if the learners make different changes.
     It compares norms, because a change that is undone can leave rounding errors, as with schedule-free optimizers.
     """
 
     def __init__(self, engine: LearnerEngine) -> None:
-        self._replica, self._warned = engine.replica, False
+        self._engine, self._replica, self._warned = engine, engine.replica, False
         self._norms: dict[str, torch.Tensor] = {}  # at the end of the last pass; empty if plesio has written since
         self._steps = 0
+        self._found: EpochChange | None = None
 
     def _measure(self) -> dict[str, torch.Tensor]:
         layout, parameters = self._replica.layout, self._replica.parameters
@@ -89,17 +108,36 @@ class EpochEdits:
 
     def after_pass(self, steps: int) -> None:
         """Call this after a pass in which the script has trained. `steps`: how often its optimizers have stepped so far."""
-        if self._replica.kind == "local" and not (self._warned or self._replica.layout.places):
+        if self._replica.kind != "served" and not (self._warned or self._replica.layout.places):
             self._norms, self._steps = self._measure(), steps
             self._replica.on_written = self._norms.clear
 
     def before_pass(self, steps: int) -> None:
-        for name, norm in self._measure().items() if self._norms and steps == self._steps else ():
-            if (norm - self._norms[name]).abs() > max(1e-4, 2 * torch.finfo(norm.dtype).eps) * norm:
-                self._warned = True
-                logs.warn(BETWEEN_EPOCHS.format(name))
-                break
+        now = self._measure() if self._norms and steps == self._steps else {}
+        changed = [x for x, norm in now.items() if (norm - self._norms[x]).abs() > max(1e-4, 2 * _eps(norm)) * norm]
         self._norms.clear()
+        if changed and self._replica.kind == "local":
+            self._warned = True
+            logs.warn(BETWEEN_EPOCHS.format(changed[0]))
+        elif changed:
+            values = [self._replica.parameters[self._replica.layout.names.index(x)].detach() for x in changed]
+            total, tolerance = sum(float(x.float().sum()) for x in values), max(1e-3, _eps(values[0]))
+            tolerance *= math.hypot(*(float(x.float().norm()) for x in values))
+            self._found = EpochChange(changed[0], f"edits of {self._engine.push_log.base}", total, tolerance)
+
+    def compare(self) -> None:
+        """Warn if another learner has made another change. Call this after each step, because it handles messages."""
+        if (found := self._found) is not None:
+            self._found = None
+            self._engine.share(found.key, (found.total,))
+            first = self._engine.ask_part(found.key, 1)
+            if first is not None and first.sums and abs(first.sums[0] - found.total) > found.tolerance:
+                self._warned = True
+                logs.warn(NOT_ALIKE.format(found.name))
+
+
+def _eps(tensor: torch.Tensor) -> float:
+    return torch.finfo(tensor.dtype).eps
 
 
 class ReplayedEdits:

@@ -102,7 +102,8 @@ class PreparedLoader(LoaderProxy):
     @property
     def planned(self) -> int:
         """How many batches a new pass has, if all learners are equally fast."""
-        return self._length(len(self._loader), 0) if torch.is_grad_enabled() else len(self._loader)
+        trains = self._divided or any(model.training for model in self._script.models)
+        return self._length(len(self._loader), 0) if trains and torch.is_grad_enabled() else len(self._loader)
 
     @property
     def _share(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,13 @@ def add(kind: str, key: Any, value: Any = None) -> None:
 def find(kind: str, key: Any) -> list[Any]:
     """Return the values of all notes with this key, from all learners."""
     log, begin, found = os.environ.get(LOG_VARIABLE), f"{json.dumps(key)}\t", []
-    for path in Path(log).parent.glob(f"*.{kind}") if log else ():
+    for path in _files(Path(log).parent, kind) if log else ():
         with suppress(OSError, ValueError):
             found += [json.loads(x[len(begin) :]) for x in path.read_text("ascii").split("\n")[:-1] if x.startswith(begin)]
     return found
+
+
+def _files(logs: Path, kind: str) -> Iterator[Path]:
+    if logs.parent.name.startswith("joined-"):  # each learner of `plesio join` has a folder of its own
+        return logs.parent.parent.glob(f"joined-*/{logs.name}/*.{kind}")
+    return logs.glob(f"*.{kind}")

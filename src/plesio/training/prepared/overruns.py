@@ -1,13 +1,15 @@
-"""Explains what goes wrong if a script relies on `len(loader)`, and a fast learner gets more batches than that."""
+"""Explains what goes wrong if a script relies on `len(loader)`, or if it has more epochs than its run."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 from plesio.processes import logs
+from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_TRAINED
 
 GUARD = (
@@ -19,6 +21,20 @@ TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
     "reads a table at `epoch * len(loader) + i`, read it at `min(run.step, len(table) - 1)` instead"
 )
+AFTER_END = (
+    "the run has reached its limit, such as --epochs, but the script begins a further epoch. Such epochs get one batch, and "
+    "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
+)
+
+
+@contextlib.contextmanager
+def watching_the_end(script: PreparedScript) -> Iterator[None]:
+    """Warn once if the first learner's script steps within this pass, although the run was over before it."""
+    over, steps = script.engine.arrivals.run_over and not script.replaying, script.optimizer_steps
+    yield
+    if over and script.optimizer_steps > steps and script.engine.participant.first.held and not script.handles_end:
+        script.handles_end = True
+        logs.warn(AFTER_END)
 
 
 def explain_index_error() -> None:

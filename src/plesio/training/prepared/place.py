@@ -12,6 +12,9 @@ import traceback
 from collections.abc import Iterator
 from types import CodeType, FrameType
 from typing import Any
+from zlib import crc32
+
+import numpy as np
 
 _PYTHON = (os.path.dirname(os.__file__) + os.sep, "<frozen ")
 
@@ -52,16 +55,30 @@ def loop_counters() -> list[tuple[str, int]]:
     for frame in frames:
         loops = [(n, name) for n, (name, body) in enumerate(_loops(frame.f_code)) if frame.f_lasti in body]
         found += [(f"{frame.f_code.co_name} {n} {name}", _variable(frame, name)) for n, name in reversed(loops)]
-    if not any(type(value) is int for _, value in found):
+    if not any(_is_integer(value) for _, value in found):
         found = [("epoch", _variable(frame, "epoch")) for frame in frames]
         found += [("self.epoch", getattr(_variable(frame, "self"), "__dict__", {}).get("epoch")) for frame in frames]
-    return [(name, value) for name, value in found if type(value) is int]
+    return [(name, int(value)) for name, value in found if _is_integer(value)]
+
+
+def call_path() -> str:
+    """Return the lines of the user's code that run now, and the texts in the variables of its `for` loops.
+
+    They tell the phases of a script apart, if these use the same loop.
+    """
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if not is_library(frame)]
+    values = (_variable(frame, name) for frame in frames for name, body in _loops(frame.f_code) if frame.f_lasti in body)
+    return f"{crc32(repr([*(x.f_lineno for x in frames), *(x for x in values if type(x) is str)]).encode()):x}"
+
+
+def _is_integer(value: Any) -> bool:
+    return type(value) is int or issubclass(type(value), np.integer)
 
 
 @functools.cache
 def _loops(code: CodeType) -> list[tuple[str, range]]:
-    """Return the variable and the body's offsets of each `for` loop that has a single variable."""
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    """Return the first variable and the body's offsets of each `for` loop."""
+    steps = [step for step in dis.get_instructions(code) if step.opname not in ("EXTENDED_ARG", "UNPACK_SEQUENCE")]
     return [
         (store.argval[0] if isinstance(store.argval, tuple) else store.argval, range(store.offset, loop.argval))
         for loop, store in itertools.pairwise(steps)

@@ -380,8 +380,8 @@ class PreparedScript:
         if counts:
             loss, self._loss = self._loss, None
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True)
-            self._early.compare()
-            self.first_inputs.compare()
+            for watch in (self._early, self._epoch_edits, self.first_inputs):
+                watch.compare()
         elif self.engine.replica.kind != "local":
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:

@@ -124,6 +124,21 @@ def checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
     return dict(zip(tensors, torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else [], strict=True))
 
 
+def measure(tensor: Tensor) -> tuple[float, float]:
+    """Return the sum and the norm of a tensor's numbers."""
+    real = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
+    real = real if real.dtype == torch.float64 else real.float()
+    return float(real.sum()), float(real.norm())
+
+
+def is_only_rounded(tensor: Tensor, before: tuple[float, float]) -> bool:
+    """Return whether rounding explains how a tensor differs from the one that `measure` got, as after an undone merge."""
+    if not tensor.is_floating_point():
+        return False
+    tolerance = max(1e-4, 8 * torch.finfo(tensor.dtype).eps) * before[1]
+    return all(abs(now - old) <= tolerance for now, old in zip(measure(tensor), before, strict=True))
+
+
 def marks(buffers: Mapping[str, Tensor]) -> dict[str, float]:
     """Return the last number in each frozen parameter. That is cheaper than `checksums`, but misses some changes."""
     last = {name: b.detach()[(-1,) * b.ndim] for name, b in frozen(buffers).items() if b.numel()}
