@@ -223,3 +223,5 @@ def test_a_restarted_learner_ignores_lightnings_checkpoint_but_a_new_run_refuses
     )
     assert first.returncode == 0 and json.loads(first.stdout)["units"]["applied"] == 4 * 12, first
     assert second.returncode == 2 and b"a new run cannot resume" in second.stderr, second
+    again = subprocess.run([*command[:3], "resume", "runs/second"], cwd=tmp_path, capture_output=True, timeout=300)
+    assert again.returncode == 2 and b"a new run cannot resume" in again.stderr, again

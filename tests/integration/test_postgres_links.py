@@ -13,6 +13,7 @@ from chaos.postgres import Postgres
 from plesio.errors import Fenced
 from plesio.journal.leadership import LEASE_S, Head
 from plesio.journal.lease import POLL_S, Candidate, LeaderLease, wait_to_lead
+from plesio.journal.postgres_session import PostgresSession
 from plesio.journal.store import Store
 from plesio.journal.urls import open_store
 
@@ -29,11 +30,13 @@ class FaultyLink:
         self.port = port
         self.most_bytes = {"up": math.inf, "down": math.inf}
         self.refuses = False  # whether new connections fail until `healed` is set
+        self.connect_s = 0.0  # how long a new connection takes
         self.healed = asyncio.Event()
         self.hangs = 0
 
     async def serve(self, near: asyncio.StreamReader, to_near: asyncio.StreamWriter) -> None:
         with contextlib.closing(to_near), contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(self.connect_s)
             if not self.refuses or self.healed.is_set():
                 far, to_far = await asyncio.open_connection("127.0.0.1", self.port)
                 await asyncio.gather(self._forward(near, to_far, "up"), self._forward(far, to_near, "down"))
@@ -128,5 +131,21 @@ def test_a_leader_renews_its_lease_while_a_transfer_is_only_slow(postgres: Postg
             assert not appending.done()
             link.healed.set()
             assert await appending == 1
+
+    asyncio.run(scenario())
+
+
+def test_a_session_connects_over_a_link_with_long_round_trips(postgres: Postgres) -> None:
+    async def scenario() -> None:
+        link = FaultyLink(postgres.ports[0])
+        link.connect_s = 3.0
+        async with asyncio.timeout(WAIT_S), contextlib.AsyncExitStack() as stack:
+            server = await asyncio.start_server(link.serve, "127.0.0.1", 0)
+            stack.callback(server.close)
+            url = postgres.url.replace(f":{link.port}/", f":{server.sockets[0].getsockname()[1]}/")
+            starting, reconnecting = PostgresSession(url), PostgresSession(url)
+            for session in (starting, reconnecting):
+                stack.push_async_callback(session.close)
+            assert await asyncio.gather(starting.open(), reconnecting.run("SELECT 1")) == [None, [(1,)]]
 
     asyncio.run(scenario())

@@ -139,7 +139,7 @@ def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_ro
     says(leader, "standbys of this run: 127.0.0.1")
     small.fill()
     small.says("is too full for this standby to take over")
-    says(leader, "cannot take over until its disk has room")
+    says(leader, "cannot take over; its own output says why")
     leader.process.terminate()
     assert "no standby can take over yet" in ended(leader, 0)
     small.says("the leader does not answer, but the disk")
@@ -149,6 +149,23 @@ def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_ro
     assert small.process.wait(WAIT_S) == 0, small.output.read_text()
     units = json.loads((tmp_path / "shared/room/summary.json").read_text())["units"]
     assert [units[key] for key in ("applied", "lost", "duplicated")] == [600, 0, 0]
+
+
+def test_a_standby_that_has_lost_the_shared_folder_does_not_count_as_protection(
+    postgres: Postgres, tmp_path: Path, small: SmallMachine, start: Callable[[str], Command]
+) -> None:
+    options, link = f"--store {postgres.url} {HELD}", tmp_path / "mounted"
+    leader = start(f"run --dir shared/lost {options}")
+    wait_for(lambda: list(tmp_path.glob("shared/lost/snapshots/snapshot-*")), "the first snapshot", WAIT_S)
+    pin_lease(postgres, "lost")
+    link.symlink_to("shared")
+    small.start(f"run --standby --runs disk --dir file://{link}/lost {options}")
+    says(leader, "standbys of this run: 127.0.0.1")
+    link.unlink()
+    small.says("it sees no snapshot in the folder of --dir")
+    says(leader, "cannot take over; its own output says why")
+    link.symlink_to("shared")
+    small.says("this standby can take over again")
 
 
 @pytest.mark.slow

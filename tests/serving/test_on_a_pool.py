@@ -35,7 +35,7 @@ def served_on_one_slot(folder: Path, options: str = "") -> Iterator[tuple[Served
         serve(folder, f"model.py:pid --on {address} --token-file token {options}") as served,
         contextlib.closing(plesio.connect(address, token_file=str(folder / "token"))) as client,
     ):
-        assert "serves another" not in served.terminal.text()
+        assert "differs from the file" not in served.terminal.text()
         yield served, client
 
 
@@ -67,7 +67,7 @@ def test_the_command_warns_if_a_worker_has_another_file_of_the_model(tmp_path: P
         background.plesio(tmp_path, f"up --workers 1 --listen {address} --token-file token", "listens on"),
         serve(here, f"model.py:name --on {address} --token-file ../token") as served,
     ):
-        assert "replica-0 serves another model.py:name than the one here" in served.terminal.text()
+        assert "replica-0's model.py differs from the file on this machine" in served.terminal.text()
 
 
 @pytest.mark.slow

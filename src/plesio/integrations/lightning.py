@@ -41,12 +41,14 @@ def _averagers(trainer: Any) -> list[Any]:
     return [x for x in trainer.callbacks if any(kind.__name__.endswith("WeightAveraging") for kind in type(x).__mro__)]
 
 
-def _ignore_checkpoint(connector: Any) -> None:
-    """Keep Lightning from loading the `ckpt_path` of this `fit`. It has no public way for that."""
+def _ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> None:
+    """Keep Lightning from loading the `ckpt_path` of this `fit`, if that is allowed. It has no public way for that."""
 
-    def skip(path: Any = None, *_: Any, **__: Any) -> None:
+    def skip(path: Any = None, *args: Any, **kwargs: Any) -> None:
         del connector.resume_start
-        if path:
+        if not (path and may_ignore(path)):
+            connector.resume_start(path, *args, **kwargs)
+        else:
             print(f"plesio: this learner continues where the run is, and not from the checkpoint {path}", file=sys.stderr)
 
     connector.resume_start = skip
@@ -141,8 +143,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
         self._missed_steps = self.run.step
-        if self.run.script.engine.continues_run:
-            _ignore_checkpoint(trainer._checkpoint_connector)
+        _ignore_checkpoint(trainer._checkpoint_connector, self.run.script.resumption.may_ignore)
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(
             on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),

@@ -12,6 +12,7 @@ from typing import Any
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import EarlyStoppingCallback, Trainer
 from transformers.trainer_callback import DefaultFlowCallback
+from transformers.trainer_utils import get_last_checkpoint
 
 from plesio.errors import UserError
 from plesio.processes import logs as messages
@@ -82,7 +83,8 @@ class AttachedTrainer(Trainer):
         if self.args.max_steps > 0 and self.lr_scheduler is not None and self.run.script is not None:
             set_scale(self.lr_scheduler, self.run.script.learners)  # the script's schedule counts one learner's steps
         if self._checkpoint and self.run.script is not None:
-            if not self.run.script.engine.continues_run:
+            path = get_last_checkpoint(self.args.output_dir) if self._checkpoint is True else self._checkpoint
+            if not self.run.script.resumption.may_ignore(path):
                 raise UserError(
                     f"a new run cannot resume from the Trainer's checkpoint {self._checkpoint}; choose another output_dir, "
                     "or load the model with from_pretrained(checkpoint), and call trainer.train() without it"

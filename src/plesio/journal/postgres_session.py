@@ -22,6 +22,7 @@ from plesio.journal.urls import redact
 
 PAUSE_S = 0.2  # between two attempts
 OPEN_RETRIES = 2  # the timeout of a connection is short, and a busy server can miss it
+PATIENT_S = 10  # a connection takes about 8 round trips; after this long, every second attempt gets this timeout
 SAY_S = 3.0  # the user is told about a statement that has failed for this long
 SLOWEST_BYTES_PER_S = 5e6  # a large statement gets more time than the lease, according to this rate
 DEFAULTS = {"connect_timeout": 2, "application_name": "plesio", "keepalives_idle": 5, "keepalives_interval": 1}
@@ -61,7 +62,7 @@ class PostgresSession:
                 with contextlib.suppress(psycopg.errors.ConnectionTimeout):
                     await self._connect()
                     return
-            await self._connect()
+            await self._connect(patient=True)
         except psycopg.ProgrammingError:  # its message may contain the password
             raise UserError("the URL of --store is malformed; write postgresql://USER@HOST:5432/DATABASE") from None
         except psycopg.Error as error:
@@ -77,11 +78,11 @@ class PostgresSession:
         """
         limit_s = LEASE_S + len(values.get("blob", b"")) / SLOWEST_BYTES_PER_S
         async with self._turn, self._busy():
-            began_s, again, said = time.monotonic(), False, False
+            began_s, again, said, patient = time.monotonic(), False, False, False
             while True:
-                asked_s = float("inf")
+                asked_s, patient = float("inf"), not patient and time.monotonic() - began_s > PATIENT_S
                 try:
-                    connection = self._connection or await self._connect()
+                    connection = self._connection or await self._connect(patient)
                     asked_s, self.cannot_connect = time.monotonic(), False
                     rows = await self._attempt(connection, statement, values and values | {"again": again}, limit_s)
                     break
@@ -126,8 +127,9 @@ class PostgresSession:
         finally:
             self.busy_since_s, self.cannot_connect = float("inf"), False
 
-    async def _connect(self) -> psycopg.AsyncConnection[Any]:
-        options: dict[str, Any] = {**DEFAULTS, **conninfo_to_dict(self._url), "target_session_attrs": "read-write"}
+    async def _connect(self, patient: bool = False) -> psycopg.AsyncConnection[Any]:
+        defaults = DEFAULTS | {"connect_timeout": PATIENT_S} if patient else DEFAULTS
+        options: dict[str, Any] = {**defaults, **conninfo_to_dict(self._url), "target_session_attrs": "read-write"}
         with cut_if_blocked(str(options.get("port") or os.environ.get("PGPORT", "")).split(",")):
             connection = self._connection = await psycopg.AsyncConnection.connect(autocommit=True, **options)
         connection.add_notice_handler(self._on_warning)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from plesio.errors import PlesioError, PortInUse, TaskFailed, UserError
+from plesio.errors import PlesioError, PortInUse, TaskCancelled, TaskFailed, UserError
 from plesio.pool.address import running_pool
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
@@ -88,7 +88,7 @@ class PoolSupervisor(Supervisor):
                 await self.learner_tasks[index]
                 return
             except TaskFailed as error:
-                if self.ending:
+                if self.ending or isinstance(error, TaskCancelled):
                     raise
                 later = f"starts again after {pause_s:.0f} s" if pause_s else "is not replaced until the run is resumed"
                 plan = later if self._goes_on() else "is not replaced"

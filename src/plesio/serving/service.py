@@ -33,7 +33,7 @@ DIFFERS = (
     "it has loaded another model than the replicas that serve (different: {}); give all machines the same files, use no "
     "random weights, and restart `plesio serve`"
 )
-OTHER_CODE = "warning: {} serves another {} than the one here; copy your file to its worker, and restart `plesio serve`"
+OTHER_CODE = "warning: {}'s {} differs from the file on this machine; copy it to that worker, and restart `plesio serve`"
 OTHER_RUN = "it follows a new run in the folder, but the other replicas serve the earlier run; restart `plesio serve`"
 
 
@@ -216,7 +216,7 @@ class ModelService:
         if names:
             self.say(f"now serving version {status.versions[-1]}: no replica has the earlier model; changed: {names}")
         if replica.contents != self._served and has_other_code(replica.contents, self.settings.model):
-            self.say(OTHER_CODE.format(replica.name, self.settings.model))
+            self.say(OTHER_CODE.format(replica.name, self.settings.model.rpartition(":")[0]))
         self._served, replica.differs = replica.contents, ""
         return True
 

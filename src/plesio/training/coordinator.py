@@ -33,7 +33,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import RUN, DurableRun
 from plesio.training.core.transaction import RunState
-from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, RunLeader, lack_of_room
+from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, RunLeader, obstacle
 from plesio.training.followers.access import LOOPBACK
 from plesio.training.identities import LearnerNames, NameProofs, answer_to_refused
 from plesio.training.probe import noise
@@ -46,7 +46,7 @@ from plesio.version import VERSION
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
 from plesio.wire.frames import Limits
-from plesio.wire.tls import Tls, expired, from_environment
+from plesio.wire.tls import Tls, from_environment
 
 BATCH = 256  # how many stimuli (messages and timer ticks) the core handles in one commit of the journal
 INBOX = 100_000  # how many stimuli can wait for the core
@@ -107,7 +107,7 @@ class RunCoordinator:
 
         `secret`: see protocol.py. `name`: with a shared store, this process first waits for the lease under this name.
         """
-        candidate = Candidate(name, obstacle=lambda: lack_of_room(self.run_dir, room_bytes) or expired(self.tls))
+        candidate = Candidate(name, obstacle=lambda: obstacle(self.run_dir, room_bytes, self.tls))
         try:
             batches = await self.driver.open(time.time(), candidate)
             await run_until(asyncio.Event(), self.journal.keep_lease(), self._lead(batches, listener, secret, name))

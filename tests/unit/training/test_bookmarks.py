@@ -128,7 +128,11 @@ def with_enumerate(learner: Learner, dealer: Dealer, start: int, stop: int) -> l
     return [one_pass(learner, dealer) for _number, _rate in enumerate([0.1] * (stop - start), start)]
 
 
-@pytest.mark.parametrize("loop", [with_for, with_while, with_numpy, with_enumerate])
+def with_index(learner: Learner, dealer: Dealer, start: int, stop: int) -> list[set[int]]:
+    return [one_pass(learner, dealer) for _index, epoch in enumerate(range(start, stop))]
+
+
+@pytest.mark.parametrize("loop", [with_for, with_while, with_numpy, with_enumerate, with_index])
 @pytest.mark.parametrize("start", [0, 2, 4])
 def test_a_script_that_skips_epochs_without_its_optimizer_trains_all_others(
     loop: Any, start: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

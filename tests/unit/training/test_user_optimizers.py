@@ -416,6 +416,16 @@ def test_a_change_of_one_number_in_a_frozen_parameter_is_noticed(joined: Any) ->
         learner.replica.check_frozen()
 
 
+def test_a_frozen_parameter_that_drifts_slowly_is_noticed() -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.Linear(2, 1))
+    replica = Replica([model], [torch.optim.SGD(model[1].parameters())], None)
+    replica.keep_state()
+    with pytest.raises(UserError, match="changes the frozen parameter"):
+        for _ in range(4):
+            model[0].weight.data.mul_(1 + 1e-6)
+            replica.check_frozen()
+
+
 def test_a_frozen_embedding_may_limit_the_norms_of_its_rows() -> None:
     model = torch.nn.Sequential(torch.nn.Embedding.from_pretrained(torch.ones(3, 4), max_norm=1), torch.nn.Linear(4, 1))
     replica = Replica([model], [torch.optim.SGD(model[1].parameters())], None)

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-from plesio.errors import Fenced, UserError
+from plesio.errors import Fenced, PlesioError, UserError
 from plesio.journal.journal import Journal
 from plesio.journal.leadership import LEASE_S, UNTOUCHED_S
 from plesio.journal.lease import wait_for_store
@@ -17,7 +17,7 @@ from plesio.journal.urls import open_store, redact, store_of
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import RUN, DurableRun
 from plesio.training.failover import restores
-from plesio.training.failover.leader import LeaderNote, read_note, token_digest
+from plesio.training.failover.leader import UNREACHABLE, LeaderNote, read_note, token_digest
 from plesio.training.remote import journal_copies
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.uploads import FOLDER
@@ -25,6 +25,7 @@ from plesio.training.reports.eventlog import FILE as EVENTS
 from plesio.training.reports.eventlog import THIN_BYTES
 from plesio.training.reports.events import last_seq
 
+FOLDER_S = 3.0  # how often a standby looks into the shared folder
 HEAD_S = 0.5  # how often a command asks the store which machine leads
 IDLE_S = 2.5 * LEASE_S  # a leader that has changed nothing in the store for this long is gone
 Say = Callable[[str], None]
@@ -89,6 +90,23 @@ def room_to_lead(run_dir: Path, say: Say) -> int:
     sizes = restores.saved_files(run_dir, say)
     frozen = sum(size for name, size in sizes.items() if name.startswith("frozen"))
     return frozen + 2 * max((size for name, size in sizes.items() if name.startswith("snapshot")), default=0) + THIN_BYTES
+
+
+async def watch_folder(run_dir: Path) -> None:
+    """Until cancelled, keep the file UNREACHABLE in a standby's working copy while it sees no snapshot of its run."""
+    flag, failures = run_dir / UNREACHABLE, 0
+    try:
+        while True:
+            with contextlib.suppress(OSError):
+                flag.touch() if failures > 1 else flag.unlink(missing_ok=True)  # one listing can fail by chance
+            await asyncio.sleep(FOLDER_S)
+            failures += 1
+            with contextlib.suppress(PlesioError):
+                if await asyncio.to_thread(restores.saved_files, run_dir, lambda _: None):
+                    failures = 0
+    finally:
+        with contextlib.suppress(OSError):
+            flag.unlink()
 
 
 async def check_standby(url: str, spec: RunSpec, files: RemoteFiles, token: str, say: Say) -> LeaderNote:

@@ -29,8 +29,10 @@ from plesio.training.remote.uploads import database_behind
 from plesio.training.reports.events import last_seq
 from plesio.wire.channel import Channel
 from plesio.wire.handshake import Ticket
+from plesio.wire.tls import Tls, expired
 
 NAME_VARIABLE = "PLESIO_CANDIDATE"  # the name under which a command's coordinators hold the lease
+UNREACHABLE = "unreachable"  # a standby's working copy has this file while the shared folder is out of reach
 ROOM_VARIABLE = "PLESIO_ROOM_BYTES"  # how much free disk space a standby needs to take over
 NOTE = "leader"
 TICKET_ROLES = ("learner", "joiner", "viewer")
@@ -61,11 +63,14 @@ async def read_note(store: Store) -> LeaderNote | None:
     return None if blob is None else msgspec.json.decode(blob, type=LeaderNote)
 
 
-def lack_of_room(run_dir: Path, room_bytes: int) -> str:
-    """Return why a standby that needs this much disk space cannot take over now; '' if it can."""
-    if not room_bytes or shutil.disk_usage(run_dir).free >= room_bytes:
-        return ""
-    return f"the disk of {run_dir} is too full for this standby to take over; it needs {room_bytes / 2**20:.0f} MiB"
+def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
+    """Return why a standby that needs this much disk space cannot take over now, and the mend; '' if it can."""
+    if room_bytes and shutil.disk_usage(run_dir).free < room_bytes:
+        needs = f"it needs {room_bytes / 2**20:.0f} MiB; free some space"
+        return f"the disk of {run_dir} is too full for this standby to take over; {needs}"
+    if room_bytes and (run_dir / UNREACHABLE).exists():
+        return "this standby cannot take over: it sees no snapshot in the folder of --dir; mount that folder, or check it"
+    return f"this standby cannot take over: {why}" if (why := expired(tls)) else ""
 
 
 class RunLeader:

@@ -26,9 +26,9 @@ from plesio.processes.launcher import Exit
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.names import TICKET_VARIABLE
-from plesio.training.failover.checks import HEAD_S, IDLE_S, check_reach, room_to_lead
+from plesio.training.failover.checks import HEAD_S, IDLE_S, check_reach, room_to_lead, watch_folder
 from plesio.training.failover.coordinators import as_list
-from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, lack_of_room, read_note
+from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, obstacle, read_note
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.launch.joiner import REACH_S
 from plesio.training.launch.process_group import HUNG_S, ManagedProcess
@@ -36,7 +36,6 @@ from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
 from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, split, stop_listening
 from plesio.wire.handshake import Ticket
-from plesio.wire.tls import expired
 
 CHECK_S = 0.1
 TAKEN_OVER = "another machine has taken over the run; to train here again, use `plesio run --standby`"
@@ -125,8 +124,10 @@ class FailoverSupervisor(Supervisor):
             self.role = "standby"
             waiting = self.spawn(self.stay_connected(self.leader.host, self.leader.port, self.leader.secret))
             self.spawn(self._follow_leaders(self.leader))
+            watching = self.spawn(watch_folder(self.plan.run_dir))
             await self._wait_to_lead()
             waiting.cancel()
+            watching.cancel()
             self.role, self.channel, self.standbys = "launcher", None, ()
             self.say("this machine has taken over the run")
         await super().connect()
@@ -164,15 +165,15 @@ class FailoverSupervisor(Supervisor):
                 self.launcher.signal(child.id, signal.SIGKILL)
 
     async def _wait_to_lead(self) -> None:
-        obstacle, blocks = "", False
+        why, blocks = "", False
         while not self.leads():
             await asyncio.sleep(CHECK_S)
-            if obstacle != (obstacle := self._obstacle()):
-                self.say(f"warning: {obstacle}" if obstacle else "this standby can take over again")
+            if why != (why := self._obstacle()):
+                self.say(f"warning: {why}" if why else "this standby can take over again")
                 self._offer()
             silent = self.status is not None and time.monotonic() - self.status_s > IDLE_S
-            if blocks != (blocks := bool(obstacle) and silent) and blocks:
-                self.say(f"the leader does not answer, but {obstacle}")
+            if blocks != (blocks := bool(why) and silent) and blocks:
+                self.say(f"the leader does not answer, but {why}")
             if self.status is not None and self.status.stopping and not self.ending and not self.finished.is_set():
                 self.say("the leader is stopping the run; after `plesio resume`, start this standby again")
                 self.ending = True
@@ -181,10 +182,7 @@ class FailoverSupervisor(Supervisor):
                 self.stop_requested.set()
 
     def _obstacle(self) -> str:
-        """Return why this standby cannot take over now, and what the user must do; '' if it can."""
-        if lack := lack_of_room(self.plan.run_dir, self.room_bytes):
-            return f"{lack}; free some space"
-        return f"this standby cannot take over: {why}" if (why := expired(self.tls)) else ""
+        return obstacle(self.plan.run_dir, self.room_bytes, self.tls)
 
     def _offer(self) -> None:
         """Tell the leader where this standby would listen, and whether it can take over."""
@@ -212,7 +210,7 @@ class FailoverSupervisor(Supervisor):
             super().on_standbys(channel, message)
         elif m.Standbys(self.standbys, self.blocked) != message and not self.ending and not self.finished.is_set():
             self.standbys, self.blocked = message.addresses, message.blocked
-            note = f" (cannot take over until its disk has room{' and its certificate is valid' if self.tls else ''})"
+            note = " (cannot take over; its own output says why)"
             names = ("{}:{}".format(*x) + note * (x in self.blocked) for x in self.standbys)
             self.say(f"standbys of this run: {', '.join(names) or 'none'}")
 

@@ -211,11 +211,6 @@ class LearnerEngine:
         self.meter.leave()
         return answer
 
-    @property
-    def continues_run(self) -> bool:
-        """Whether this learner has joined late or was restarted. After a restart, the run can be back at its start."""
-        return self.participant.came_late or self.push_log.generation > 1 + self.participant.rejoins
-
     def share(self, name: str, values: tuple[float, ...]) -> None:
         """Leave numbers with the coordinator, unless it has some under this name. `ask_part(name, 1)` returns them."""
         self.participant.connection.send(s.AskPart(self.settings.name, self.push_log.generation, name, 1, 0, 1.0, values))

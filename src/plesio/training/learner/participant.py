@@ -233,7 +233,7 @@ class Participant:
         if isinstance(action, RejoinRun):
             self._rejoin(action.reason)
         elif isinstance(action, DropPushes) and not action.units.isdisjoint(self.units.stepped):
-            self._rejoin("the run has refused a part of its current batches")
+            self._rejoin("the run has refused some of this learner's current batches")
         elif isinstance(action, DropPushes):
             self.units.lost = self.units.lost or not action.units.isdisjoint(self.units.working)
             self._drop_pushes(action.pushes)

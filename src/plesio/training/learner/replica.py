@@ -8,6 +8,7 @@ In 'local' rounds the model is the base plus the work that is not merged yet.
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import torch
@@ -26,6 +27,11 @@ from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_row
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
+DRIFT_CHECKS = 4  # a frozen parameter that differs in so many checks in a row is no longer taken for merely rounded
+
+
+def _drifts(marks: list[float]) -> bool:
+    return all(abs(after - before) > 0 for before, after in itertools.pairwise(marks))
 
 
 class Replica:
@@ -52,6 +58,7 @@ class Replica:
         self.base_buffers = buffers.copy(self.buffers)
         self._frozen_sums: dict[str, int] | None = None  # the frozen parameters' checksums at the last `load`
         self._frozen_sizes: dict[str, tuple[float, float]] = {}  # likewise, their sums and norms
+        self._marks: deque[dict[str, float]] = deque(maxlen=DRIFT_CHECKS)  # `buffers.marks` in the last checks
         self._checks = 0  # how often `check_frozen` was called
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
@@ -188,6 +195,9 @@ class Replica:
         due = {name: x for name in self._frozen_sizes if (x := self.buffers[name]).numel() < LARGE or all_due}
         other = (name for name, now in buffers.checksums(due).items() if now != (self._frozen_sums or {})[name])
         changed = next((x for x in other if not buffers.is_only_rounded(due[x], self._frozen_sizes[x])), None)
+        self._marks.append(buffers.marks(self.buffers))
+        if changed is None and len(self._marks) == DRIFT_CHECKS:
+            changed = next((x for x in self._frozen_sizes if _drifts([marks.get(x, 0.0) for marks in self._marks])), None)
         if changed is not None:
             raise UserError(
                 f"the script changes the frozen parameter {changed.removeprefix(buffers.FROZEN)!r}, but learners only "

@@ -136,6 +136,12 @@ class Resumption:
         """Whether the script has loaded an optimizer's state from before this run."""
         return (self._early or self._state.ignored or self._of_run is not None) and not self.resumed
 
+    def may_ignore(self, checkpoint: str | os.PathLike[str] | None) -> bool:
+        """Whether the run has begun, or has saved this checkpoint itself, and has then gone back to its start."""
+        with suppress(OSError):
+            return self._script.late or (checkpoint is not None and os.path.getmtime(checkpoint) > float(self.run))
+        return False
+
     def begin_pass(self) -> None:
         """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
         self._counters = place.loop_counters() if self._notes_due else []

@@ -159,7 +159,7 @@ class DealtLoader(PreparedLoader):
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
-        activity, ahead, self._counted, end = self._script.activity, 0, False, watching_the_end(self._script)
+        activity, ahead, self._counted, end = self._script.activity, 0, False, watching_the_end(self._script, self._epoch)
         with end, closing(self._pass()) as dealt, closing(self.accumulation.observe(dealt)) as batches:
             for batch in batches:
                 self._left_after += 1

@@ -31,7 +31,7 @@ BETWEEN_EPOCHS = (
 NOT_ALIKE = (
     "the script has changed {!r} between two epochs, and not alike in all learners. So "
     f"{MODELS_DIFFER}, and the training gets worse. If the change is random, make it in `with torch.random.fork_rng():`, "
-    "after `torch.manual_seed(epoch)`. If it depends on data, give each learner the same. Then start a new run"
+    "after `torch.manual_seed(epoch)`. If it depends on data, give each learner the same data. Then start a new run"
 )
 SHARED_NAME = "early edits"
 

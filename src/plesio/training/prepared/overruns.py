@@ -28,9 +28,10 @@ AFTER_END = (
 
 
 @contextlib.contextmanager
-def watching_the_end(script: PreparedScript) -> Iterator[None]:
+def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
     """Warn once if the first learner's script steps within this pass, although the run was over before it."""
-    over, steps = script.engine.arrivals.run_over and not script.replaying, script.optimizer_steps
+    over = script.engine.arrivals.run_over and not script.replaying and epoch >= script.epochs
+    steps = script.optimizer_steps
     yield
     if over and script.optimizer_steps > steps and script.engine.participant.first.held and not script.handles_end:
         script.handles_end = True

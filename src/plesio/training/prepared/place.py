@@ -5,7 +5,6 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
-import itertools
 import os
 import sys
 import traceback
@@ -49,16 +48,26 @@ def is_library(frame: FrameType) -> bool:
 def loop_counters() -> list[tuple[str, int]]:
     """Return (name, value) for the integer variables of the user's `for` loops that run now, innermost first.
 
-    Without such a loop, return the variables `epoch` and `self.epoch`. A name also says to which loop it belongs.
+    Without such a loop, return the variables `epoch` and `self.epoch`. Without these, too, return the first variables of
+    loops with several, as with `enumerate`. A name also says to which loop it belongs.
     """
-    frames, found = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if not is_library(frame)], []
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if not is_library(frame)]
+    single: list[tuple[str, Any]] = []
+    several: list[tuple[str, Any]] = []
     for frame in frames:
-        loops = [(n, name) for n, (name, body) in enumerate(_loops(frame.f_code)) if frame.f_lasti in body]
-        found += [(f"{frame.f_code.co_name} {n} {name}", _variable(frame, name)) for n, name in reversed(loops)]
-    if not any(_is_integer(value) for _, value in found):
-        found = [("epoch", _variable(frame, "epoch")) for frame in frames]
-        found += [("self.epoch", getattr(_variable(frame, "self"), "__dict__", {}).get("epoch")) for frame in frames]
-    return [(name, int(value)) for name, value in found if _is_integer(value)]
+        for n, (name, body, unpacks) in reversed(list(enumerate(_loops(frame.f_code)))):
+            if frame.f_lasti in body:
+                (several if unpacks else single).append((f"{frame.f_code.co_name} {n} {name}", _variable(frame, name)))
+    return _integers(single) or _integers(_epochs(frames)) or _integers(several)
+
+
+def _epochs(frames: list[FrameType]) -> list[tuple[str, Any]]:
+    found = [("epoch", _variable(frame, "epoch")) for frame in frames]
+    return found + [("self.epoch", getattr(_variable(frame, "self"), "__dict__", {}).get("epoch")) for frame in frames]
+
+
+def _integers(found: list[tuple[str, Any]]) -> list[tuple[str, int]]:
+    return [(name, int(value)) for name, value in found if type(value) is int or issubclass(type(value), np.integer)]
 
 
 def call_path() -> str:
@@ -67,23 +76,20 @@ def call_path() -> str:
     They tell the phases of a script apart, if these use the same loop.
     """
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if not is_library(frame)]
-    values = (_variable(frame, name) for frame in frames for name, body in _loops(frame.f_code) if frame.f_lasti in body)
+    values = (_variable(frame, name) for frame in frames for name, body, _ in _loops(frame.f_code) if frame.f_lasti in body)
     return f"{crc32(repr([*(x.f_lineno for x in frames), *(x for x in values if type(x) is str)]).encode()):x}"
 
 
-def _is_integer(value: Any) -> bool:
-    return type(value) is int or issubclass(type(value), np.integer)
-
-
 @functools.cache
-def _loops(code: CodeType) -> list[tuple[str, range]]:
-    """Return the first variable and the body's offsets of each `for` loop."""
-    steps = [step for step in dis.get_instructions(code) if step.opname not in ("EXTENDED_ARG", "UNPACK_SEQUENCE")]
-    return [
-        (store.argval[0] if isinstance(store.argval, tuple) else store.argval, range(store.offset, loop.argval))
-        for loop, store in itertools.pairwise(steps)
-        if loop.opname == "FOR_ITER" and store.opname.startswith("STORE_")
-    ]
+def _loops(code: CodeType) -> list[tuple[str, range, bool]]:
+    """Return for each `for` loop: its first variable, the offsets of its body, and whether it has several variables."""
+    steps, found = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"], []
+    for loop, first, second in zip(steps, steps[1:], steps[2:], strict=False):
+        store = second if first.opname == "UNPACK_SEQUENCE" else first
+        if loop.opname == "FOR_ITER" and store.opname.startswith("STORE_"):
+            name = store.argval[0] if isinstance(store.argval, tuple) else store.argval
+            found.append((name, range(store.offset, loop.argval), store is second))
+    return found
 
 
 def _variable(frame: FrameType, name: str) -> Any:

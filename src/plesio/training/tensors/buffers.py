@@ -7,6 +7,7 @@ Frozen parameters are kept with the buffers, but learners send them only once; t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -127,8 +128,10 @@ def checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
 def measure(tensor: Tensor) -> tuple[float, float]:
     """Return the sum and the norm of a tensor's numbers."""
     real = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
-    real = real if real.dtype == torch.float64 else real.float()
-    return float(real.sum()), float(real.norm())
+    wide = torch.float64 if real.dtype == torch.float64 else torch.float32
+    pieces = (piece.to(wide) for piece in torch.split(real.reshape(-1), 1 << 22))  # a copy of the whole tensor may not fit
+    sums, norms = torch.stack([torch.stack([x.sum(), x.norm()]) for x in pieces]).T.tolist()
+    return sum(sums), math.hypot(*norms)
 
 
 def is_only_rounded(tensor: Tensor, before: tuple[float, float]) -> bool:
