@@ -1,7 +1,7 @@
 """Merge int8 pushes into a model with one Nesterov step, as a synchronizer does, and compare with a copy and plain torch.
 
 Rounds alternate between the product's own step (OuterState.step), a copy of the same number of values, and plain
-torch: decode each push to a new tensor, average them, step with torch.optim.SGD. Each number of threads has a process
+torch: decode and add each push in place, step with a fused torch.optim.SGD. Each number of threads has a process
 of its own.
 
 traffic_bytes: each packet is read once, parameters and momentum are read and written once. limit_gbps: the bytes that
@@ -38,7 +38,6 @@ ROOT = Path(__file__).parents[1]
 LIMIT_S = 1200.0  # for one process
 BLOCK = 256
 RULE = Outer(lr=0.7, momentum=0.9)
-NAIVE_ROUNDS = 3  # one takes as long as 50 rounds of the others
 
 
 def filled(values: int, value: float) -> Tensor:
@@ -61,21 +60,23 @@ def outer_state(values: int) -> OuterOptimizer:
     return OuterOptimizer(layout, filled(values, 1.0), {"momentum": filled(values, 0.0)})
 
 
-class Naive:
-    """The same step in plain torch operations, each with a new tensor. `values`: a multiple of BLOCK."""
+class PlainTorch:
+    """The same step in torch operations that allocate no memory. `values`: a multiple of BLOCK."""
 
     def __init__(self, values: int) -> None:
         self.theta = filled(values, 1.0).requires_grad_()
-        self.optimizer = torch.optim.SGD([self.theta], RULE.rate(1), RULE.momentum, nesterov=True)
+        self.mean, self.decoded = (filled(values, 0.0).view(-1, BLOCK) for _ in range(2))
+        self.theta.grad = self.mean.view(-1)
+        self.optimizer = torch.optim.SGD([self.theta], RULE.rate(1), RULE.momentum, nesterov=True, fused=True)
 
     def step(self, packets: list[Packet]) -> None:
         """Step with the mean of the packets."""
-        blocks, decoded = len(self.theta) // BLOCK, []
+        blocks = len(self.mean)
+        self.mean.zero_()
         for packet in packets:
             raw = torch.frombuffer(packet.payload, dtype=torch.uint8)
             scales, codes = raw[: 4 * blocks].view(torch.float32), raw[4 * blocks :].view(torch.int8)
-            decoded.append((codes.view(blocks, BLOCK).float() * scales[:, None]).view(-1))
-        self.theta.grad = torch.stack(decoded).mean(0)
+            self.mean.addcmul_(self.decoded.copy_(codes.view(blocks, BLOCK)), scales[:, None], value=1 / len(packets))
         self.optimizer.step()
 
 
@@ -89,23 +90,22 @@ def timed(work: Callable[[], Any]) -> tuple[float, float]:
 def measure(values: int, learners: int, rounds: int, threads: int) -> dict[str, Any]:
     """Return the row for a number of threads."""
     torch.set_num_threads(threads)
-    packets, state, naive = pushes(values, learners), outer_state(values), Naive(values)
+    packets, state, plain = pushes(values, learners), outer_state(values), PlainTorch(values)
     source, copied = filled(values, 1.0), filled(values, 0.0)
     order = CloseRound(Version(1, 1), (), (), learners, False, "", "")
     terms = Terms(packets, [1 / learners] * learners, [], 1.0)
     methods: dict[str, Callable[[], Any]] = {
         "fused": lambda: state.step(order, Strategy(outer=RULE), (0, values), terms),
         "copy": lambda: copied.copy_(source),
-        "naive": lambda: naive.step(packets),
+        "plain": lambda: plain.step(packets),
     }
     for method in methods.values():  # compile the loops and touch the memory first
         method()
-    torch.testing.assert_close(state.theta, naive.theta.detach(), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(state.theta, plain.theta.detach(), rtol=1e-5, atol=1e-5)
     took: dict[str, list[tuple[float, float]]] = {name: [] for name in methods}
-    for number in range(rounds):
+    for _ in range(rounds):
         for name, method in methods.items():
-            if name != "naive" or number < NAIVE_ROUNDS:
-                took[name].append(timed(method))
+            took[name].append(timed(method))
     wall_s, cpu_s = ({name: statistics.median(one[at] for one in each) for name, each in took.items()} for at in (0, 1))
     traffic = sum(len(packet.payload) for packet in packets) + 16 * values
     return {
@@ -116,9 +116,9 @@ def measure(values: int, learners: int, rounds: int, threads: int) -> dict[str, 
         "limit_gbps": round(8 * values / wall_s["copy"] / 1e9, 2),
         "fraction": round(traffic / wall_s["fused"] / (8 * values / wall_s["copy"]), 3),
         "cpu_fraction": round(traffic / cpu_s["fused"] / (8 * values / cpu_s["copy"]), 3),
-        "naive_updates_per_s": round(1 / wall_s["naive"], 3),
-        "times_naive": round(wall_s["naive"] / wall_s["fused"], 1),
-        "times_naive_cpu": round(cpu_s["naive"] / cpu_s["fused"], 1),
+        "plain_updates_per_s": round(1 / wall_s["plain"], 3),
+        "times_plain": round(wall_s["plain"] / wall_s["fused"], 1),
+        "times_plain_cpu": round(cpu_s["plain"] / cpu_s["fused"], 1),
     }
 
 
