@@ -139,7 +139,7 @@ def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_ro
     says(leader, "standbys of this run: 127.0.0.1")
     small.fill()
     small.says("is too full for this standby to take over")
-    says(leader, "cannot take over; its own output says why")
+    says(leader, "cannot take over; check its disk and its shared folder")
     leader.process.terminate()
     assert "no standby can take over yet" in ended(leader, 0)
     small.says("the leader does not answer, but the disk")
@@ -163,7 +163,7 @@ def test_a_standby_that_has_lost_the_shared_folder_does_not_count_as_protection(
     says(leader, "standbys of this run: 127.0.0.1")
     link.unlink()
     small.says("it sees no snapshot in the folder of --dir")
-    says(leader, "cannot take over; its own output says why")
+    says(leader, "cannot take over; check its disk and its shared folder")
     link.symlink_to("shared")
     small.says("this standby can take over again")
 

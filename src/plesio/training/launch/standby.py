@@ -210,7 +210,7 @@ class FailoverSupervisor(Supervisor):
             super().on_standbys(channel, message)
         elif m.Standbys(self.standbys, self.blocked) != message and not self.ending and not self.finished.is_set():
             self.standbys, self.blocked = message.addresses, message.blocked
-            note = " (cannot take over; its own output says why)"
+            note = f" (cannot take over; check its disk{', its certificate' if self.tls else ''} and its shared folder)"
             names = ("{}:{}".format(*x) + note * (x in self.blocked) for x in self.standbys)
             self.say(f"standbys of this run: {', '.join(names) or 'none'}")
 
