@@ -97,9 +97,9 @@ def _tab_to(page: Page, target: Locator) -> Locator:
 def test_each_of_10000_tasks_is_reachable_in_a_small_document_and_none_can_inject_html(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(JOBS)
     with (
-        chromium() as browser,
         background.plesio(tmp_path, f"{UP} --web-listen 0", "for a new link") as up,
         attach(tmp_path / "runs/pool") as client,
+        chromium() as browser,  # it must end first, because a page that outlives its server logs an error
     ):
         oldest = client.submit("jobs:fail", HOSTILE, queue=HOSTILE)
         page = browser.open(link_in(up))
@@ -130,8 +130,8 @@ def test_each_of_10000_tasks_is_reachable_in_a_small_document_and_none_can_injec
 def test_a_served_model_is_shown_with_its_latency_and_versions(tmp_path: Path) -> None:
     with (
         serve(tmp_path, f"{SERVED}:Words") as served,
-        chromium() as browser,
         background.plesio(tmp_path, "web runs --listen 0", "Ctrl-C ends it") as web,
+        chromium() as browser,
     ):
         page = browser.open(link_in(web))
         go_to(page, "Models")

@@ -137,7 +137,7 @@ class Resumption:
         return (self._early or self._state.ignored or self._of_run is not None) and not self.resumed
 
     def may_ignore(self, checkpoint: str | os.PathLike[str] | None) -> bool:
-        """Whether the run has begun, or has saved this checkpoint itself, and has then gone back to its start."""
+        """Return whether this learner is late, or the checkpoint is newer than the run, which may be back at its start."""
         with suppress(OSError):
             return self._script.late or (checkpoint is not None and os.path.getmtime(checkpoint) > float(self.run))
         return False

@@ -34,7 +34,7 @@ def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
     steps = script.optimizer_steps
     yield
     if over and script.optimizer_steps > steps and script.engine.participant.first.held and not script.handles_end:
-        script.handles_end = True
+        script.handles_end = True  # so the warning is not repeated
         logs.warn(AFTER_END)
 
 

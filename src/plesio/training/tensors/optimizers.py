@@ -164,7 +164,7 @@ def load_state(
     outside of a state.
     """
     # A script can add a parameter to a fused group later. Other libraries' optimizers may have states of other shapes.
-    fused = [type(o).__module__.startswith("torch.") or any(g.get("fused") for g in o.param_groups) for o in optimizers]
+    checked = [type(o).__module__.startswith("torch.") or any(g.get("fused") for g in o.param_groups) for o in optimizers]
     on_device = {
         id(p) for o in optimizers for g in o.param_groups if g.get("fused") or g.get("capturable") for p in g["params"]
     }
@@ -185,7 +185,7 @@ def load_state(
         else:  # torch's optimizers keep this counter on the CPU, except those that need it on the device
             on_host = key == "step" and id(parameter) not in on_device
             value = value.clone() if on_host else like(parameter, value.clone())
-        if fused[int(number)] and key in FUSED_STATES and isinstance(value, Tensor) and value.shape != parameter.shape:
+        if checked[int(number)] and key in FUSED_STATES and isinstance(value, Tensor) and value.shape != parameter.shape:
             shapes = f"the shape {tuple(value.shape)}, but its parameter has {tuple(parameter.shape)}"
             raise CodecError(f"the received or loaded optimizer state {key!r} has {shapes}")
         state[parameter][key] = value
