@@ -19,7 +19,8 @@ folder, case = Path(sys.argv[1]), sys.argv[2]
 model = torch.nn.Linear(1, 1, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 run = plesio.join()
-model, optimizer, loader = run.prepare(model, optimizer, DataLoader(torch.ones(4, 1), 1, shuffle=True))
+data = torch.ones(40 if case == "random" else 4, 1)  # a learner compares only after an epoch with several of its steps
+model, optimizer, loader = run.prepare(model, optimizer, DataLoader(data, 1, shuffle=True))
 torch.nn.init.constant_(model.weight, 100 + run.index * (case == "different"))
 for epoch in range(3):
     for batch in loader:

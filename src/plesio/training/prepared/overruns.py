@@ -29,8 +29,8 @@ AFTER_END = (
 
 @contextlib.contextmanager
 def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
-    """Warn once if the first learner's script steps within this pass, although the run was over before it."""
-    over = script.engine.arrivals.run_over and not script.replaying and epoch >= script.epochs
+    """Warn once if the first learner's script steps within this pass, although the run has reached its limit."""
+    over = (epoch >= script.epochs if script.epochs else script.engine.arrivals.run_over) and not script.replaying
     steps = script.optimizer_steps
     yield
     if over and script.optimizer_steps > steps and script.engine.participant.first.held and not script.handles_end:
