@@ -14,6 +14,13 @@ from plesio.errors import PlesioError
 T = TypeVar("T")
 
 
+class QuietLoop(asyncio.SelectorEventLoop):
+    """An event loop without asyncio's destructor, which prints a traceback if a signal has interrupted the constructor."""
+
+    def __del__(self) -> None:
+        pass
+
+
 class EventLoopThread:
     """A thread that runs coroutines and functions, even while Python exits. Ends at `stop` or when any coroutine ends.
 
@@ -25,7 +32,7 @@ class EventLoopThread:
     ) -> None:
         self._on_error = on_error
         self._coroutines = coroutines
-        self._loop = asyncio.new_event_loop()
+        self._loop = QuietLoop()
         self._stop = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._tasks: set[asyncio.Task[Any]] = set()
