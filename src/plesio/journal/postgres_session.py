@@ -22,7 +22,7 @@ from plesio.journal.urls import redact
 
 PAUSE_S = 0.2  # between two attempts
 OPEN_RETRIES = 2  # the timeout of a connection is short, and a busy server can miss it
-PATIENT_S = 10  # a connection takes about 8 round trips; after this long, every second attempt gets this timeout
+PATIENT_S = 10  # the timeout of every second attempt to connect, once a statement has failed for this long
 SAY_S = 3.0  # the user is told about a statement that has failed for this long
 SLOWEST_BYTES_PER_S = 5e6  # a large statement gets more time than the lease, according to this rate
 DEFAULTS = {"connect_timeout": 2, "application_name": "plesio", "keepalives_idle": 5, "keepalives_interval": 1}

@@ -407,9 +407,10 @@ def test_a_change_of_one_number_in_a_frozen_parameter_is_noticed(joined: Any) ->
     learner = joined(frozen)
     learner.replica.keep_state()
     learner.replica.check_frozen()
-    assert "buffer.=0.weight" not in learner.replica.state_tensors()
     learner.model[0].weight.data.add_(1e3).sub_(1e3)  # like an adapter that is merged for an evaluation
     learner.replica.check_frozen()
+    learner.replica.keep_state()
+    assert "buffer.=0.weight" not in learner.replica.state_tensors()
     learner.model[0].weight.data[0, 0] += 1
     assert "buffer.=0.weight" in learner.replica.state_tensors()
     with pytest.raises(UserError, match=r"changes the frozen parameter '0\.weight'"):

@@ -27,7 +27,7 @@ from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_row
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
-DRIFT_CHECKS = 4  # a frozen parameter that differs in so many checks in a row is no longer taken for merely rounded
+DRIFT_CHECKS = 4  # rounding does not explain a frozen parameter that has another value in so many checks in a row
 
 
 def _drifts(marks: list[float]) -> bool:

@@ -71,7 +71,7 @@ def save_whole_files() -> None:
             with suppress(OSError):  # keep the permissions of an older file
                 Path(part).touch(stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR)
             save(obj, part, *args, **kwargs)
-            with suppress(OSError):  # the umask may have removed some
+            with suppress(OSError):  # the umask may have removed some permissions
                 shutil.copymode(path, part)
             os.replace(part, path)
         finally:
