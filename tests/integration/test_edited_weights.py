@@ -113,3 +113,14 @@ def test_a_restarted_learner_resets_the_model_once_for_each_stage(tmp_path: Path
     asyncio.run(asyncio.wait_for(supervisor.run(), 180))
     assert (tmp_path / "died").exists()
     assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(100 + 2 * 8)
+
+
+@pytest.mark.parametrize("case", ["weights", "optimizer"])
+def test_the_summary_warns_if_a_restarted_script_may_skip_its_epochs_twice(tmp_path: Path, case: str) -> None:
+    script = str(SCRIPT.with_name("skips_epochs.py"))
+    spec = RunSpec(run="r", learners=1, schedule=parse("sync"), script=script, argv=(str(tmp_path), case))
+    supervisor = Supervisor(Plan(spec=spec, run_dir=tmp_path, token="0" * 32), lambda _: None, lambda _: None)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 180))
+    complete = load_file(tmp_path / "model.safetensors")["weight"].item() == 16
+    assert complete == (case == "optimizer")
+    assert complete != any("last.pt" in text and "end too early" in text for text in supervisor.lasting_warnings())

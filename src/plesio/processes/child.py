@@ -101,8 +101,8 @@ def run(job: ProcessJob) -> None:
         random.seed(int(seed))
         importlib.import_module("numpy").random.seed(int(seed))
     try:
-        if job.spec.setup:
-            _call(job.spec.setup)
+        for function in job.spec.setup:
+            _call(function)
         if script.startswith(MODULE):
             if not script.startswith(f"{MODULE}plesio."):  # such as the demo, which needs no module of the user
                 permissions.import_from(os.getcwd())

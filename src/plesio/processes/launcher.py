@@ -32,7 +32,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     target: str = ""  # "package.module:function", called without arguments; the package is installed or on PYTHONPATH
     script: str = ""  # path of a Python file, or "-m MODULE"; run as __main__
-    setup: str = ""  # "package.module:function", called before the script
+    setup: tuple[str, ...] = ()  # functions like `target`, which are called before the script
     argv: tuple[str, ...] = ()  # arguments: sys.argv[1:] of the process
     env: dict[str, str] = {}  # added to the launcher's environment (for a fork: as it was at the launcher's first fork)
     secrets: dict[str, str] = {}  # variables that the process sets itself, so that ps and /proc do not show them

@@ -302,6 +302,7 @@ ENDED_IN_REPLAY = "the script ended while it replayed epochs that the run had fi
 NOT_IN_MODEL = "the run's model.safetensors lacks this change"
 NOT_TRAINED = "These batches are not in the model"  # likewise, if a script has not stepped on its last batches
 WRONG_EPSILON = "the epsilon that Opacus reports is not valid for this run"  # likewise
+TOO_EARLY = "end too early"  # likewise, if a restarted script may skip epochs twice
 MODELS_DIFFER = "their models stay different"  # likewise
 OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise
 MAY_SEND: dict[str, tuple[type, ...]] = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from torch.optim.lr_scheduler import ChainedScheduler, StepLR
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.processes.logs import LOG_VARIABLE
-from plesio.training.prepared import schedules
+from plesio.training.prepared import loads, schedules
 from plesio.training.prepared.checkpoints import find_loaded
 from plesio.training.prepared.objects import prepare_loaders
 from plesio.training.prepared.script import PreparedScript
@@ -142,6 +143,26 @@ def test_a_script_that_skips_epochs_without_its_optimizer_trains_all_others(
     monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-1.log"))
     assert loop(Learner(dealer, 1, loader(), base=2 * BATCHES), dealer, start, 6) == [set()] * (4 - start) + [{4}, {5}]
     assert loop(Learner(dealer, 0, loader(), base=3 * BATCHES), dealer, start, 7) == [set()] * (6 - start) + [{6}]
+
+
+@pytest.mark.parametrize("case", ["new machine", "same machine", "older file", "no epoch"])
+def test_a_late_learner_warns_if_it_cannot_tell_where_its_script_continues(
+    case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(torch, "load", torch.load)
+    monkeypatch.setattr(loads, "_written_unix_s", {})
+    loads.watch()
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
+    with_for(Learner(dealer := Dealer(), 0, loader()), dealer, 0, 4)
+    torch.save({"epochs" if case == "no epoch" else "last_epoch": 2}, path := tmp_path / "last.pt")
+    if case == "older file":
+        os.utime(path, (0, 0))
+    if case != "same machine":
+        monkeypatch.delenv(LOG_VARIABLE)
+    with path.open("rb") as file:
+        (start,) = torch.load(file).values()
+    with_for(Learner(dealer, 1, loader(), base=2 * BATCHES), dealer, start, 6)
+    assert capsys.readouterr().err.count(f"has read {path}") == (case == "new machine")
 
 
 def in_two_lines(learner: Learner, dealer: Dealer, ranges: dict[str, tuple[int, int]]) -> list[set[int]]:

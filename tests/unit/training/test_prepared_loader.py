@@ -57,7 +57,7 @@ class Engine:
         self.participant.came_late, self.ignore_step = base > 0, lambda: None
         self.participant.units.seed, self.participant.announce_cap = 5, lambda: None
         self.push_log = SimpleNamespace(
-            base=SimpleNamespace(number=base), unsent=SimpleNamespace(steps=0), in_flight={}
+            base=SimpleNamespace(lineage=1, number=base), unsent=SimpleNamespace(steps=0), in_flight={}
         )
         self.arrivals = SimpleNamespace(
             spec=SimpleNamespace(learners=LEARNERS, epochs=None, started_unix_s=dealer.started_unix_s),

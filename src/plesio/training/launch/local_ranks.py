@@ -43,7 +43,7 @@ class LocalRanks(msgspec.Struct, frozen=True):
         member, _, rank = spec.name.partition(".")
         env = spec.env | {m.RANKS_VARIABLE: str(self.size), m.RANK_VARIABLE: rank or "0", m.HOST_VARIABLE: self.host}
         if spec.script:
-            setup = "plesio.training.groups.ranks:enter"
+            setup = (*spec.setup, "plesio.training.groups.ranks:enter")
             # The run's own learners can have ranks in other commands, which share only the fragments' token with this one.
             own = member.startswith(names.OWN)
             secret = m.own_ranks_token(self.token) if own else names.proof(spec.secrets[names.PROOF_VARIABLE], "", member)

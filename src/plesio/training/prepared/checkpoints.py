@@ -20,14 +20,15 @@ from torch.optim import Optimizer
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.optimizer_objects import hookable, with_inner
-from plesio.training.prepared import bookmarks, notes, place
+from plesio.training.prepared import bookmarks, loads, notes, place
 from plesio.training.prepared.bookmarks import Bookmark
+from plesio.training.protocol import TOO_EARLY
 from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
 AHEAD = (
     "the run has gone back to its first version, because all learners ended before its first snapshot. But the script has "
-    "loaded a later checkpoint of its own, so it may train with the wrong learning rate, or end too early. Delete that "
+    f"loaded a later checkpoint of its own, so it may train with the wrong learning rate, or {TOO_EARLY}. Delete that "
     "checkpoint, and start a new run"
 )
 KEEPS_MODEL = (
@@ -37,7 +38,12 @@ KEEPS_MODEL = (
 NO_BOOKMARK = (
     "this learner was restarted or joined late, and its script has loaded an optimizer's state without the entry 'plesio'. "
     "plesio assumes that this state is from before the run, and replays all of the run's epochs. If the script saved it "
-    "during this run, this learner will end too early; then save and load `optimizer.state_dict()` as a whole"
+    f"during this run, this learner will {TOO_EARLY}; then save and load `optimizer.state_dict()` as a whole"
+)
+NO_POSITION = (
+    "this learner was restarted or joined late, and its script has read {}, which was saved during this run. plesio cannot "
+    "tell with which epoch the script continues, and assumes the first one. If the script skips the epochs of that file, "
+    f"it will {TOO_EARLY}. Save `optimizer.state_dict()` in that file, and load it with the model"
 )
 
 
@@ -117,6 +123,8 @@ class Resumption:
             self._on_bookmark(bookmark)
         self._early = script.late and is_of_this_run(loaded_steps, script.engine.arrivals.steps)
         self._warned = False
+        base = script.engine.push_log.base  # after a roll-back to the first version, a restarted learner is not late
+        self._unchecked = script.late or (base is not None and base.lineage > 1)  # whether NO_POSITION may still be due
         self._counters: list[tuple[str, int]] = []  # the script's loop variables when the newest pass began
         self._path = ""  # the result of `place.call_path` at that time
         self._notes_due = True  # false while each pass has only one step, because notes would then take too long
@@ -158,6 +166,10 @@ class Resumption:
 
     def end_pass(self, steps: int) -> None:
         """Call this after each pass, with its number of steps. The script may save now, and die before the next pass."""
+        if steps and self._unchecked:
+            self._unchecked, path = False, loads.written_after(float(self.run))
+            if path and self._of_run is None and not (self.resumed or self._warned):
+                logs.warn(NO_POSITION.format(path))
         self._notes_due = steps > 1 or not self._script.equal_parts
         if self._counters and steps and self._notes_due:
             (name, value), *outer = self._counters
