@@ -25,6 +25,8 @@ PEERS = ("torch", "bitsandbytes", "hivemind")
 FIRST_USES = ("int8", "int4", "nf4", "codebook(16)", "sign", "topk(1/64)", "topk(1/64)+int2", "sr(int4)")
 PROCESSES = 7  # for each first use
 NO_SPINNING = {"GOMP_SPINCOUNT": "0"}  # otherwise torch's threads use their cores for 10 ms after each operation
+# The peers allocate their results. With these settings, glibc reuses memory; otherwise page faults take most of their time.
+REUSE_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 34)}
 RIVALS = {  # codec -> the peers' codecs that do the same
     "int8": ("torch: quantize_per_channel", "bitsandbytes: blockwise 8 bit", "hivemind: uniform 8 bit"),
     "nf4": ("bitsandbytes: nf4",),
@@ -36,7 +38,8 @@ RIVALS = {  # codec -> the peers' codecs that do the same
 def bench_codecs(*words: str) -> dict[str, Any]:
     """Return the output of `plesio bench codecs`."""
     command = [sys.executable, "-m", "plesio", "bench", "codecs", *words, "--json"]
-    done = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LIMIT_S, env=os.environ | NO_SPINNING)
+    env = os.environ | NO_SPINNING | REUSE_MEMORY
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LIMIT_S, env=env)
     found: dict[str, Any] = json.loads(done.stdout)
     return found
 
@@ -49,7 +52,7 @@ def measure_plesio(values: int, threads: int) -> dict[str, dict[str, Any]]:
 def measure_peer(peer: str, values: int) -> dict[str, dict[str, Any]]:
     """Return the rows of a peer's codecs, by name."""
     words = [sys.executable, str(ROOT / "benchmarks" / "peers" / "codecs_peer.py"), peer, str(values), "5"]
-    done = subprocess.run(words, stdout=subprocess.PIPE, check=True, timeout=LIMIT_S)
+    done = subprocess.run(words, stdout=subprocess.PIPE, check=True, timeout=LIMIT_S, env=os.environ | REUSE_MEMORY)
     rows: dict[str, dict[str, Any]] = json.loads(done.stdout.decode().strip().splitlines()[-1])
     for row in rows.values():
         traffic = 4 * values + row["bytes"]

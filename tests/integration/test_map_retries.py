@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import fsspec
 import pytest
 
 import plesio
@@ -106,3 +107,15 @@ def test_an_edit_of_the_input_that_keeps_its_size_is_noticed(
     monkeypatch.setattr("plesio.batch.inputs.HASHED_BYTES", 1000)
     assert [run_with("a", "large").resumed_from for _ in range(2)] == [0, 2] and "again" not in capsys.readouterr().err
     assert run_with("b", "large").resumed_from == 2 and "was written again after" in capsys.readouterr().err
+
+
+def test_an_edit_of_a_later_file_at_a_url_is_noticed(
+    client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files, url = fsspec.filesystem("memory"), f"memory://{tmp_path.name}"
+    files.pipe({f"{url}/a.txt": b"1\n", f"{url}/b.txt": b"2\n"})
+    assert [map_records("builtins:len", url, tmp_path / "out", pool=client).resumed_from for _ in range(2)] == [0, 2]
+    assert "again" not in capsys.readouterr().err
+    files.pipe(f"{url}/b.txt", b"9\n")
+    map_records("builtins:len", url, tmp_path / "out", pool=client)
+    assert "was written again after" in capsys.readouterr().err

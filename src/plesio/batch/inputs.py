@@ -39,6 +39,7 @@ CHUNK_BYTES = 1 << 20  # `Input.read` yields the rows or files read so far when 
 HEAD_BYTES = 1 << 16  # how much of the first file the fingerprint covers
 HASHED_BYTES, HASHED_FILES = 1 << 28, 10_000  # `Input.content` reads an input that is not larger than this
 WRITTEN = "written "  # `Input.content` begins with this if it has only the files' dates
+DATE_KEYS = ("ETag", "etag", "LastModified", "Last-Modified", "mtime", "created")  # of `info`, in fsspec's file systems
 OTHER_STDIN = (
     "stdin has other records than in the run that wrote this output; replace the output with --restart, or choose "
     "another --out"
@@ -226,8 +227,11 @@ class Input:
         return digest.hexdigest()[:16]
 
     def content(self) -> str:
-        """Return a hash of all bytes, or the files' dates if that takes too long. For stdin and URLs, return ''."""
-        if self.fs is not None or not all(map(os.path.isfile, self.paths)) or self.name == "-":
+        """Return a hash of all bytes, or the files' dates if that takes too long. For stdin, return ''."""
+        if self.fs is not None:
+            dates = [[info.get(key) for key in DATE_KEYS] for info in map(self.fs.info, self.paths)]
+            return f"{WRITTEN}{hashlib.sha256(repr(dates).encode()).hexdigest()[:16]}"
+        if not all(map(os.path.isfile, self.paths)) or self.name == "-":
             return ""
         if sum(self.sizes) > HASHED_BYTES or len(self.paths) > HASHED_FILES:
             return f"{WRITTEN}{self._written_ns()}"

@@ -150,7 +150,10 @@ class Journal(Generic[Fact, State]):
         self.seq = await self.store.append(self.epoch, self.seq, blob)
 
     async def compact(self, state: State, before: Callable[[], Awaitable[None]] | None = None) -> None:
-        """If a snapshot is due, call `before`, write `state` and delete old batches. `state`: after the last batch."""
+        """If a snapshot is due, await `before`, save `state` and delete old batches. `state` must include the last batch.
+
+        A shared store gets no snapshot that is too large for it.
+        """
         rule = self._compaction
         if rule.batches:
             due = self.seq - self._snapshots[-1] >= rule.batches

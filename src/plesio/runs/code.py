@@ -137,8 +137,8 @@ def _git(folder: Path, *words: str, given: bytes = b"") -> list[str] | None:
             return None
         problem = f"mend what git reports ({' '.join(os.fsdecode(done.stderr).split())})"
     raise UserError(
-        f"{folder} is not sent to the pool, because git cannot tell which files it ignores, and these may hold secrets; "
-        f"{problem}, or start the run in a folder that has only the code, without .git and .gitignore"
+        f"{folder} is not sent to the pool. git cannot tell which files it ignores, and these may hold secrets. "
+        f"Either {problem}, or start the run in a folder that has only the code, without .git and .gitignore"
     )
 
 

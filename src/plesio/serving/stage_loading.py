@@ -35,7 +35,7 @@ def load(settings: ReplicaSettings, send: Callable[[Any], None], say: Callable[[
     version = files_version(folder) + version_suffix(settings)
     config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
     if loading.kind_of(config) != "ForCausalLM":
-        raise UserError(f"--stages is for models that generate text, and {settings.model} is none; omit --stages")
+        raise UserError(f"--stages is for models that generate text, but {settings.model} does not; omit --stages")
     with torch.device("meta"):
         whole = transformers.AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call,unused-ignore]
     edges = _edges(layer_sizes(whole)[0], settings, say)

@@ -97,7 +97,7 @@ class Run(StateKeeper):
     def first(self) -> bool:
         """True in one learner only, for everything that must happen once, such as printing or saving.
 
-        If this learner dies, the one that has been in the run longest takes its place at once. So read it before each use.
+        If it dies, the oldest learner on the run's machine or pool takes its place at once. So read it before each use.
         """
         self._seen_first = self._engine.participant.first.held if self._engine is not None else self._first
         if self.script is not None:

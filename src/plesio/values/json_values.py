@@ -131,4 +131,5 @@ def _array(fields: Any) -> Any:
             raise ValueError(f"dtype must be a type of number such as float32, not {name[:40]!r}")
         return np.frombuffer(bytearray(_bytes(fields["data"])), dtype).reshape(shape)
     except (TypeError, ValueError, LookupError, OverflowError, SyntaxError) as error:
-        raise UserError(f"{ARRAY} needs dtype, shape, and data as base64: {error}") from error
+        problem = f"the key {error} is missing" if isinstance(error, KeyError) else error
+        raise UserError(f"{ARRAY} needs dtype, shape, and data as base64: {problem}") from error

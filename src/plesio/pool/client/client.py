@@ -234,7 +234,7 @@ class Client(AsyncExecutor):
         ordered: bool = True,
         **options: Any,
     ) -> Iterator[Any]:
-        """Run `fn` with one item of each iterable, like the built-in `map`. Return an iterator over the results.
+        """Like the built-in `map`, but each call of `fn` is a task. Return an iterator over the results.
 
         `ordered`: with ordered=False, yield each result when it arrives. `timeout`: seconds for all results together.
         `window`: how many tasks to submit ahead of the last yielded result. If the program never reads the iterator,

@@ -261,7 +261,7 @@ class MessageQueue:
         self._connection.consumer.settle_for_other(id, ok, delay_s, timeout)
 
     def remove(self) -> None:
-        """Remove the queue and all of its messages."""
+        """Remove the queue. This deletes its messages, and cancels all tasks that were submitted to it."""
         self._connection.send(s.RemoveQueue(self.name))
 
 

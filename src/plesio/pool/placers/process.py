@@ -68,7 +68,7 @@ class PlacerProcess:
         self.process.start()
 
     def ended(self, code: int, leaving: bool) -> bool:
-        """Restart the process, which has just ended. Return True if its first start was refused: then the pool must end."""
+        """Restart the ended process, unless the pool is `leaving`. If its first start was refused, return True instead."""
         first = self.process.restarts.failures == 0 and not url_of(self.folder)  # a new leader must not end the pool
         self.process.ended()
         reason = logs.last_line(self.process.log).removeprefix(f"{self.process.log.stem}: ")

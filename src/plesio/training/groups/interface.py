@@ -1,4 +1,4 @@
-"""The methods of `Run` for learners that are groups of ranks. Imports no torch until a script calls one."""
+"""The methods of `Run` for a learner that consists of several processes. They import torch only when they are called."""
 
 from __future__ import annotations
 

@@ -117,7 +117,10 @@ class WeightEdits:
             work()
 
     def holds(self, made: VersionMade, value: Any) -> bool:
-        """Hold a version back if it needs a filler. Call this if the learner has neither a batch nor a push under way."""
+        """Return True, and keep the version in `held`, if the script must first repeat its edit in a filler step.
+
+        Call this only if the learner has neither a batch nor a push under way.
+        """
         if not self.fills or made.kind != "gradient" or not any(read_step(made.step).groups):
             return False
         self._compare()

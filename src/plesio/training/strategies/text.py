@@ -108,7 +108,7 @@ def _self_paced(phases: list[Phase]) -> list[Phase]:
     if not any(phase.strategy.self_paced for phase in found):
         raise UserError(
             f"--every auto hides exchanges behind training, but learners of {phases[-1].strategy.name} wait for each merge; "
-            "choose decoupled, streaming or eager, or give --every a number"
+            "omit --every auto, or choose decoupled, streaming or eager, without overlap=0"
         )
     return found
 
