@@ -626,3 +626,10 @@ def test_a_finished_output_refuses_other_records_from_stdin(
         with pytest.raises(UserError, match="stdin has other records.*--restart"):
             piped(text)
     assert piped("bad\n-1\n-2") == 3 and results(tmp_path / "out") == [1, 2]
+
+
+def test_a_function_without_a_result_is_mentioned(client: Client, pool: Path, tmp_path: Path) -> None:
+    (tmp_path / "in.jsonl").write_text("0\n0\n")
+    for function, out in (("time:sleep", "nothing"), ("builtins:repr", "texts")):
+        _, err = command(tmp_path, function, "in.jsonl", "--out", out, "--dir", str(pool))
+        assert ("are null" in err) == (out == "nothing")

@@ -100,12 +100,22 @@ def execute(pool: Callable[[], Client], as_json: bool, **options: Any) -> None:
     say(_summary_text(summary, options["out"]))
     if summary.records == summary.resumed_from > 0 and not summary.dead:
         say("nothing was computed; if you have changed the function, add --restart")
+    if summary.parts and _has_only_nulls(options["out"]):
+        say("all results in the first part are null; if you want results, let the function return them, and add --restart")
     if summary.dead:
         say(_first_error(options["out"]))
         say("add --retry-failed to compute only the failed records again, or --restart to compute all records again")
     if 0 < summary.dead == summary.records:
         advice = "" if options["batched"] else "; if it takes a list of records, add --batched"
         raise PlesioError(f"every record failed; check the input and the function{advice}")
+
+
+def _has_only_nulls(out: Path) -> bool:
+    from plesio.batch.folders import part_name
+
+    with contextlib.suppress(OSError), (out / part_name(0)).open("rb") as file:
+        return file.readline() == b"null\n" and all(line == b"null\n" for line in file)
+    return False
 
 
 def _first_error(out: Path) -> str:

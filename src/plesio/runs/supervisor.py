@@ -107,11 +107,16 @@ class PoolSupervisor(Supervisor):
         while self._goes_on():
             if time.monotonic() >= until_s:
                 with contextlib.suppress(TimeoutError):
-                    task = await asyncio.to_thread(submit_learner, self.client, self.record, self.plan.spec, index)
-                    self.learner_tasks[index] = task
+                    await asyncio.to_thread(self._submit_again, index)
                     return True
             await asyncio.sleep(PROGRESS_S)
         return False
+
+    def _submit_again(self, index: int) -> None:
+        """Runs in a thread. If the run has begun to stop meanwhile, `_cancel_tasks` may have missed the new task."""
+        task = self.learner_tasks[index] = submit_learner(self.client, self.record, self.plan.spec, index)
+        if self.ending:
+            self.client.cancel([task.name])
 
     async def stop(self, children: list[ManagedProcess], grace_s: float) -> None:
         """Stop `children`. An empty list means the learners, which are tasks: cancel them, and wait until they have left."""

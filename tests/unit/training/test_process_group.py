@@ -290,3 +290,24 @@ def test_a_run_on_a_pool_names_a_learner_that_fails_after_the_others_have_ended(
 
     asyncio.run(scenario())
     assert "pool-1 has failed, and is not replaced: No space" in (tmp_path / PROGRESS).read_text()
+
+
+def test_a_replacement_that_is_submitted_while_the_run_stops_is_cancelled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, running, new = mock.Mock(), mock.Mock(done=lambda: False), mock.Mock()
+
+    async def scenario() -> None:
+        spec, loop = RunSpec(run="r", learners=2, schedule=Schedule.of(Sync())), asyncio.get_running_loop()
+        group = PoolSupervisor(Plan(spec=spec, run_dir=tmp_path, token="t", local=False), mock.Mock(), client)
+        group.learner_tasks = [running, mock.Mock(done=lambda: True)]
+
+        def submit_during_a_stop(*_: object) -> object:
+            asyncio.run_coroutine_threadsafe(group.stop([], 0), loop).result(30)
+            return new
+
+        monkeypatch.setattr("plesio.runs.supervisor.submit_learner", submit_during_a_stop)
+        await asyncio.wait_for(group._replace(1, 0), 60)
+
+    asyncio.run(scenario())
+    assert client.cancel.call_args_list == [mock.call([running.name]), mock.call([new.name])]

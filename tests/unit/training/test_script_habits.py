@@ -30,6 +30,14 @@ def test_a_new_collate_function_is_used_from_the_next_epoch_on(prepared: bool) -
     assert set(trained(learner)) == {-1}
 
 
+def test_a_copy_of_a_loader_has_its_own_collate_function() -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH))
+    (other := copy.copy(learner.loaders[0])).collate_fn = lambda _: "other"
+    with torch.no_grad():
+        assert set(other) == {"other"}
+    assert len(set(trained(learner))) > 1
+
+
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_torchscript_compiles_a_prepared_model_and_its_copy() -> None:
     learner, x = Learner(Dealer(), 0), torch.ones(1, 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import itertools
 import sys
@@ -41,6 +42,12 @@ class LoaderProxy:
             setattr(self._loader, name, value)
         else:
             super().__setattr__(name, value)
+
+    def __copy__(self) -> LoaderProxy:
+        """Copy the wrapped loader, too, so that an assignment to the copy leaves this loader as it is."""
+        new = object.__new__(type(self))
+        vars(new).update(vars(self), _loader=copy.copy(self._loader))
+        return new
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
