@@ -238,7 +238,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         supervisor.region = options.region
         supervisor.add_regional(bind(address[0], 0 if is_loopback(address[0]) or not address[1] else address[1] + 2))
     if address[1] and leader is None:
-        encrypted = " --tls NODE.pem,NODE-key.pem,ca.pem" if options.tls else ""
+        encrypted = " --tls {0}.pem,{0}-key.pem,ca.pem".format("NODE" if spec.ranks == 1 else "ITS-HOST") if tls else ""
         command = f"plesio join HOST:{address[1]} --token-file {token_file}{encrypted} {script}"
         who = "--listen is local, so only learners on this machine" if is_loopback(address[0]) else "other machines"
         table.say(f"{who} can join with: {command}")

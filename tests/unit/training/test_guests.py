@@ -76,7 +76,7 @@ def test_large_values_of_an_honest_guest_pass() -> None:
 
 def test_all_learners_step_with_the_settings_of_the_runs_own_learner() -> None:
     run = HeldPushes("sync")
-    assert run.push(GUEST, 1.0, rule=msgspec.msgpack.encode(MeanStep((({"eps": math.nan}, {}),)))) and run.push(OWN, 1.0)
+    assert run.push(GUEST, 1.0, rule=msgspec.msgpack.encode(MeanStep((({"eps": 1e9}, {}),)))) and run.push(OWN, 1.0)
     run.merge()
     assert read_step(run.synchronizer.versions.history[-1][0].step) == read_step(STEP)
 

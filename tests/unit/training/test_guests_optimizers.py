@@ -40,6 +40,11 @@ def test_a_guest_adds_no_optimizer_to_the_step_of_an_own_learner(name: str, opti
     assert read_step(run.synchronizer.versions.history[-1][0].step).groups == (({"lr": 0.1},), ({"lr": 0.2},))[:optimizers]
 
 
+def test_a_push_whose_optimizer_has_a_setting_of_nan_is_refused() -> None:
+    rules = [msgspec.msgpack.encode(MeanStep((({"lr": 0.1, "betas": (0.9, x)},),))) for x in (0.99, math.nan)]
+    assert [HeldPushes("sync").push(GUEST, 1.0, rule=rule) for rule in rules] == [True, False]
+
+
 @pytest.mark.parametrize("large", [False, True])
 def test_a_learner_that_postpones_its_own_steps_warns_and_then_fails(large: bool, capfd: pytest.CaptureFixture[str]) -> None:
     learner = Learner(MAKERS["sgd"])

@@ -35,7 +35,7 @@ from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.flat import Layout, pack_state
-from plesio.training.tensors.optimizers import MeanStep
+from plesio.training.tensors.optimizers import SETTINGS, MeanStep, to_tensor
 from plesio.training.tensors.served import rule_of
 from plesio.training.tensors.shards import Place
 from plesio.wire import blocking
@@ -84,6 +84,9 @@ def test_an_upload_names_no_file_but_a_configuration(name: str, tmp_path: Path) 
         b'{"text": {"attn\\u005fimplementation": {"": "a\\/b"}}}',
         b'{"attribute_map": {"x": "_attn_implementation_internal"}, "x": "a/b"}',
         b'{"attribute_map": {"y": "attribute_map"}, "y": {"_attn_implementation_internal": "x"}, "x": "a/b"}',
+        b'{"backbone_kwargs": [["attn_implementation", "a/b"]]}',
+        b'{"backbone_kwargs": [{"attn_implementation": 0, "a/b": 0}]}',
+        b'{"backbone": "a/b"}',
         b"[",
     ],
 )
@@ -110,6 +113,21 @@ def test_an_upload_has_nan_or_inf_only_where_the_runs_model_has_it(name: str, va
     outer.check_state(state_file({"buffer.mask": torch.zeros(2)}))
     with pytest.raises(CodecError, match="NaN or Inf"):
         outer.check_state(state_file({name: torch.tensor(values)}))
+
+
+def test_uploaded_settings_of_an_optimizer_have_no_nan() -> None:
+    def check(eps: float) -> None:
+        OuterState("none").check_state(state_file({SETTINGS: to_tensor([[[{"eps": 0.1}]], [[{"eps": eps}]]])}))
+
+    check(0.2)
+    with pytest.raises(CodecError, match="NaN or Inf"):
+        check(math.nan)
+
+
+def test_a_state_whose_parameters_have_the_same_name_is_refused() -> None:
+    """Its reader would fill only one of them, and send the old content of the other's memory to the followers."""
+    with pytest.raises(CodecError, match="same name"):
+        OuterState("none").check_state(pack_state(Layout(["a", "a"], [(9,), (1,)], torch.float32), torch.zeros(10), {}))
 
 
 def accepted(strategy: str, *pushes: tuple[str, float, float], optimizer: Any = torch.optim.SGD) -> list[bool]:

@@ -6,7 +6,7 @@ import functools
 import itertools
 import math
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
@@ -219,6 +219,8 @@ class OuterState:
             step = largest * _largest_rate(groups, ("lr",)) if plain else 0.0
         else:
             groups, step = [group for own in read_step(rule).groups for group in own or ()], 0.0
+        if any(x != x for x in _numbers(value for group in groups for value in group.values())):
+            return "a setting of its optimizer is NaN"
         rate, rates = _largest_rate(groups, RATES), self._largest_rates
         if reason := self._excess_of_rate(learner, rate):
             return reason
@@ -339,9 +341,12 @@ def largest_in(update: Update) -> float:
 
 def _largest_rate(groups: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> float:
     """Return the largest magnitude of these settings in the parameter groups; Inf if one is NaN."""
-    settings = (group[key] for group in groups for key in keys if key in group)
-    values = (x for setting in settings for x in (setting if isinstance(setting, tuple) else (setting,)))
+    values = _numbers(group[key] for group in groups for key in keys if key in group)
     return max((abs(x) if abs(x) <= sys.float_info.max else math.inf for x in values), default=0.0)
+
+
+def _numbers(settings: Iterable[Any]) -> Iterator[Any]:
+    return (x for setting in settings for x in (setting if isinstance(setting, tuple) else (setting,)))
 
 
 def _buffers_in(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

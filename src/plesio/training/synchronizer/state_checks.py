@@ -53,7 +53,11 @@ def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
         raise ValueError
     if any(key == "attribute_map" and re.search("_implementation|attribute_map|__", repr(value)) for key, value in pairs):
         raise ValueError  # this map would give a setting for kernels another name
-    return pairs
+    if any(isinstance(value, list) and re.search("_implementation|attribute_map", repr(value)) for _, value in pairs):
+        raise ValueError  # transformers also accepts settings as a list of pairs
+    if any(key == "backbone" and "/" in repr(value) for key, value in pairs):
+        raise ValueError  # transformers would read that repository's configuration
+    return tuple(pairs)
 
 
 def check_buffers(uploaded: Mapping[str, Tensor], known: Mapping[str, Tensor]) -> None:
@@ -71,7 +75,7 @@ def check_optimizers(tensors: Mapping[str, Tensor], parameters: int) -> None:
         if name.count(".") >= 3 and (found is None or (found[1] and int(found[1]) >= parameters)):
             raise CodecError(f"the uploaded state contains {name[:80]!r}, which belongs to no optimizer or parameter")
         with _reading(name):
-            valid = _is_valid(from_tensor(tensors[name]) if name.endswith("#") else tensors[name])
+            valid = _is_valid(from_tensor(tensors[name]) if name.endswith("#") or name == SETTINGS else tensors[name])
         if not valid:
             raise CodecError(f"the uploaded state contains NaN or Inf in {name[:80]!r}")
 

@@ -88,6 +88,8 @@ class Layout:
         raw = json.loads(text)
         if (dtype := getattr(torch, raw["dtype"])) not in (*DTYPES.values(), torch.complex32, torch.complex128):
             raise ValueError(f"parameters cannot have the dtype {raw['dtype']}")
+        if len(set(raw["names"])) < len(raw["names"]):  # a reader would leave a part of its flat vector uninitialized
+            raise ValueError("two parameters have the same name")
         return cls(
             raw["names"],
             [tuple(s) for s in raw["shapes"]],
