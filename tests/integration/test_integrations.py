@@ -223,5 +223,6 @@ def test_a_restarted_learner_ignores_lightnings_checkpoint_but_a_new_run_refuses
     )
     assert first.returncode == 0 and json.loads(first.stdout)["units"]["applied"] == 4 * 12, first
     assert second.returncode == 2 and b"a new run cannot resume" in second.stderr, second
+    (tmp_path / "saved/last.ckpt").touch()  # as if the script had downloaded it
     again = subprocess.run([*command[:3], "resume", "runs/second"], cwd=tmp_path, capture_output=True, timeout=300)
     assert again.returncode == 2 and b"a new run cannot resume" in again.stderr, again

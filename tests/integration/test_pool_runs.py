@@ -81,6 +81,16 @@ def test_a_run_trains_on_the_pool_beside_other_tasks_and_can_be_fetched(pool: Po
     assert [x.stat().st_mode & 0o077 for x in (pool.folder / "code", copy / "follow-token", copy / "journal.db")] == [0] * 3
 
 
+def test_the_warnings_of_a_learner_reach_the_command_and_the_report(pool: PoolCommand) -> None:
+    """The run has two limits. It reaches that of tokens in the first of the script's three epochs."""
+    shutil.copy(SCRIPTS / "initializes_late.py", pool.code)
+    options = ("--name", "warned", "--learners", "1", "--strategy", "sync", "--epochs", "3", "--until-tokens", "2")
+    run = pool.command("run", "--on", str(pool.folder), *options, "initializes_late.py", ".", "alike")
+    _, words = run.communicate(timeout=180)
+    assert run.returncode == 0 and "warning: the run has reached its limit" in words, words
+    assert "the run has reached its limit" in (pool.folder / "runs/warned/report.html").read_text()
+
+
 @pytest.mark.slow
 def test_a_stopped_run_can_be_resumed(pool: PoolCommand) -> None:
     started = pool.command("run", "--on", str(pool.folder), "--name", "halves", "--detach", *STRATEGY, "steady.py")

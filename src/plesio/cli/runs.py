@@ -99,7 +99,8 @@ def start(
         if token_file is None and (local := running_pool(Path(on))) is not None:
             token_file = Path(local.token_file)
         future = requests.start(client, spec, priority, requires, tokens.read(token_file) if token_file else "", say)
-        say(f"run {spec.run} is submitted to the pool, with {spec.learners} learners and priority {priority}")
+        learners = f"{spec.learners} learner{'s' * (spec.learners != 1)}"
+        say(f"run {spec.run} is submitted to the pool, with {learners} and priority {priority}")
         if not detach:
             follow(client, spec.run, future, as_json)
         elif as_json:
@@ -141,6 +142,8 @@ def follow(client: Client, run: str, future: Future, as_json: bool) -> None:
         raise PlesioError(error_text(error))
     row = future.result()
     say(f"run {run} is {_progress(row)}; copy its model and report with `plesio runs fetch {run}`")
+    for text in row.get("warnings", ()):
+        say(f"warning: {text}")
     if as_json:
         print_json(row)
 
@@ -153,4 +156,5 @@ def _progress(row: dict[str, Any]) -> str:
     units = f", {done} of {total} units" if total else ""
     loss = f", loss {row['loss']:.3f}" if row.get("loss") is not None else ""
     held_out = f", held-out loss {row['held_out']:.3f}" if row.get("held_out") is not None else ""
-    return f"{row['state']}: {row['tokens']}{until} tokens{units}, {row['live']} learners{loss}{held_out}"
+    live = f"{row['live']} learner{'s' * (row['live'] != 1)}"
+    return f"{row['state']}: {row['tokens']}{until} tokens{units}, {live}{loss}{held_out}"

@@ -17,6 +17,7 @@ from typing import Any
 LIMIT_BYTES = 16 << 20
 LOOK_S = 5.0  # time between two checks of the logs' sizes
 LOG_VARIABLE = "PLESIO_LOG"  # environment variable: the log of a process that a launcher has started
+RUN_WARNINGS = "logs/warnings.log"  # in a run's folder: the warnings that its events do not contain, a line for each
 _COPY_BYTES = 1 << 20
 
 
@@ -95,6 +96,11 @@ async def keep_small(folder: Path, limit_bytes: int = LIMIT_BYTES, look_s: float
 def warn(text: str) -> None:
     """Print a warning. Also keep it for the parent process, because the user sees the logs of only some processes."""
     print(f"plesio: {text}", file=sys.stderr)
+    keep_warning(text)
+
+
+def keep_warning(text: str) -> None:
+    """Keep a warning for the parent process, which calls `take_warnings`."""
     if log := os.environ.get(LOG_VARIABLE):
         with contextlib.suppress(OSError), open(f"{log}.warnings", "a", encoding="utf-8") as file:
             file.write(text + "\n")

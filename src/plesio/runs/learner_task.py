@@ -45,9 +45,10 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
     priority: int = 0
 
 
-def learner(membership: dict[str, object]) -> str:
+def learner(membership: dict[str, object]) -> list[str]:
     """Run a learner process until the run ends. If the process is killed, restart it, but only a few times in a row.
 
+    Return the learner's warnings.
     Raises PlesioError with the script's error message if the script fails, and `Stopped` if the pool stops this task.
     """
     try:
@@ -56,7 +57,7 @@ def learner(membership: dict[str, object]) -> str:
         raise PlesioError(f"slot {context.slot().slot} cannot start the learner: {error}") from error
 
 
-def _run_learner(member: Membership) -> str:
+def _run_learner(member: Membership) -> list[str]:
     slot, tls = context.slot(), context.tls()
     work_folder = Path(slot.logs).parent
     folder = work_folder / "members" / member.run
@@ -75,14 +76,15 @@ def _run_learner(member: Membership) -> str:
     ]  # fmt: skip
     log = folder / f"{member.name}.log"
     logs.rotate(log)
+    logs.take_warnings(log)
     pool = context.PoolAddress(
         f"{slot.host}:{slot.port}", str(token_file), tls.text if tls is not None else "", member.priority
     )
     number = slot.slot.rpartition(".")[2]
     own_gpu = gpus.share_of(int(number), gpus.visible_gpus()) if number.isdigit() else {}
-    environment = {**os.environ, **own_gpu, **pool.environment()}
+    environment = {**os.environ, **own_gpu, **pool.environment(), logs.LOG_VARIABLE: str(log)}
     run_until_done(member.name, lambda: _wait(_start(command, code_folder, environment, log)), log)
-    return member.name
+    return logs.take_warnings(log)
 
 
 def run_until_done(name: str, run: Callable[[], int], log: Path, sleep: Callable[[float], None] = time.sleep) -> None:

@@ -17,6 +17,7 @@ import msgspec
 
 from plesio.errors import UserError
 from plesio.pool.worker import context
+from plesio.processes.logs import RUN_WARNINGS
 from plesio.runs import code
 
 RECORD, PROGRESS = "pooled.json", "progress.json"
@@ -137,9 +138,11 @@ async def rows() -> list[dict[str, Any]]:
 
 
 async def show(run: str) -> dict[str, Any]:
-    """Return the record and the progress of a run, and whether a task supervises the run now (`hosted`)."""
+    """Return the record, the progress and the warnings of a run, and whether a task supervises the run now (`hosted`)."""
     record, path = read(run), folder_of(run) / PROGRESS
     progress = msgspec.json.decode(path.read_bytes()) if path.exists() else {}
+    if (warnings := folder_of(run) / RUN_WARNINGS).exists():
+        progress["warnings"] = list(dict.fromkeys(warnings.read_text(errors="replace").splitlines()))
     return {**msgspec.to_builtins(record), **progress, "hosted": run in hosted and hosted[run].locked()}
 
 

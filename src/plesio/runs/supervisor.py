@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, PortInUse, TaskCancelled, TaskFailed, UserError
 from plesio.pool.address import running_pool
 from plesio.pool.client.client import Client, open_client
@@ -36,6 +37,7 @@ from plesio.wire.tls import load
 RETRIES = 1  # how often a learner's task is retried after its script has failed
 REPLACE_S = (10.0, 60.0, 600.0)  # while other learners train, a failed learner gets a new task after each of these pauses
 LEAVE_S = 30.0  # how many seconds the supervisor waits for the learners to leave the run
+MAX_WARNINGS, MAX_CHARACTERS = 20, 2000  # for each learner, and for each of its warnings
 PROGRESS_S = 0.5  # seconds between two writes of the run's progress file
 PORTS = range(20000, 32000, 2)  # ports for runs, lower than the ports that systems use for outgoing connections
 
@@ -66,6 +68,15 @@ class PoolSupervisor(Supervisor):
     def running_scripts(self) -> list[str]:
         return [f"pool-{i}" for i, task in enumerate(self.learner_tasks) if not task.done()]
 
+    def lasting_warnings(self) -> list[str]:
+        """Return all warnings of the learners, whose logs are on the workers. After the run's end, add their failures."""
+        found = list(self.failures.values()) if self.finished.is_set() else []
+        for task in (task for task in self.learner_tasks if task.done()):
+            with contextlib.suppress(PlesioError):
+                if isinstance(warnings := task.result(), list):  # an older worker returns a name
+                    found += map(str, warnings[:MAX_WARNINGS])
+        return list(dict.fromkeys(" ".join(printable_lines(text[:MAX_CHARACTERS]).split()) for text in found))
+
     async def _cancel_tasks(self) -> None:
         await asyncio.to_thread(self.client.cancel, [task.name for task in self.learner_tasks if not task.done()])
 
@@ -92,7 +103,7 @@ class PoolSupervisor(Supervisor):
                     raise
                 later = f"starts again after {pause_s:.0f} s" if pause_s else "is not replaced until the run is resumed"
                 plan = later if self._goes_on() else "is not replaced"
-                self.failures[name] = f"{name} has failed, and {plan}: {storage.error_text(error)}"
+                self.failures[name] = f"{name} has failed, and {plan}: {storage.error_text(error).removeprefix(f'{name}: ')}"
                 self.say(self.failures[name])
                 if pause_s is None or not await self._replace(index, pause_s):
                     raise
@@ -189,14 +200,15 @@ def _supervise(folder: Path, pool: Reach) -> None:
     tls = load(pool.tls, serves=True) if pool.tls else None
     client = open_client(Address(pool.host, pool.port, pool.token, load(pool.tls) if pool.tls else None))
     plan = Plan(spec=spec, run_dir=folder, token=pool.token, listen=(host, record.port), tls=tls, local=False)
+    supervisor = PoolSupervisor(plan, record, client)
     try:
         with run_lock.holding(folder, f"{host}:{record.port}", partial(print, flush=True), take_over=True):
-            asyncio.run(PoolSupervisor(plan, record, client).run())
+            asyncio.run(supervisor.run())
     finally:
         if (folder / "events.jsonl").exists():
             from plesio.training.reports.report import write_results
 
-            write_results(folder)
+            write_results(folder, supervisor.lasting_warnings())
 
 
 def _free_port(host: str, last: int) -> int:

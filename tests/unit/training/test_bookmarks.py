@@ -154,13 +154,13 @@ def test_a_late_learner_warns_if_it_cannot_tell_where_its_script_continues(
     loads.watch()
     monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
     with_for(Learner(dealer := Dealer(), 0, loader()), dealer, 0, 4)
-    torch.save({"epochs" if case == "no epoch" else "last_epoch": 2}, path := tmp_path / "last.pt")
+    torch.save({"meta": {"epochs" if case == "no epoch" else "last_epoch": 2}}, path := tmp_path / "last.pt")
     if case == "older file":
         os.utime(path, (0, 0))
     if case != "same machine":
         monkeypatch.delenv(LOG_VARIABLE)
     with path.open("rb") as file:
-        (start,) = torch.load(file).values()
+        (start,) = torch.load(file)["meta"].values()
     with_for(Learner(dealer, 1, loader(), base=2 * BATCHES), dealer, start, 6)
     assert capsys.readouterr().err.count(f"has read {path}") == (case == "new machine")
 

@@ -6,7 +6,9 @@ import contextlib
 import copy
 import io
 import itertools
+import pickle
 import random
+import tempfile
 import threading
 from collections import Counter, deque
 from collections.abc import Iterator
@@ -22,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 from plesio.errors import UserError
 from plesio.training.learner.first import FirstRole
 from plesio.training.learner.units import LeasedUnits
+from plesio.training.prepared import loads
 from plesio.training.prepared.checkpoints import save_whole_files
 from plesio.training.prepared.dealt import BEHIND
 from plesio.training.prepared.objects import prepare_loaders
@@ -486,6 +489,19 @@ def test_a_file_that_is_saved_is_never_seen_half_written(tmp_path: Path, monkeyp
     with pytest.raises(OSError, match="full"):
         torch.save({"epoch": 2}, path)
     assert torch.load(path) == {"epoch": 1} and list(tmp_path.iterdir()) == [path]
+
+
+def test_the_replaced_functions_of_torch_can_be_pickled_and_fill_an_open_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    originals = torch.serialization.save, torch.serialization.load
+    monkeypatch.setattr(torch, "save", torch.save)  # restored after the test
+    monkeypatch.setattr(torch, "load", torch.load)
+    save_whole_files()
+    loads.watch()
+    for function in (*originals, torch.save, torch.load):
+        assert pickle.loads(pickle.dumps(function)).__name__ == function.__name__  # noqa: S301
+    with tempfile.NamedTemporaryFile() as file:
+        torch.save([1], file.name)
+        assert torch.load(file) == [1]
 
 
 def test_a_learner_that_comes_back_reads_all_data() -> None:

@@ -287,6 +287,8 @@ def test_a_run_on_a_pool_names_a_learner_that_fails_after_the_others_have_ended(
         group.learner_tasks, group.on_all_done = [ended, failed], lambda: None  # type: ignore
         await asyncio.wait_for(group._wait_for_tasks(), 30)
         group.show(STATUS)
+        group.finished.set()
+        assert ["No space" in text for text in group.lasting_warnings()] == [True]
 
     asyncio.run(scenario())
     assert "pool-1 has failed, and is not replaced: No space" in (tmp_path / PROGRESS).read_text()

@@ -422,9 +422,23 @@ def test_a_frozen_parameter_that_drifts_slowly_is_noticed() -> None:
     replica = Replica([model], [torch.optim.SGD(model[1].parameters())], None)
     replica.keep_state()
     with pytest.raises(UserError, match="changes the frozen parameter"):
-        for _ in range(4):
+        for _ in range(200):
             model[0].weight.data.mul_(1 + 1e-6)
             replica.check_frozen()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_frozen_parameter_may_be_rounded_before_each_push(dtype: torch.dtype, capsys: pytest.CaptureFixture[str]) -> None:
+    """With 16 bits, plesio cannot tell that from a small adapter that stays merged, so it warns."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False).to(dtype), torch.nn.Linear(4, 1))
+    replica = Replica([model], [torch.optim.SGD(model[1].parameters())], None)
+    replica.keep_state()
+    weight = model[0].weight.data
+    for _ in range(4):
+        weight.copy_(weight.nextafter(2 * weight))
+        replica.check_frozen()
+    assert capsys.readouterr().err.count("has slightly changed the frozen parameter") == (dtype == torch.bfloat16)
 
 
 def test_a_frozen_embedding_may_limit_the_norms_of_its_rows() -> None:

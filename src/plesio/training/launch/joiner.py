@@ -13,6 +13,7 @@ import msgspec
 
 from plesio import permissions
 from plesio.errors import AccessRefused, PlesioError, UserError
+from plesio.processes import logs
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
 from plesio.training.core.names import TICKET_VARIABLE, owner_of
@@ -83,6 +84,8 @@ class Joiner(ProcessGroup):
                 await self._end()
         finally:
             await self.close()
+        for text in (text for child in self.learners for text in child.warnings):
+            logs.keep_warning(text)  # on a pool, the learner's task returns these
         if self.error is not None:
             raise self.error
 

@@ -8,16 +8,18 @@ In 'local' rounds the model is the base plus the work that is not merged yet.
 from __future__ import annotations
 
 import itertools
-from collections import deque
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import torch
 from torch import Tensor
 
 from plesio.errors import UserError
+from plesio.processes import logs
 from plesio.records import WHOLE, Fragment
 from plesio.training.learner.privacy import warn_of_opacus
 from plesio.training.learner.user_optimizers import UserOptimizers
+from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
@@ -27,11 +29,13 @@ from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_row
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
-DRIFT_CHECKS = 4  # rounding does not explain a frozen parameter that has another value in so many checks in a row
-
-
-def _drifts(marks: list[float]) -> bool:
-    return all(abs(after - before) > 0 for before, after in itertools.pairwise(marks))
+NEGLIGIBLE = 1e-4  # a frozen parameter may change by this part of its norm, as through the rounding errors of a merge
+ROUNDINGS = 8  # with 16 bits, it may change by so many times its dtype's precision, but then the learner warns
+SLIGHTLY_CHANGED = (
+    "the script has slightly changed the frozen parameter {!r}; " + NOT_IN_MODEL + ". That does no harm if it is "
+    "the rounding error of an adapter that `eval()` merges and `train()` removes. Otherwise, keep the adapter unmerged "
+    "until the training has ended, or let your script save its own model"
+)
 
 
 class Replica:
@@ -58,7 +62,7 @@ class Replica:
         self.base_buffers = buffers.copy(self.buffers)
         self._frozen_sums: dict[str, int] | None = None  # the frozen parameters' checksums at the last `load`
         self._frozen_sizes: dict[str, tuple[float, float]] = {}  # likewise, their sums and norms
-        self._marks: deque[dict[str, float]] = deque(maxlen=DRIFT_CHECKS)  # `buffers.marks` in the last checks
+        self._warned = False  # of SLIGHTLY_CHANGED
         self._checks = 0  # how often `check_frozen` was called
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
@@ -193,18 +197,21 @@ class Replica:
         self._checks += 1
         all_due = self._checks.bit_count() == 1 or self._checks % LARGE_EVERY == 0
         due = {name: x for name in self._frozen_sizes if (x := self.buffers[name]).numel() < LARGE or all_due}
-        other = (name for name, now in buffers.checksums(due).items() if now != (self._frozen_sums or {})[name])
-        changed = next((x for x in other if not buffers.is_only_rounded(due[x], self._frozen_sizes[x])), None)
-        self._marks.append(buffers.marks(self.buffers))
-        if changed is None and len(self._marks) == DRIFT_CHECKS:
-            changed = next((x for x in self._frozen_sizes if _drifts([marks.get(x, 0.0) for marks in self._marks])), None)
-        if changed is not None:
-            raise UserError(
-                f"the script changes the frozen parameter {changed.removeprefix(buffers.FROZEN)!r}, but learners only "
-                "synchronize buffers and the parameters of an optimizer. If it is a counter, a statistic or a codebook, "
-                "make it a buffer with `register_buffer`. Only if it belongs to a target network that follows the model, "
-                "give it to the optimizer, too: an optimizer does not change parameters without gradients"
-            )
+        for name in (name for name, now in buffers.checksums(due).items() if now != (self._frozen_sums or {})[name]):
+            tensor, shown = due[name], name.removeprefix(buffers.FROZEN)
+            change = buffers.change_since(tensor, self._frozen_sizes[name]) if tensor.is_floating_point() else math.inf
+            if change <= NEGLIGIBLE:
+                continue
+            if not (math.isfinite(change) and change <= ROUNDINGS * torch.finfo(tensor.dtype).eps):
+                raise UserError(
+                    f"the script changes the frozen parameter {shown!r}, but learners only "
+                    "synchronize buffers and the parameters of an optimizer. If it is a counter, a statistic or a codebook, "
+                    "make it a buffer with `register_buffer`. Only if it belongs to a target network that follows the "
+                    "model, give it to the optimizer, too: an optimizer does not change parameters without gradients"
+                )
+            if not self._warned:
+                self._warned = True
+                logs.warn(SLIGHTLY_CHANGED.format(shown))
 
     def state_tensors(self) -> dict[str, Tensor]:
         """Return the tensors of the learner's base version, named as in a state file. Makes no copy.

@@ -69,7 +69,7 @@ def save_whole_files() -> None:
     @functools.wraps(save)
     def save_and_rename(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         path = os.path.realpath(f) if isinstance(f, (str, os.PathLike)) else None
-        if path is None or (os.path.exists(path) and not os.path.isfile(path)):
+        if path is None or (os.path.exists(path) and (not os.path.isfile(path) or _is_open(path))):
             save(obj, f, *args, **kwargs)
             return
         part = f"{path}.{os.getpid()}.part"
@@ -84,7 +84,18 @@ def save_whole_files() -> None:
             with suppress(FileNotFoundError):
                 os.unlink(part)
 
-    torch.save = save_and_rename
+    loads.replace_in_torch("save", save_and_rename)
+
+
+def _is_open(path: str) -> bool:
+    """Return whether this process has the file open, as with NamedTemporaryFile. A rename would leave that handle empty."""
+    with suppress(OSError):
+        wanted = os.stat(path)
+        for descriptor in os.listdir("/dev/fd"):
+            with suppress(OSError):
+                if os.path.samestat(wanted, os.fstat(int(descriptor))):
+                    return True
+    return False
 
 
 def steps_taken(optimizers: list[Optimizer]) -> int:
@@ -122,7 +133,7 @@ class Resumption:
         if bookmark is not None:
             self._on_bookmark(bookmark)
         self._early = script.late and is_of_this_run(loaded_steps, script.engine.arrivals.steps)
-        self._warned = False
+        self._warned = self._begun = False
         base = script.engine.push_log.base  # after a roll-back to the first version, a restarted learner is not late
         self._unchecked = script.late or (base is not None and base.lineage > 1)  # whether NO_POSITION may still be due
         self._counters: list[tuple[str, int]] = []  # the script's loop variables when the newest pass began
@@ -145,13 +156,18 @@ class Resumption:
         return (self._early or self._state.ignored or self._of_run is not None) and not self.resumed
 
     def may_ignore(self, checkpoint: str | os.PathLike[str] | None) -> bool:
-        """Return whether this learner is late, or the checkpoint is newer than the run, which may be back at its start."""
+        """Return whether this learner is late, or the checkpoint was saved by this run, which is back at its start."""
+        if self._script.late or checkpoint is None or not notes.find("begun", self.run):
+            return self._script.late
         with suppress(OSError):
-            return self._script.late or (checkpoint is not None and os.path.getmtime(checkpoint) > float(self.run))
+            return os.path.getmtime(checkpoint) > float(self.run)
         return False
 
     def begin_pass(self) -> None:
         """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
+        if not self._begun:
+            self._begun = True
+            notes.add("begun", self.run)
         self._counters = place.loop_counters() if self._notes_due else []
         self._path = place.call_path() if self._counters else ""
         if self._counters and self._of_run is None and not self._script.optimizer_steps:

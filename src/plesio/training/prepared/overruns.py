@@ -30,7 +30,9 @@ AFTER_END = (
 @contextlib.contextmanager
 def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
     """Warn once if the first learner's script steps within this pass, although the run has reached its limit."""
-    over = (epoch >= script.epochs if script.epochs else script.engine.arrivals.run_over) and not script.replaying
+    arrivals = script.engine.arrivals
+    by_tokens = arrivals.run_over and (not script.epochs or (arrivals.spec is not None and arrivals.spec.until_tokens))
+    over = (by_tokens or (script.epochs and epoch >= script.epochs)) and not script.replaying
     steps = script.optimizer_steps
     yield
     if over and script.optimizer_steps > steps and script.engine.participant.first.held and not script.handles_end:

@@ -8,6 +8,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+from plesio.processes.logs import RUN_WARNINGS
 from plesio.training.reports import chart_sections as charts
 from plesio.training.reports import follower_values, page
 from plesio.training.reports.charts import short
@@ -19,7 +20,6 @@ from plesio.training.reports.summary import prediction_text, summarise
 from plesio.training.reports.trace import FILE as TRACE
 from plesio.training.reports.trace import Traced, write_trace
 
-WARNINGS = "logs/warnings.log"  # what the run's commands have found out about the script's files; a line for each warning
 MAX_ROWS = 200  # maximum number of rows in a table
 LOSSES = {"training loss": "train_loss", "held-out loss": "val_loss"}  # name of a loss -> its key in summary.json
 WORSE = 0.05  # a loss that rises by this share is reported
@@ -36,7 +36,7 @@ def write_results(run_dir: Path, warnings: Sequence[str] = ()) -> tuple[dict[str
     try:
         replace(run_dir / "summary.json", json.dumps(summary, indent=2, allow_nan=False).encode() + b"\n")
         traced, followers = write_trace(run_dir, events), follower_values.section(run_dir)
-        content = render(history, metrics, summary, traced, followers, _keep_warnings(run_dir / WARNINGS, warnings))
+        content = render(history, metrics, summary, traced, followers, _keep_warnings(run_dir / RUN_WARNINGS, warnings))
         replace(run_dir / "report.html", content.encode())
     except OSError as error:
         advice = f"free some space or make the folder writable, then run `plesio report {run_dir}`"

@@ -8,6 +8,7 @@ Frozen parameters are kept with the buffers, but learners send them only once; t
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -134,12 +135,10 @@ def measure(tensor: Tensor) -> tuple[float, float]:
     return sum(sums), math.hypot(*norms)
 
 
-def is_only_rounded(tensor: Tensor, before: tuple[float, float]) -> bool:
-    """Return whether rounding explains how a tensor differs from the one that `measure` got, as after an undone merge."""
-    if not tensor.is_floating_point():
-        return False
-    tolerance = max(1e-4, 8 * torch.finfo(tensor.dtype).eps) * before[1]
-    return all(abs(now - old) <= tolerance for now, old in zip(measure(tensor), before, strict=True))
+def change_since(tensor: Tensor, before: tuple[float, float]) -> float:
+    """Estimate how much a tensor differs from the one that `measure` got, as a part of that tensor's norm."""
+    change = max(abs(now - old) for now, old in zip(measure(tensor), before, strict=True))
+    return change / max(before[1], sys.float_info.min)
 
 
 def marks(buffers: Mapping[str, Tensor]) -> dict[str, float]:
