@@ -1,13 +1,17 @@
-"""Threads that run on after their task's timeout or cancellation, with real processes."""
+"""Threads and coroutines that do not stop, or that crash their process, with real processes."""
 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
+import re
+import signal
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -102,3 +106,42 @@ def test_too_many_abandoned_threads_replace_the_process_and_fail_no_other_task(
     (tmp_path / "go").touch()
     assert later.result(WAIT_S) != first
     assert healthy.result(WAIT_S) == (first if finishes_in_time else later.result())
+
+
+def fault(kind: str, folder: str) -> None:
+    Path(folder, "faulty").touch()
+    ctypes.string_at(0) if kind == "crash" else re.fullmatch(r"(\w+\s?)+", 60 * "a" + "!")
+
+
+@plesio.task(run="thread")
+def fault_in_a_thread(kind: str, folder: str) -> None:
+    fault(kind, folder)
+
+
+async def fault_in_a_nested_coroutine(kind: str, folder: str) -> None:
+    async def inner() -> None:
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)  # like compiled code that does not check for signals
+        fault(kind, folder)
+
+    await asyncio.gather(inner())
+
+
+@pytest.mark.parametrize("function", [fault_in_a_thread, fault_in_a_nested_coroutine])
+@pytest.mark.parametrize("kind", ["crash", pytest.param("timeout", marks=pytest.mark.slow)])
+def test_only_the_task_that_crashes_or_blocks_a_slot_fails(client: Client, tmp_path: Path, function: Any, kind: str) -> None:
+    older = client.submit(pid_when_told, str(tmp_path), retries=0)
+    wait_for(lambda: (tmp_path / "started").exists(), "the older task runs")
+    error = client.submit(function, kind, str(tmp_path), timeout_s=60 if kind == "crash" else 1, retries=0).exception(WAIT_S)
+    assert ("SIGSEGV" if kind == "crash" else "blocked the other async and thread tasks") in str(error)
+    (tmp_path / "go").touch()
+    assert older.result(WAIT_S)
+    assert " in fault\n" in "".join(log.read_text() for log in (tmp_path / "pool/logs").glob("*.log"))
+
+
+@pytest.mark.slow
+def test_a_cancelled_task_that_blocks_its_process_frees_the_others(client: Client, tmp_path: Path) -> None:
+    stuck = client.submit(fault_in_a_thread, "regular expression", str(tmp_path))
+    wait_for(lambda: (tmp_path / "faulty").exists(), "the task runs")
+    later = client.submit(pid)
+    client.cancel([stuck.name])
+    assert later.result(WAIT_S)

@@ -42,8 +42,8 @@ class SlotSchedule:
     """What the scheduler knows about a connected slot. `tasks`: task id -> expected seconds, in the order of execution."""
 
     __slots__ = (
-        "asked", "backlog_s", "copied_in_vain", "exited", "leaving", "name", "node", "progress_s", "reports", "reserved",
-        "spare", "speed", "tags", "tasks",
+        "asked", "backlog_s", "copied_in_vain", "exit_message", "exited", "leaving", "name", "node", "progress_s", "reports",
+        "reserved", "spare", "speed", "tags", "tasks",
     )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
@@ -60,6 +60,7 @@ class SlotSchedule:
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
         self.exited = ""  # how the slot's process has ended, although its connection is still open; see failures.py
+        self.exit_message = ""  # likewise, the reason
         self.progress_s = now_s  # when the slot last finished a task, or received one while it was idle
 
     def offers(self, requires: tuple[tuple[str, float], ...]) -> bool:

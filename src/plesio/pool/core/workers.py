@@ -112,7 +112,7 @@ def slot_lost(tx: PoolTransaction, stimulus: s.SlotLost) -> None:
         return
     slot = tx.volatile.slots.pop(record.name, None)
     if slot is not None and slot.exited:
-        end_slot(tx, record, failures.LEFT if slot.exited == failures.LEFT else "lost")
+        end_slot(tx, record, failures.LEFT if slot.exited == failures.LEFT else "lost", cause=slot.exit_message)
     elif record.node not in tx.volatile.node_heartbeats:
         end_slot(tx, record, "lost")
 
@@ -127,19 +127,20 @@ def slot_exited(tx: PoolTransaction, stimulus: s.SlotExited) -> None:
         return
     slot = tx.volatile.slots.get(record.name)
     if slot is not None and not stimulus.running:
-        slot.exited, slot.leaving = stimulus.kind or failures.CRASHED, True
+        slot.exited, slot.exit_message, slot.leaving = stimulus.kind or failures.CRASHED, stimulus.message, True
         return
     task = tx.tasks.leases.get(record.name, {}).get(stimulus.running)
     if task is not None:
         fail(tx, task, record.name, stimulus.kind, stimulus.message)
-    end_slot(tx, record, stimulus.kind, blameless=task is not None)
+    end_slot(tx, record, stimulus.kind, blameless=task is not None, cause=stimulus.message)
 
 
-def end_slot(tx: PoolTransaction, record: SlotRecord, reason: str, blameless: bool = False) -> None:
+def end_slot(tx: PoolTransaction, record: SlotRecord, reason: str, blameless: bool = False, cause: str = "") -> None:
     """Remove a slot and requeue its tasks.
 
     The slot's first task probably ran, and may have killed the slot. A task fails when it is suspected LOSSES times.
     `blameless`: suspect no task of this slot, because the caller has already handled the task that was running.
+    `cause`: why the slot's process has ended, if its node has reported that.
     """
     name = record.name
     tx.volatile.slots.pop(name, None)
@@ -152,7 +153,8 @@ def end_slot(tx: PoolTransaction, record: SlotRecord, reason: str, blameless: bo
     if held:
         suspect = None if blameless or held[0].recipe.yields_s > 0 else held[0]
         if suspect is not None and suspect.losses + 1 >= failures.LOSSES:
-            die(tx, suspect, name, failures.LOST, f"{failures.LOSSES} workers were lost while they ran this task")
+            last = f"; the last time, {cause}. Another task of that process may be the cause" if cause else ""
+            die(tx, suspect, name, failures.LOST, f"{failures.LOSSES} workers were lost while they ran this task{last}")
             held.remove(suspect)
             suspect = None
         if held:

@@ -5,6 +5,7 @@ it runs on the event loop's thread, and all coroutines pause until it ends. An i
 a task may have left a coroutine or a timer behind.
 
 asyncio cannot cancel a coroutine that blocks the event loop. After its timeout, a signal interrupts such a coroutine.
+If compiled code ignores the signal, the node kills the process; see culprits.py.
 Nothing stops a thread but the end of its process. So a slot with too many abandoned threads ends, and its node restarts it.
 """
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import math
 import os
 import signal
 import sys
@@ -24,7 +26,7 @@ from plesio.errors import AccessRefused, CannotSend, TransferFailed, WireError
 from plesio.pool import traces
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
-from plesio.pool.worker import context, leftovers, submitted
+from plesio.pool.worker import context, culprits, leftovers, submitted
 from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import OutOfTime, WorkerSlot
@@ -63,10 +65,12 @@ class ConcurrentTasks:
         self.loop = context.slot_loop = asyncio.new_event_loop()
         self.threads, self._asyncio_threads = TaskThreads(THREADS, "task"), TaskThreads(ASYNCIO_THREADS, "asyncio")
         self.loop.set_default_executor(self._asyncio_threads)
+        self.loop.set_task_factory(culprits.marked_task)
         self._items: dict[int, QueuedTask] = {}  # the running tasks, by id
         self._replace_s: float | None = None  # if the process must be replaced: when it stops waiting for its tasks
         self._yielding: set[int] = set()  # ids of the running tasks to cancel when the slot must end
-        self._deadlines_s: dict[int, float] = {}  # by id of a running task with a timeout: when the timeout ends
+        self._deadlines_s: dict[int, float] = {}  # by id of a running coroutine with a timeout: when the timeout ends
+        self._ends_s: dict[int, float] = {}  # likewise, but also for threads
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
         self._cancelled: set[int] = set()  # ids of the running tasks that this slot has cancelled
         self._alarm_is_set = False
@@ -77,8 +81,10 @@ class ConcurrentTasks:
 
     def run(self, item: QueuedTask) -> None:
         main = self.loop.create_task(self._main(item))
+        self._note_turns()
         self.slot.status.set_concurrent(True)
         self._run_until(main)
+        self._turn_timer.cancel()
         self.slot.status.set_concurrent(False)
         main.result()
 
@@ -126,6 +132,11 @@ class ConcurrentTasks:
         self._alarm_is_set = True
         left_s = min(self._deadlines_s.values()) - time.monotonic()
         signal.setitimer(signal.ITIMER_REAL, min(max(left_s, BLOCKED_S), 1e6), BLOCKED_S)
+
+    def _note_turns(self) -> None:
+        """Show the node, from now on, that the event loop is not blocked."""
+        self.slot.status.note_turn(min(self._ends_s.values(), default=math.inf))
+        self._turn_timer = self.loop.call_later(CHECK_S, self._note_turns)
 
     def _clear_alarm(self) -> None:
         if self._alarm_is_set:
@@ -199,12 +210,16 @@ class ConcurrentTasks:
     def _start(self, item: QueuedTask) -> None:
         self.active[item.id] = self.loop.create_task(self._call(item, self.slot.functions.get(item.fn)))
         self._items[item.id] = item
+        if item.timeout_s > 0:
+            self._ends_s[item.id] = time.monotonic() + item.timeout_s
+            self.slot.status.note_turn(min(self._ends_s.values()))
         if item.yields:
             self._yielding.add(item.id)
 
     async def _call(self, item: QueuedTask, function: Callable[..., Any]) -> None:
         slot, limit = self.slot, asyncio.timeout(item.timeout_s or None)
         context.concurrent_task.set((item.id, item.depth))
+        culprits.set_task(item.id, limit.when() or 0.0)
         submitted.of_concurrent_task.set(submissions := submitted.TaskSubmissions())
         submitted.of_running_tasks.add(submissions)
         leftovers.of_concurrent_task.set({})
@@ -239,6 +254,7 @@ class ConcurrentTasks:
             submitted.of_running_tasks.discard(submissions)
             self.active.pop(item.id, None)
             self._items.pop(item.id, None)
+            self._ends_s.pop(item.id, None)
             self._yielding.discard(item.id)
             self._interrupted.discard(item.id)
             self._cancelled.discard(item.id)
@@ -257,7 +273,7 @@ class ConcurrentTasks:
             self._set_alarm()
         failed = True
         try:
-            value, failed = await function(*args, **kwargs), False
+            value, failed = await culprits.marked_coroutine(function(*args, **kwargs)), False
             return value
         finally:
             self._deadlines_s.pop(item.id, None)

@@ -284,6 +284,7 @@ class WorkerNode:
             known.host, known.port, known.token, slot.name, known.name, slot.incarnation, slot.tags, known.pool,
             known.folder,
         )  # fmt: skip
+        slot.stack.enable()
         context.enter(settings, self.tls, slot.status)
         WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
 
@@ -304,11 +305,11 @@ class WorkerNode:
                 self.leaving = True
 
     def _slot_ended(self, slot: SlotProcess, code: int) -> None:
-        running = slot.running
         kind, reason = slot.ended(code)
+        running = slot.running
         if running:
             self.say(f"{slot.name} failed while it ran task {name_of(running)}: {reason}")
-        elif kind == failures.LOST:
+        elif kind == failures.LOST or (kind != failures.LEFT and slot.status.is_busy()):
             self.say(f"the process of {slot.name} was replaced: {reason}")
         elif slot.status.is_replaced():
             self.say(f"the process of {slot.name} was replaced: {REPLACED}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 import os
 import secrets
 import signal
@@ -10,12 +12,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 from plesio.pool.core import failures
+from plesio.pool.worker import culprits
 from plesio.pool.worker.status import SlotStatus
 from plesio.processes.forked import ForkedProcess, resident_bytes
 from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.restarts import RestartPolicy, describe_exit
 
 OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to; then the node kills the slot's process
+BLOCKED_S = 5.0  # like OVERTIME_S, for a concurrent task that blocks the event loop; a kill also hits the slot's other tasks
+BLOCKS = "it blocked the other async and thread tasks of its slot, so the slot's process was replaced"
 STOPPED_S = 60  # the node kills a slot's process that a signal has stopped for this many seconds
 
 
@@ -35,6 +40,10 @@ class SlotProcess:
         self.process = ForkedProcess(lambda: run(self), log, RestartPolicy(factor=1.0))
         self._killed = ("", "")  # (kind of failure, reason) if the node killed the process
         self._stopping = (0, 0.0)  # (id of the task that must stop, when to kill its process)
+        self.stack = culprits.StackFile()
+        self._culprit = 0  # the concurrent task that has crashed or blocked the process; 0: none is known
+        self._cancelled: dict[int, tuple[float, float]] = {}  # concurrent task -> (when it had to stop, when to kill it)
+        self._probed = False  # whether the last check has asked for a stack
         self._freeze, self._freeze_checked_s = FreezeWatch(), 0.0
 
     @property
@@ -44,8 +53,8 @@ class SlotProcess:
 
     @property
     def running(self) -> int:
-        """The id of the task that the slot runs; 0: none."""
-        return self.status.running()[0]
+        """The id of the plain task that the slot runs, or of the concurrent task that has ended its process; 0: none."""
+        return self._culprit or self.status.running()[0]
 
     @property
     def waiting(self) -> bool:
@@ -55,7 +64,7 @@ class SlotProcess:
     def start(self) -> None:
         """Fork a new process for the slot. It gets a new `incarnation`, a secret id."""
         self.incarnation = secrets.token_hex(8)
-        self._killed, self._stopping = ("", ""), (0, 0.0)
+        self._killed, self._stopping, self._culprit, self._cancelled = ("", ""), (0, 0.0), 0, {}
         self.status.begin(0)
         self.status.set_concurrent(False)
         self.status.set_replaced(False)
@@ -64,8 +73,12 @@ class SlotProcess:
     def ended(self, code: int) -> tuple[str, str]:
         """Record that the process ended. Return the kind of failure (see core/failures.py) and the reason."""
         self.process.ended()
+        stack = self.stack.take()
         if self._killed[0]:
             return self._killed
+        if -code in culprits.FATAL:
+            self._culprit = (culprits.task_in(stack) or (0,))[0]
+            self._log(stack)
         if code == 0 and not self.running:
             return failures.LEFT, ""
         return failures.CRASHED, f"its process ended with {describe_exit(code)} while the task ran"
@@ -79,6 +92,8 @@ class SlotProcess:
             self.status.ask_to_stop(id)
             self._stopping = (id, time.monotonic() + max(grace_s, OVERTIME_S))
             self.signal(signal.SIGUSR1)
+        elif self.status.last_turn() is not None:
+            self._cancelled.setdefault(id, (time.monotonic(), time.monotonic() + max(grace_s, BLOCKED_S)))
 
     def enforce_limits(self, now_s: float) -> None:
         """Kill the process when its task does not stop in time, when it uses too much memory, or when it stays stopped."""
@@ -94,8 +109,35 @@ class SlotProcess:
             self.kill(failures.MEMORY, reason)
         elif now_s - self._freeze_checked_s >= 1.0:
             self._freeze_checked_s = now_s
+            self._check_loop(now_s)
             if self._freeze.check(self.process.pid) == STOPPED and self._freeze.checks >= STOPPED_S:
                 self.kill(failures.LOST, f"a signal had stopped its process for {STOPPED_S} s")
+
+    def _check_loop(self, now_s: float) -> None:
+        """Kill the process if a concurrent task blocks the event loop long after its timeout, or after it was cancelled."""
+        turn_s, first_deadline_s = self.status.last_turn() or (now_s, math.inf)
+        self._cancelled = {id: times for id, times in self._cancelled.items() if times[0] > turn_s - BLOCKED_S}
+        probed = self._probed
+        self._probed = now_s > turn_s + OVERTIME_S and (now_s > first_deadline_s or bool(self._cancelled))
+        if not self._probed:
+            return
+        stack = self.stack.take()
+        if probed and now_s > turn_s + BLOCKED_S and (found := culprits.task_in(stack)):
+            id, deadline_s = found
+            if 0.0 < deadline_s < now_s - BLOCKED_S:
+                return self._kill_for(id, stack, failures.TIMED_OUT, "the task ran for longer than its timeout")
+            if id in self._cancelled and now_s > self._cancelled[id][1]:
+                return self._kill_for(id, stack, failures.CANCELLED, "the task did not stop when asked to")
+        self.stack.probe(self.process.pid)
+
+    def _kill_for(self, id: int, stack: str, kind: str, reason: str) -> None:
+        self._culprit = id
+        self._log(stack)
+        self.kill(kind, f"{reason}; {BLOCKS}")
+
+    def _log(self, stack: str) -> None:
+        with contextlib.suppress(OSError), self.process.log.open("a", encoding="utf-8") as log:
+            log.write(stack)
 
     def kill(self, kind: str, reason: str) -> None:
         """Kill the process. `ended` then returns this kind of failure and this reason."""

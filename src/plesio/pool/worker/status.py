@@ -11,6 +11,8 @@ _STOP = struct.Struct("<Q")  # id of the task that must stop
 _STOP_OFFSET = 32
 _WAITING = struct.Struct("<Qd")  # id of the task that last waited for the pool (0: a concurrent one), and when
 _WAITING_OFFSET, _CONCURRENT_OFFSET, _REPLACED_OFFSET = 40, 56, 57
+_TURN = struct.Struct("<dd")  # see `last_turn`
+_TURN_OFFSET = 64
 WAITING_S = 0.6  # a task counts as waiting for this long after its last `note_waiting`
 
 
@@ -21,7 +23,7 @@ class SlotStatus:
     """
 
     def __init__(self) -> None:
-        self._memory = mmap.mmap(-1, 64)
+        self._memory = mmap.mmap(-1, _TURN_OFFSET + _TURN.size)
 
     def begin(self, id: int, deadline_s: float = 0.0) -> None:
         """Record which task the slot runs now; 0: none. `deadline_s`: when its timeout ends; 0.0: it has no timeout."""
@@ -35,6 +37,15 @@ class SlotStatus:
     def set_concurrent(self, active: bool) -> None:
         """Record whether the slot runs concurrent tasks. `running` does not show these."""
         self._memory[_CONCURRENT_OFFSET] = active
+
+    def note_turn(self, first_deadline_s: float) -> None:
+        """Record that the event loop of the concurrent tasks runs, and their first deadline, which may be math.inf."""
+        _TURN.pack_into(self._memory, _TURN_OFFSET, time.monotonic(), first_deadline_s)
+
+    def last_turn(self) -> tuple[float, float] | None:
+        """Return the time and the argument of the last `note_turn`; None unless the slot runs only concurrent tasks."""
+        only_concurrent = self._memory[_CONCURRENT_OFFSET] and not self.running()[0]
+        return _TURN.unpack_from(self._memory, _TURN_OFFSET) if only_concurrent else None
 
     def set_replaced(self, replaced: bool) -> None:
         """Record whether the slot's process ends because it has too many abandoned threads."""

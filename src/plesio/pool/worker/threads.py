@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from plesio.pool.worker import context
+from plesio.pool.worker import context, culprits
 
 
 class ThreadCall(Future[Any]):
@@ -48,8 +48,9 @@ class TaskThreads(ThreadPoolExecutor):
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         call = ThreadCall(self._abandon)
+        function = functools.partial(contextvars.copy_context().run, culprits.marked(_call), fn, args, kwargs)
         with self._calls_lock:
-            self._queued.append((call, functools.partial(contextvars.copy_context().run, fn, *args, **kwargs)))
+            self._queued.append((call, function))
             self._start_queued()
         return call
 
@@ -81,3 +82,7 @@ class TaskThreads(ThreadPoolExecutor):
             self._awaited.discard(call)
             self._abandoned.discard(call)
             self._start_queued()
+
+
+def _call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return function(*args, **kwargs)
