@@ -124,3 +124,13 @@ def test_the_summary_warns_if_a_restarted_script_may_skip_its_epochs_twice(tmp_p
     complete = load_file(tmp_path / "model.safetensors")["weight"].item() == 16
     assert complete == (case == "optimizer")
     assert complete != any("last.pt" in text and "end too early" in text for text in supervisor.lasting_warnings())
+
+
+@pytest.mark.parametrize("case", ["no notes", pytest.param("always", marks=pytest.mark.slow)])
+def test_a_restarted_learner_gets_a_rate_that_the_script_has_lowered_by_hand(tmp_path: Path, case: str) -> None:
+    script, strategy = str(SCRIPT.with_name("anneals.py")), parse("localsgd(every=1)")
+    spec = RunSpec(run="r", learners=1, schedule=strategy, script=script, argv=(str(tmp_path), case))
+    supervisor = Supervisor(Plan(spec=spec, run_dir=tmp_path, token="0" * 32), lambda _: None, lambda _: None)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 180))
+    assert (tmp_path / "died").exists()
+    assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(4 * (1 + 0.5 + 0.25 + 0.125 + 0.0625))

@@ -242,3 +242,24 @@ def test_a_stream_skips_only_the_batches_since_the_checkpoint(early: bool) -> No
     states = checkpoints(Learner(dealer, 0, DataLoader(Stream(), BATCH)), 3)
     learner = restarted(dealer, states[1], 3 * share, DataLoader(Stream(), BATCH), early)
     assert [len(list(trained(learner))) // BATCH for _ in range(2)] == [1, share]
+
+
+@pytest.mark.parametrize(("case", "rate"), [("guarded", 0.025), ("edited rate", 0.3), ("edited schedule", 0.1 / 9)])
+def test_a_resumed_script_gets_the_rate_that_it_had_set_by_hand_unless_it_was_edited(
+    case: str, rate: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
+    first = Learner(dealer := Dealer(), 0, loader())
+    assert first.script.engine.participant.first.held
+    for _ in range(2):
+        list(trained(first))
+        first.optimizer.param_groups[0]["lr"] /= 2
+    next(trained(first))
+    late = Learner(dealer, 0, base=BATCHES)
+    group = late.optimizer.param_groups[0]
+    group["lr"] = 0.3 if case == "edited rate" else 0.1
+    late.loaders = prepare_loaders([loader()], late.script)
+    while list(trained(late)) and late.script.replaying:
+        group["lr"] /= 3 if case == "edited schedule" else 1
+    assert group["lr"] == pytest.approx(rate)
+    assert ("but the run had 0.025" in capsys.readouterr().err) == (case == "edited schedule")

@@ -89,6 +89,12 @@ class Engine:
     def log(self, values: dict[str, Any]) -> None:
         pass
 
+    def share(self, name: str, values: tuple[float, ...]) -> None:
+        pass
+
+    def ask_part(self, name: str, parts: int) -> None:
+        return None
+
     def step(self, tokens: int, *args: Any, **kwargs: Any) -> None:
         self.tokens += tokens
         self.dealer.done += self.participant.units.count_step()[0]

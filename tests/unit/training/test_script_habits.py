@@ -9,10 +9,14 @@ from typing import Any
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
+from plesio.errors import UserError
 from plesio.processes.logs import LOG_VARIABLE
+from plesio.training.prepared.losses import GuessedLoss
+from plesio.training.prepared.order import BatchOrder
 from plesio.training.prepared.script import PreparedScript
+from plesio.training.tensors.models import tensors_of
 from tests.unit.training.test_prepared_loader import BATCH, Dealer, Engine, Learner, numbers, trained
 
 
@@ -81,3 +85,27 @@ def test_the_iterator_of_a_prepared_loader_has_a_length() -> None:
         assert len(iter(loader)) == len(original)
     learner.model.eval()
     assert len(iter(loader)) == len(original)
+
+
+def test_the_checksum_of_the_data_does_not_depend_on_the_samplers_epoch() -> None:
+    sampler, found = DistributedSampler(numbers(), 1, 0), set()
+    for epoch in (0, 3):
+        sampler.set_epoch(epoch)
+        found.add(BatchOrder(DataLoader(numbers(), BATCH, sampler=sampler)).checksum())
+        assert sampler.epoch == epoch
+    assert len(found - {0}) == 1
+
+
+def test_a_loss_that_the_script_divides_in_place_is_shown_undivided() -> None:
+    guess = GuessedLoss()
+    guess.offer(loss := 6 * torch.ones((), requires_grad=True))
+    loss /= 2
+    loss.backward()
+    assert guess.take() == 6
+
+
+def test_a_sparse_buffer_is_refused_with_the_mend() -> None:
+    model = torch.nn.Linear(1, 1)
+    model.register_buffer("edges", torch.eye(2).to_sparse())
+    with pytest.raises(UserError, match="'edges' is a sparse tensor.*persistent=False"):
+        tensors_of([model], model.parameters())

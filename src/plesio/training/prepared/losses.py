@@ -30,7 +30,7 @@ class GuessedLoss:
     """
 
     def __init__(self) -> None:
-        self.scalars: list[Tensor] = []
+        self.scalars: list[tuple[Any, Tensor]] = []  # the edge in autograd's graph, and the value; `loss /= n` changes both
         self._found: Tensor | None = None
         self._others = False  # whether `backward` has got another tensor since the last `take`
         _listeners().add(self)
@@ -38,17 +38,18 @@ class GuessedLoss:
     def offer(self, output: Any) -> None:
         """Remember the scalar tensors in `output` that require a gradient. If it has none, keep the earlier ones."""
         parts = output if isinstance(output, tuple) else (output,)
-        self.scalars = [x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad] or self.scalars
+        found = (x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad)
+        self.scalars = [((x.grad_fn, x.output_nr), x.detach().clone()) for x in found] or self.scalars
 
     def on_backward(self, roots: Any) -> None:
         root = roots[0] if isinstance(roots, (list, tuple)) and len(roots) == 1 else roots
-        found = next((x for x in self.scalars if isinstance(root, Tensor) and _is_multiple(root, x)), None)
+        found = next((x for edge, x in self.scalars if isinstance(root, Tensor) and _is_multiple(root, edge)), None)
         if found is None:
             self._others = True
         elif type(found) is Tensor:  # the factor is negative if the model returns a log-likelihood
-            self._found = found.detach().copysign(root.detach().to(found.device))
+            self._found = found.copysign(root.detach().to(found.device))
         else:
-            self._found = found.detach()
+            self._found = found
 
     def take(self) -> Tensor | None:
         """Return the loss of the step that has just ended; None if it is unknown."""
@@ -57,10 +58,10 @@ class GuessedLoss:
         return found
 
 
-def _is_multiple(root: Tensor, scalar: Tensor) -> bool:
+def _is_multiple(root: Tensor, scalar: Any) -> bool:
     edge: Any = root.grad_fn, root.output_nr
     while edge[0] is not None and root.numel() == 1:
-        if edge == (scalar.grad_fn, scalar.output_nr):
+        if edge == scalar:
             return True
         name, inputs = edge[0].name(), edge[0].next_functions
         used = [x for x in inputs if x[0] is not None]
@@ -142,7 +143,7 @@ class LossFinder:
         if loss is None and model.training:
             script.guess.offer(output)
         if isinstance(loss, Tensor) and model.training:
-            script.log({"loss": loss})
+            script.log({"loss": loss.detach().clone()})  # the script may divide it in place
 
     def __reduce__(self) -> Any:
         return functools.partial, (sys.audit, "plesio.forward")  # in a pickled copy, the hook does nothing

@@ -126,7 +126,17 @@ class BatchOrder:
 
     def checksum(self) -> int:
         """Return a checksum of two samples. It is equal on all learners if their data are; 0 if the samples are random."""
-        batches = self.batches(0, 0)
+        parts: tuple[Any, ...] = (self._loader.batch_sampler, self._loader.sampler)
+        parts += (getattr(parts[0], "sampler", None),)
+        epochs = [(x, x.epoch) for x in parts if hasattr(x, "set_epoch") and "epoch" in getattr(x, "__dict__", ())]
+        try:
+            for part, _ in epochs:  # a script that continues from its checkpoint has already set a later epoch
+                part.epoch = 0
+            batches = self.batches(0, 0)
+        finally:
+            for part, epoch in epochs:
+                part.epoch = epoch
+                self.forget()
         keys = [batch[0] if isinstance(batch, (list, tuple)) else batch for batch in (*batches[:1], *batches[-1:])]
         found = set()
         for _ in range(2):

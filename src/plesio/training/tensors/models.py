@@ -65,6 +65,11 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
                 )
             if is_lazy(tensor):
                 raise UserError(f"{raw!r} has no shape yet; call the model on a batch before it joins the run")
+            if tensor.layout != torch.strided:
+                raise UserError(
+                    f"{raw!r} is a sparse tensor, but learners exchange only dense ones. If it never changes, like the "
+                    "adjacency matrix of a graph, register it with `register_buffer(..., persistent=False)`"
+                )
             first = first_names.setdefault(id(tensor), name)
             if first != name:
                 found.aliases[name] = first

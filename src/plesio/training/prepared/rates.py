@@ -1,0 +1,102 @@
+"""Learning rates that a script sets between its epochs without a scheduler, as with `group["lr"] /= 4` on a plateau.
+
+A replay cannot repeat such decisions, because its model does not change. So the first learner records its rates at the
+start of each epoch. A late learner uses them when it gets its first batch.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Any, Protocol
+from zlib import crc32
+
+from torch.optim import Optimizer
+
+from plesio.processes import logs
+from plesio.training.learner.loop import LearnerEngine
+from plesio.training.prepared import notes
+
+GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
+DIFFERENT = (
+    "after its replay, this learner has the learning rate {}, but the run had {} in this epoch. If you have not changed the "
+    "schedule, the script has probably lowered the rate because of the replay; put that under `if not run.replaying:`"
+)
+
+
+class RatedScript(Protocol):
+    """What EpochRates needs to know about a script; see PreparedScript."""
+
+    engine: LearnerEngine
+    optimizers: list[Optimizer]
+    replaying: bool
+    equal_parts: bool
+
+
+class EpochRates:
+    """Records and restores these rates. Owned by the main thread. `run`: identifies the run."""
+
+    def __init__(self, script: RatedScript, run: str) -> None:
+        self._script, self._run = script, run
+        self._first = self._rates()  # a script that begins with other rates, as after an edit, finds no records
+        self._set = False  # whether the script has changed a rate since then
+        self._at_start: tuple[float, ...] = ()  # of the pass under way
+        self._restored = -1  # the epoch of the last `restore`
+        self._by_step = False  # whether the script has changed a rate within a pass
+
+    def _groups(self) -> list[dict[str, Any]]:
+        """Return the parameter groups without a scheduler; none if the script's passes are not the run's epochs."""
+        script = self._script
+        if script.equal_parts or script.engine.replica.layout.places:
+            return []
+        groups = (group for optimizer in script.optimizers for group in optimizer.param_groups)
+        return [group for group in groups if "initial_lr" not in group and isinstance(group.get("lr"), int | float)]
+
+    def _rates(self) -> tuple[float, ...]:
+        return tuple(float(group["lr"]) for group in self._groups())
+
+    def begin(self, epoch: int) -> None:
+        """Call this at the start of a pass, before the learner asks for a batch."""
+        script = self._script
+        self._at_start = () if self._by_step else self._rates()
+        self._set |= self._at_start != self._first
+        if self._at_start and not script.replaying and script.engine.participant.first.held:
+            notes.add("rates", (self._run, epoch, self._first), (time.time(), self._at_start))
+            script.engine.share(self._name(epoch), self._at_start)
+
+    def end(self) -> None:
+        """Call this after a complete pass."""
+        self._by_step |= self._rates() != self._at_start
+
+    def restore(self, epoch: int) -> None:
+        """Call this when the learner has got a unit. In a late learner that has not trained yet, it handles messages."""
+        if not (self._script.replaying and self._at_start) or self._at_start != self._rates() or self._restored == epoch:
+            return
+        self._restored = epoch
+        shared = self._shared(epoch)
+        rates = self._noted(epoch) or shared
+        if not (rates or self._set):  # the run has not begun this epoch yet
+            rates = self._noted(epoch - 1) or self._shared(epoch - 1)
+        if len(rates) != len(self._at_start) or rates == self._at_start:
+            return
+        if self._set and not shared:  # the run was resumed, so the user may have edited the script's schedule
+            logs.warn(DIFFERENT.format(_text(self._at_start), _text(rates)))
+            return
+        for group, rate in zip(self._groups(), rates, strict=True):
+            group["lr"] = rate
+        self._at_start = rates
+        print(f"plesio: this learner continues with the run's learning rate, {_text(rates)}", file=sys.stderr)
+
+    def _name(self, epoch: int) -> str:
+        return f"rates {epoch} {crc32(repr(self._first).encode())}"
+
+    def _noted(self, epoch: int) -> tuple[float, ...]:
+        return tuple(max(notes.find("rates", (self._run, epoch, self._first)), default=(0, ()))[1])
+
+    def _shared(self, epoch: int) -> tuple[float, ...]:
+        answer, most = self._script.engine.ask_part(self._name(epoch), 1), GROWTH * max(*self._first, *self._at_start, 0)
+        return answer.sums if answer is not None and all(0 <= x <= most for x in answer.sums) else ()
+
+
+def _text(rates: tuple[float, ...]) -> str:
+    return ", ".join(dict.fromkeys(f"{rate:.3g}" for rate in rates))
