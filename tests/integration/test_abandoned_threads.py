@@ -132,7 +132,7 @@ def test_only_the_task_that_crashes_or_blocks_a_slot_fails(client: Client, tmp_p
     older = client.submit(pid_when_told, str(tmp_path), retries=0)
     wait_for(lambda: (tmp_path / "started").exists(), "the older task runs")
     error = client.submit(function, kind, str(tmp_path), timeout_s=60 if kind == "crash" else 1, retries=0).exception(WAIT_S)
-    assert ("SIGSEGV" if kind == "crash" else "blocked the other async and thread tasks") in str(error)
+    assert ("SIGSEGV" if kind == "crash" else "tasks of its slot were blocked") in str(error)
     (tmp_path / "go").touch()
     assert older.result(WAIT_S)
     assert " in fault\n" in "".join(log.read_text() for log in (tmp_path / "pool/logs").glob("*.log"))
@@ -145,3 +145,12 @@ def test_a_cancelled_task_that_blocks_its_process_frees_the_others(client: Clien
     later = client.submit(pid)
     client.cancel([stuck.name])
     assert later.result(WAIT_S)
+
+
+async def fail_in_a_nested_thread() -> None:
+    await asyncio.gather(asyncio.to_thread(int, "x"))
+
+
+def test_a_traceback_lacks_the_frames_that_name_a_task(client: Client) -> None:
+    text = client.submit(fail_in_a_nested_thread, retries=0).exception(WAIT_S).message  # type: ignore[union-attr]
+    assert "fail_in_a_nested_thread" in text and "plesio task" not in text

@@ -196,8 +196,8 @@ def plesio_version(here: str, there: str) -> Check:
 
 def cannot_probe(error: BaseException) -> Check:
     """Report that a run has accepted the connection, but does not answer probes. `error`: what happened instead."""
-    mend = f"if the run is just starting or ending, try again; it may also use an older plesio: {SAME_PLESIO}"
-    return Check("plesio version", "failed", str(error) or "no answer in time", mend)
+    mend = f"the other side may be starting, ending, or waiting for its database; see its output. Otherwise, {SAME_PLESIO}"
+    return Check("first answer", "failed", str(error) or "no answer in time", mend)
 
 
 def cannot_measure(error: BaseException) -> Check:

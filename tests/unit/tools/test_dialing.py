@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,6 +26,7 @@ def test_the_server_sends_small_packets_only_to_a_repeated_connection(connect: A
     monkeypatch.setattr(channel, "AUTH_DEADLINE_S", 0.1)
     monkeypatch.setattr(dialing, "is_loopback", lambda _: False)
     monkeypatch.setattr(dialing, "_first_s", {})
+    monkeypatch.setattr(dialing, "_small", {})
     small = []
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(60)
@@ -49,3 +51,15 @@ def test_a_repeated_connection_needs_no_thread(host: str, monkeypatch: pytest.Mo
     monkeypatch.setattr(dialing, "is_repeated", lambda *_: True)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         asyncio.run(connect())
+
+
+def test_connections_that_keep_breaking_use_the_smallest_packets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dialing, "is_repeated", lambda *_: True)
+    monkeypatch.setattr(dialing, "_small", {})
+    tiny = []
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        for now_s in (0, 1, 20, 21, 40, 41, 60, 600):
+            monkeypatch.setattr(dialing, "time", SimpleNamespace(monotonic=lambda now_s=now_s: now_s))
+            with dialing.dial(*listener.getsockname(), 60) as link:
+                tiny += [now_s] * (link.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= dialing.TINY_BYTES)
+    assert tiny == [40, 41, 60]

@@ -263,3 +263,19 @@ def test_a_resumed_script_gets_the_rate_that_it_had_set_by_hand_unless_it_was_ed
         group["lr"] /= 3 if case == "edited schedule" else 1
     assert group["lr"] == pytest.approx(rate)
     assert ("but the run had 0.025" in capsys.readouterr().err) == (case == "edited schedule")
+
+
+def test_batches_that_a_roll_back_has_lost_get_their_earlier_rates(capsys: pytest.CaptureFixture[str]) -> None:
+    learner = Learner(Dealer(), 0, loader())
+    group, optimizers = learner.optimizer.param_groups[0], learner.script.engine.replica.optimizers
+    for rate in (0.1, 0.2, 0.3):
+        group["lr"] = rate
+        list(trained(learner))
+    group["lr"] = 0.4
+    learner.script.engine.participant.units.put_back([(1, 0), (1, BATCHES - 1), (2, 0)])
+    used = []
+    for _ in learner.loaders[0]:
+        used.append(next((rate for _, rate in optimizers.rates_of_step), group["lr"]))
+        learner.train()
+    assert used == [0.2, 0.2, 0.3, *[0.4] * BATCHES]
+    assert capsys.readouterr().err.count("has gone back to a snapshot") == 1

@@ -29,3 +29,10 @@ def test_old_evaluations_are_forgotten() -> None:
     for number in range(2 * KEPT):
         answer(evaluations, AskPart("learner-0", 1, str(number), 3))
     assert list(evaluations) == [str(number) for number in range(KEPT, 2 * KEPT)]
+
+
+def test_the_rates_of_many_epochs_displace_no_other_result() -> None:
+    evaluations: dict[str, Evaluation] = {}
+    for name in ("first inputs", *(f"rates {epoch}" for epoch in range(2 * KEPT))):
+        answer(evaluations, AskPart("a", 1, name, 1, 0, 1.0, (0.1,)))
+    assert {"first inputs", f"rates {2 * KEPT - 1}"} <= evaluations.keys() and len(evaluations) == KEPT

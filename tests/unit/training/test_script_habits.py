@@ -102,6 +102,10 @@ def test_a_loss_that_the_script_divides_in_place_is_shown_undivided() -> None:
     loss /= 2
     loss.backward()
     assert guess.take() == 6
+    guess.offer(loss := 6 * torch.ones((), requires_grad=True))
+    loss += 1  # a penalty
+    loss.backward()
+    assert guess.take() == 7
 
 
 def test_a_sparse_buffer_is_refused_with_the_mend() -> None:

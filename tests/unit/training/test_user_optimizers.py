@@ -552,3 +552,14 @@ def test_optimizers_on_a_gpu(name: str, options: dict[str, bool]) -> None:
     kind = getattr(torch.optim, name)
     if options.keys() <= inspect.signature(kind).parameters.keys():
         check(lambda m: kind(m.parameters(), lr=0.01, **options), plain, "cuda")
+
+
+def test_an_earlier_rate_holds_only_within_a_step() -> None:
+    model = torch.nn.Linear(1, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    replica, before = Replica([model], [optimizer], None), model.weight.item()
+    replica.set_kind("local")
+    replica.optimizers.rates_of_step = [(optimizer.param_groups[0], 0.25)]
+    model.weight.sum().backward()
+    optimizer.step()
+    assert model.weight.item() == pytest.approx(before - 0.25) and optimizer.param_groups[0]["lr"] == 1.0

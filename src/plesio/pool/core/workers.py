@@ -132,7 +132,7 @@ def slot_exited(tx: PoolTransaction, stimulus: s.SlotExited) -> None:
     task = tx.tasks.leases.get(record.name, {}).get(stimulus.running)
     if task is not None:
         fail(tx, task, record.name, stimulus.kind, stimulus.message)
-    end_slot(tx, record, stimulus.kind, blameless=task is not None, cause=stimulus.message)
+    end_slot(tx, record, stimulus.kind, blameless=bool(stimulus.running), cause=stimulus.message)
 
 
 def end_slot(tx: PoolTransaction, record: SlotRecord, reason: str, blameless: bool = False, cause: str = "") -> None:

@@ -20,15 +20,16 @@ from types import CoroutineType, FunctionType
 from typing import Any
 
 FATAL = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)  # `faulthandler` handles these
-PROBE = signal.SIGRTMIN + 3
+PROBE = getattr(signal, "SIGRTMIN", 34) + 3  # clients import this module, too, and macOS lacks that name
 MAX_BYTES = 1 << 17  # more than `faulthandler` writes for one stack
-_MARK = re.compile(r" in plesio task (\d+) until (\d+\.\d+)$", re.MULTILINE)
+NAME = "plesio task"  # the name of a marked function begins like this
+_MARK = re.compile(rf" in {NAME} (\d+) until (\d+\.\d+)$", re.MULTILINE)
 _mark = contextvars.ContextVar("mark", default="")
 
 
 def set_task(id: int, deadline_s: float) -> None:
     """Set the task that `marked` names, in the current context. `deadline_s`: when its timeout ends; 0.0: never."""
-    _mark.set(f"plesio task {id} until {deadline_s:.3f}")
+    _mark.set(f"{NAME} {id} until {deadline_s:.3f}")
 
 
 def marked(function: Any) -> Callable[..., Any]:
@@ -43,7 +44,7 @@ async def _await(coroutine: Any) -> Any:
 def marked_coroutine(coroutine: Any) -> Any:
     """Return a coroutine that awaits this one, and whose frame shows the current task."""
     outer = marked(_await)(coroutine)
-    outer.__qualname__ = getattr(coroutine, "__qualname__", "?")
+    outer.__name__, outer.__qualname__ = getattr(coroutine, "__name__", "?"), getattr(coroutine, "__qualname__", "?")
     return outer
 
 
@@ -87,7 +88,7 @@ class StackFile:
 
 def task_in(stack: str) -> tuple[int, float] | None:
     """Return the id and the deadline of the task that the last stack in this text belongs to."""
-    found = _MARK.search(stack.rpartition("(most recent call first)")[2])
+    found = _MARK.search(stack.rpartition("Stack (most recent call first)")[2])
     return (int(found[1]), float(found[2])) if found else None
 
 

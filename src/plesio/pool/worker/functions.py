@@ -7,6 +7,7 @@ import difflib
 import importlib
 import inspect
 import os
+import re
 import signal
 import threading
 import time
@@ -19,7 +20,7 @@ from typing import Any
 from plesio import permissions
 from plesio.errors import Stopped, UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS, CodeOrigin, Recipe, client_of
-from plesio.pool.worker import command_line, modules
+from plesio.pool.worker import command_line, culprits, modules
 from plesio.pool.worker.settings import QueuedTask
 
 CHECK_S = 0.1  # for a function that was submitted by name, a slot checks this often whether files were edited
@@ -272,9 +273,13 @@ def _recorded(number: int, received: list[int]) -> Iterator[None]:
             signal.signal(number, old)
 
 
+# A frame from `culprits.marked` and the lines of its source code. In an exception group, lines have a prefix.
+_MARKED_FRAME = re.compile(rf'^([ |]*)File "[^"]*", line \d+, in {culprits.NAME} .*\n(?:\1  .*\n)*', re.MULTILINE)
+
+
 def describe_error(error: BaseException) -> str:
     """Return the traceback of an error that a task raised, without plesio's own frames."""
     trace, own_folder = error.__traceback__, str(Path(__file__).parent)
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(own_folder):
         trace = trace.tb_next
-    return "".join(traceback.format_exception(type(error), error, trace)).rstrip()
+    return _MARKED_FRAME.sub("", "".join(traceback.format_exception(type(error), error, trace))).rstrip()

@@ -20,7 +20,8 @@ from plesio.processes.restarts import RestartPolicy, describe_exit
 
 OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to; then the node kills the slot's process
 BLOCKED_S = 5.0  # like OVERTIME_S, for a concurrent task that blocks the event loop; a kill also hits the slot's other tasks
-BLOCKS = "it blocked the other async and thread tasks of its slot, so the slot's process was replaced"
+LEFTOVER_S = 60.0  # likewise, for what an ended task has left behind
+BLOCKS = "all async and thread tasks of its slot were blocked, so the slot's process was replaced"
 STOPPED_S = 60  # the node kills a slot's process that a signal has stopped for this many seconds
 
 
@@ -76,7 +77,8 @@ class SlotProcess:
         stack = self.stack.take()
         if self._killed[0]:
             return self._killed
-        if -code in culprits.FATAL:
+        if -code in culprits.FATAL and (start := stack.rfind("Fatal Python error")) >= 0:
+            stack = stack[start:]  # without the answers to earlier probes
             self._culprit = (culprits.task_in(stack) or (0,))[0]
             self._log(stack)
         if code == 0 and not self.running:
@@ -124,7 +126,8 @@ class SlotProcess:
         stack = self.stack.take()
         if probed and now_s > turn_s + BLOCKED_S and (found := culprits.task_in(stack)):
             id, deadline_s = found
-            if 0.0 < deadline_s < now_s - BLOCKED_S:
+            has_ended = deadline_s < first_deadline_s - 0.01  # the task has left a coroutine or a thread behind
+            if 0.0 < deadline_s < now_s - BLOCKED_S and (not has_ended or now_s > turn_s + LEFTOVER_S):
                 return self._kill_for(id, stack, failures.TIMED_OUT, "the task ran for longer than its timeout")
             if id in self._cancelled and now_s > self._cancelled[id][1]:
                 return self._kill_for(id, stack, failures.CANCELLED, "the task did not stop when asked to")

@@ -13,6 +13,7 @@ from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 
 KEPT = 64  # how many evaluations the coordinator remembers, for learners that come back or are late
+RATES, KEPT_RATES = "rates ", 4  # the names of shared learning rates begin like this; so many of them are enough
 MAX_PARTS = 4096
 
 
@@ -42,8 +43,9 @@ def answer(evaluations: dict[str, Evaluation], asked: s.AskPart) -> e.EvaluatePa
     if found is None and asked.parts == 1 and asked.done is None:  # a mere question must not displace results
         return e.EvaluatePart(asked.name, asked.generation, asked.evaluation, 0)
     if found is None:
-        while len(evaluations) >= KEPT:
-            del evaluations[next(iter(evaluations))]
+        if len(evaluations) >= KEPT:  # each epoch shares its rates, which must not displace older results
+            rates = [name for name in evaluations if name.startswith(RATES)]
+            del evaluations[rates[0] if len(rates) >= KEPT_RATES else next(iter(evaluations))]
         found = evaluations[asked.evaluation] = Evaluation(min(max(1, asked.parts), MAX_PARTS))
     if asked.done is not None and 0 <= asked.done < found.parts:
         found.results.setdefault(asked.done, (asked.weight, asked.sums))

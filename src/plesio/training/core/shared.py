@@ -72,7 +72,7 @@ def on_gossip(tx: RunTransaction, told: s.GossipShared) -> None:
 
 def _refusal(key: str, data: bytes | None, full: bool, own: Mapping[str, object], other: Mapping[str, object]) -> str:
     if key in other and key not in own:
-        return f"another learner shares {key!r} with the other consistency; give all learners the same one"
+        return f"the run already shares {key!r} with the other consistency; use one consistency for each name"
     if len(data or b"") > TENSOR_BYTES or full or (key not in own and len(own) >= NAMES):
         return (
             f"the run has no room for the shared tensor {key!r}; it keeps {NAMES} tensors of {TENSOR_BYTES >> 10} KiB, "

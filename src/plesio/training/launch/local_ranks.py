@@ -37,7 +37,9 @@ class LocalRanks(msgspec.Struct, frozen=True):
         return owners + [f"{name}.{rank}" if rank else name for name in learners for rank in ranks]
 
     def adapt(self, spec: ProcessSpec) -> ProcessSpec:
-        """Return `spec` with the settings that a process needs in a run with ranks. With one rank, change nothing."""
+        """Return `spec` with the functions to call before a script, and the settings that a run with ranks needs."""
+        if spec.script:
+            spec = msgspec.structs.replace(spec, setup=("plesio.training.prepared.loads:watch",))
         if self.size == 1:
             return spec
         member, _, rank = spec.name.partition(".")

@@ -197,9 +197,7 @@ class ProcessGroup:
         env = {**env, **own_gpu, "OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}
         seed = int(sha256(f"seed {self.token}".encode()).hexdigest()[:8], 16)
         secrets = {**self.secrets, SEED_VARIABLE: str(seed), names.PROOF_VARIABLE: self.proof(child.member)}
-        setup = ("plesio.training.prepared.loads:watch",)
-        spec = ProcessSpec(name=child.name, script=script, setup=setup, argv=argv, env=env, secrets=secrets)
-        return self.ranks.adapt(spec)
+        return self.ranks.adapt(ProcessSpec(name=child.name, script=script, argv=argv, env=env, secrets=secrets))
 
     def proof(self, learner: str) -> str:
         """Return the secret with which one of this command's processes proves that its name is its own."""

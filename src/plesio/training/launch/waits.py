@@ -31,7 +31,7 @@ REMOVED = "the run has removed {names} after a fault; waiting for the script to 
 JOURNAL = "the run's coordinator has been waiting for its journal for over {for_s:.0f} s; check its database or its disk"
 COMPILES = "this can take long on a busy machine, or in the first run after an installation, which compiles its codec"
 LEFT_OUT = (
-    "{names} {have} delivered nothing for over {for_s:.0f} s, and the run goes on; "
+    "{names} {have} delivered nothing for over {for_s:.0f} s; "
     "check the link to the synchronizer with `plesio doctor` on the learner's machine"
 )
 STORAGE_ADVICE = {  # a restart of the synchronizer would not help

@@ -66,6 +66,8 @@ class UserOptimizers:
         self.paused = False
         self.skipping = False
         self.served = False  # whether the synchronizer takes the steps
+        self.rates_of_step: list[tuple[dict[str, Any], float]] = []  # parameter groups, with rates that hold only in steps
+        self._replaced: list[tuple[dict[str, Any], float]] = []
         self.before_step: Callable[[], None] = lambda: None
         self.flush: Callable[[], None] = lambda: None  # pushes `recorded`, because one of its parameters steps again
         self.after_step: Callable[[Optimizer, Any], None] | None = None
@@ -173,6 +175,8 @@ class UserOptimizers:
             self._check_parameters(optimizer)
             self._checked = size
         self.before_step()
+        self._replaced = [(group, group["lr"]) for group, _ in self.rates_of_step]
+        _set_rates(self.rates_of_step)
         if self.collects and self.recorded is not None and not self.skipping:
             pending = {id(p) for p in self.parameters} - {id(self.parameters[index]) for index in self._step.unused}
             if any(id(p) in pending for group in optimizer.param_groups for p in group["params"]):
@@ -243,6 +247,7 @@ class UserOptimizers:
         if self._applying or kwargs is not self._running():
             return
         self._running = lambda: None
+        _set_rates(self._replaced)
         if (self.paused or self.skipping) and self._changes() != self._before_changes:
             raise UserError(self._refusal(optimizer, "changes parameters that are not in its `param_groups`"))
         found_inf = getattr(optimizer, SCALING[1], None)
@@ -383,3 +388,8 @@ class UserOptimizers:
         if len(self.steppers) > len(self.optimizers):  # an optimizer inside another one
             raise UserError(unserved(next(x for x in self.optimizers if len(list(with_inner(x))) > 1)))
         return rule_of(self.steppers, self.parameters, self.layout.sparse, self._step.unused)
+
+
+def _set_rates(rates: list[tuple[dict[str, Any], float]]) -> None:
+    for group, rate in rates:
+        group["lr"] = rate

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import fcntl
 import functools
 import os
 import shutil
@@ -88,14 +89,18 @@ def save_whole_files() -> None:
 
 
 def _is_open(path: str) -> bool:
-    """Return whether this process has the file open, as with NamedTemporaryFile. A rename would leave that handle empty."""
+    """Return whether this process has the file open for writing, as with NamedTemporaryFile."""
     with suppress(OSError):
         wanted = os.stat(path)
         for descriptor in os.listdir("/dev/fd"):
             with suppress(OSError):
-                if os.path.samestat(wanted, os.fstat(int(descriptor))):
+                if os.path.samestat(wanted, os.fstat(int(descriptor))) and _is_writable(int(descriptor)):
                     return True
     return False
+
+
+def _is_writable(descriptor: int) -> bool:
+    return fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
 
 
 def steps_taken(optimizers: list[Optimizer]) -> int:

@@ -69,9 +69,8 @@ class DealtLoader(PreparedLoader):
         self._had_trial = False  # see TRIAL
         self._counted = False  # whether the newest pass has had a batch that counts
         self._holds = False  # whether the script has left the last pass with a batch that it may still train on
-        self._replays = False  # whether this loader has printed REPLAY_BEGINS, but not yet REPLAY_ENDS
+        self._replays = self._behind = False  # whether it has printed REPLAY_BEGINS but not REPLAY_ENDS; and BEHIND
         self.accumulation, self._rates = Accumulation(script), EpochRates(script, script.resumption.run)
-        self._behind = False  # whether this loader has printed BEHIND
         self._steps_before = 0, 0  # (steps of all learners, steps of this one) when the newest pass began
 
     @property
@@ -276,6 +275,7 @@ class DealtLoader(PreparedLoader):
                 if self._is_due(drawn):
                     self._tell_replay(False)
                     self._counted = True
+                    self._rates.past.on_batch(drawn.unit, self._epoch)
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))
                     self._count(_size(drawn.samples), batch)

@@ -30,7 +30,8 @@ class GuessedLoss:
     """
 
     def __init__(self) -> None:
-        self.scalars: list[tuple[Any, Tensor]] = []  # the edge in autograd's graph, and the value; `loss /= n` changes both
+        self.scalars: list[Tensor] = []
+        self._originals: list[tuple[Any, Tensor]] = []  # their edges in autograd's graph and values, before `loss /= n`
         self._found: Tensor | None = None
         self._others = False  # whether `backward` has got another tensor since the last `take`
         _listeners().add(self)
@@ -38,12 +39,13 @@ class GuessedLoss:
     def offer(self, output: Any) -> None:
         """Remember the scalar tensors in `output` that require a gradient. If it has none, keep the earlier ones."""
         parts = output if isinstance(output, tuple) else (output,)
-        found = (x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad)
-        self.scalars = [((x.grad_fn, x.output_nr), x.detach().clone()) for x in found] or self.scalars
+        if found := [x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad]:
+            self.scalars, self._originals = found, [((x.grad_fn, x.output_nr), x.detach().clone()) for x in found]
 
     def on_backward(self, roots: Any) -> None:
         root = roots[0] if isinstance(roots, (list, tuple)) and len(roots) == 1 else roots
-        found = next((x for edge, x in self.scalars if isinstance(root, Tensor) and _is_multiple(root, edge)), None)
+        candidates = (*self._originals, *(((x.grad_fn, x.output_nr), x.detach()) for x in self.scalars))
+        found = next((x for edge, x in candidates if isinstance(root, Tensor) and _is_multiple(root, edge)), None)
         if found is None:
             self._others = True
         elif type(found) is Tensor:  # the factor is negative if the model returns a log-likelihood
@@ -54,7 +56,7 @@ class GuessedLoss:
     def take(self) -> Tensor | None:
         """Return the loss of the step that has just ended; None if it is unknown."""
         found = None if self._others else self._found
-        self.scalars, self._found, self._others = [], None, False
+        self.scalars, self._originals, self._found, self._others = [], [], None, False
         return found
 
 

@@ -18,9 +18,9 @@ from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.schedules import parameters_of
 
 UNKNOWN = (
-    "this learner has replayed the finished epochs, but the run no longer knows how far ReduceLROnPlateau had lowered the "
-    "learning rate. The learner begins with the script's rate; to keep the rate, save and load the optimizer and the "
-    "scheduler in your own checkpoint"
+    "this learner has replayed the finished epochs, but the run no longer knows the state of ReduceLROnPlateau. So the "
+    "scheduler begins anew. The learning rate does, too, unless this learner has said that it continues with the run's. "
+    "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
 )
 
 

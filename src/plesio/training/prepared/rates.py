@@ -2,18 +2,23 @@
 
 A replay cannot repeat such decisions, because its model does not change. So the first learner records its rates at the
 start of each epoch. A late learner uses them when it gets its first batch.
+
+After a roll-back, a script cannot go back to an earlier epoch. So the lost batches get the rates that they had before.
 """
 
 from __future__ import annotations
 
 import sys
 import time
+from collections import deque
 from typing import Any, Protocol
 from zlib import crc32
 
 from torch.optim import Optimizer
 
 from plesio.processes import logs
+from plesio.training.core.evaluations import RATES
+from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
 
@@ -22,6 +27,11 @@ DIFFERENT = (
     "after its replay, this learner has the learning rate {}, but the run had {} in this epoch. If you have not changed the "
     "schedule, the script has probably lowered the rate because of the replay; put that under `if not run.replaying:`"
 )
+WENT_BACK = (
+    "the run has gone back to a snapshot from an earlier epoch. So this loop of the script also gets the lost batches. "
+    "Steps on them use the learning rates that this learner had then; the script's other variables keep their present values"
+)
+KEPT_CHANGES = 20_000  # of the learning rates
 
 
 class RatedScript(Protocol):
@@ -31,6 +41,9 @@ class RatedScript(Protocol):
     optimizers: list[Optimizer]
     replaying: bool
     equal_parts: bool
+
+    @property
+    def resumed(self) -> bool: ...
 
 
 class EpochRates:
@@ -42,6 +55,8 @@ class EpochRates:
         self._set = False  # whether the script has changed a rate since then
         self._at_start: tuple[float, ...] = ()  # of the pass under way
         self._restored = -1  # the epoch of the last `restore`
+        self._told: tuple[int, tuple[float, ...]] = -1, ()  # the newest epoch, and the first rates that it was shared with
+        self.past = PastRates(script)
         self._by_step = False  # whether the script has changed a rate within a pass
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -59,13 +74,16 @@ class EpochRates:
         """Call this at the start of a pass, before the learner asks for a batch."""
         script = self._script
         self._at_start = () if self._by_step else self._rates()
-        self._set |= self._at_start != self._first
+        self._set, self._restored = self._set or self._at_start != self._first, -1
         if self._at_start and not script.replaying and script.engine.participant.first.held:
             notes.add("rates", (self._run, epoch, self._first), (time.time(), self._at_start))
-            script.engine.share(self._name(epoch), self._at_start)
+            if self._told[0] != epoch:
+                self._told = epoch, self._at_start
+            script.engine.share(self._name(epoch, again=self._told[1] != self._at_start), self._at_start)
 
     def end(self) -> None:
         """Call this after a complete pass."""
+        self._script.engine.replica.optimizers.rates_of_step = []
         self._by_step |= self._rates() != self._at_start
 
     def restore(self, epoch: int) -> None:
@@ -75,7 +93,7 @@ class EpochRates:
         self._restored = epoch
         shared = self._shared(epoch)
         rates = self._noted(epoch) or shared
-        if not (rates or self._set):  # the run has not begun this epoch yet
+        if not (rates or self._set or self._script.resumed):  # the run has not begun this epoch yet
             rates = self._noted(epoch - 1) or self._shared(epoch - 1)
         if len(rates) != len(self._at_start) or rates == self._at_start:
             return
@@ -87,15 +105,43 @@ class EpochRates:
         self._at_start = rates
         print(f"plesio: this learner continues with the run's learning rate, {_text(rates)}", file=sys.stderr)
 
-    def _name(self, epoch: int) -> str:
-        return f"rates {epoch} {crc32(repr(self._first).encode())}"
+    def _name(self, epoch: int, *, again: bool) -> str:
+        """`again`: the script has looked at a batch of this epoch before it set the rates. A name keeps its first value."""
+        return f"{RATES}{epoch} {crc32(repr(self._first).encode())} {again}"
 
     def _noted(self, epoch: int) -> tuple[float, ...]:
         return tuple(max(notes.find("rates", (self._run, epoch, self._first)), default=(0, ()))[1])
 
     def _shared(self, epoch: int) -> tuple[float, ...]:
-        answer, most = self._script.engine.ask_part(self._name(epoch), 1), GROWTH * max(*self._first, *self._at_start, 0)
-        return answer.sums if answer is not None and all(0 <= x <= most for x in answer.sums) else ()
+        answers = (self._script.engine.ask_part(self._name(epoch, again=again), 1) for again in (True, False))
+        rates = next((answer.sums for answer in answers if answer is not None and answer.sums), ())
+        return rates if all(0 <= x <= GROWTH * max(*self._first, *self._at_start, 0) for x in rates) else ()
+
+
+class PastRates:
+    """The learning rates with which this learner has trained at each place in the data. Owned by the main thread."""
+
+    def __init__(self, script: RatedScript) -> None:
+        self._script, self._warned = script, False
+        self._changes: deque[tuple[UnitId, tuple[float, ...]]] = deque(maxlen=KEPT_CHANGES)  # (from this unit on, rates)
+        self._epoch = -1  # of the newest call
+
+    def on_batch(self, unit: UnitId, epoch: int) -> None:
+        """Call this before the script gets a batch of this unit. `epoch`: the epoch of the script's loop."""
+        script = self._script
+        rates: tuple[float, ...] = ()
+        groups = [x for optimizer in script.optimizers for x in optimizer.param_groups if type(x.get("lr")) is float]
+        if unit[0] < epoch:
+            rates = next((found for start, found in reversed(self._changes) if start <= unit), ())
+            if self._changes and not self._warned:
+                self._warned = True
+                logs.warn(WENT_BACK)
+        else:
+            now = tuple(group["lr"] for group in groups)
+            if not self._changes or self._changes[-1][1] != now:
+                self._changes.append((unit if self._epoch == epoch else (epoch, 0), now))
+            self._epoch = epoch
+        script.engine.replica.optimizers.rates_of_step = list(zip(groups, rates, strict=False))
 
 
 def _text(rates: tuple[float, ...]) -> str:
