@@ -15,7 +15,8 @@ from torch.optim.lr_scheduler import ChainedScheduler, StepLR
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.processes.logs import LOG_VARIABLE
-from plesio.training.prepared import loads, schedules
+from plesio.training.learner import loads
+from plesio.training.prepared import schedules
 from plesio.training.prepared.checkpoints import find_loaded
 from plesio.training.prepared.objects import prepare_loaders
 from plesio.training.prepared.script import PreparedScript

@@ -22,9 +22,9 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 
 from plesio.errors import UserError
+from plesio.training.learner import loads
 from plesio.training.learner.first import FirstRole
 from plesio.training.learner.units import LeasedUnits
-from plesio.training.prepared import loads
 from plesio.training.prepared.checkpoints import save_whole_files
 from plesio.training.prepared.dealt import BEHIND
 from plesio.training.prepared.objects import prepare_loaders

@@ -39,7 +39,7 @@ class LocalRanks(msgspec.Struct, frozen=True):
     def adapt(self, spec: ProcessSpec) -> ProcessSpec:
         """Return `spec` with the functions to call before a script, and the settings that a run with ranks needs."""
         if spec.script:
-            spec = msgspec.structs.replace(spec, setup=("plesio.training.prepared.loads:watch",))
+            spec = msgspec.structs.replace(spec, setup=("plesio.training.learner.loads:watch",))
         if self.size == 1:
             return spec
         member, _, rank = spec.name.partition(".")

@@ -19,9 +19,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from plesio.processes import logs
+from plesio.training.learner import loads
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.optimizer_objects import hookable, with_inner
-from plesio.training.prepared import bookmarks, loads, notes, place
+from plesio.training.prepared import bookmarks, notes, place
 from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.protocol import TOO_EARLY
 from plesio.training.tensors import buffers

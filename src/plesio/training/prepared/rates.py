@@ -1,26 +1,23 @@
-"""Learning rates that a script sets between its epochs without a scheduler, as with `group["lr"] /= 4` on a plateau.
-
-A replay cannot repeat such decisions, because its model does not change. So the first learner records its rates at the
-start of each epoch. A late learner uses them when it gets its first batch.
-
-After a roll-back, a script cannot go back to an earlier epoch. So the lost batches get the rates that they had before.
-"""
+"""Learning rates that a replay or a roll-back would get wrong, because they depend on the course of the training."""
 
 from __future__ import annotations
 
 import sys
 import time
-from collections import deque
+import weakref
+from collections import Counter, deque
 from typing import Any, Protocol
 from zlib import crc32
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from plesio.processes import logs
 from plesio.training.core.evaluations import RATES
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
+from plesio.training.prepared.schedules import parameters_of
 
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 DIFFERENT = (
@@ -31,23 +28,87 @@ WENT_BACK = (
     "the run has gone back to a snapshot from an earlier epoch. So this loop of the script also gets the lost batches. "
     "Steps on them use the learning rates that this learner had then; the script's other variables keep their present values"
 )
+UNKNOWN = (
+    "this learner has replayed the finished epochs, but the run no longer knows the state of ReduceLROnPlateau. So the "
+    "scheduler begins anew. The learning rate does, too, unless this learner has said that it continues with the run's. "
+    "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
+)
 KEPT_CHANGES = 20_000  # of the learning rates
 
 
 class RatedScript(Protocol):
-    """What EpochRates needs to know about a script; see PreparedScript."""
+    """What these classes need to know about a script; see PreparedScript."""
 
     engine: LearnerEngine
     optimizers: list[Optimizer]
     replaying: bool
     equal_parts: bool
+    between_passes: bool
 
     @property
     def resumed(self) -> bool: ...
 
 
+class Plateaus:
+    """Replaces `ReduceLROnPlateau.step` in a learner's process, because schedulers have no hooks.
+
+    A late learner's scheduler would take the replay for a plateau. So the other learners tell the coordinator their
+    scheduler's state after each epoch, and the late learner loads this state instead of stepping.
+    """
+
+    def __init__(self, script: RatedScript) -> None:
+        self._script = script
+        self._numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # in the order of first use
+        self._count = 0
+        self._behind: Counter[int] = Counter()  # scheduler -> how many steps of replayed epochs it lacks
+        self._warned = False
+        self._own_step = ReduceLROnPlateau.step
+
+    def install(self) -> None:
+        ReduceLROnPlateau.step = lambda *args, **kwargs: self._step(*args, **kwargs)  # type: ignore[method-assign]
+
+    def check(self) -> None:
+        """Warn once if this learner trains although it does not know the run's learning rate."""
+        lacks = max(self._behind.values(), default=0) > 1  # the others may not have taken the newest step yet
+        if lacks and not self._warned and not self._script.resumed:
+            self._warned = True
+            logs.warn(UNKNOWN)
+
+    def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
+        script = self._script
+        if not any(parameters_of(scheduler.optimizer) & parameters_of(optimizer) for optimizer in script.optimizers):
+            return self._own_step(scheduler, *args, **kwargs)
+        if scheduler not in self._numbers:
+            self._numbers[scheduler], self._count = self._count, self._count + 1
+        number = self._numbers[scheduler]
+        if script.replaying:
+            scheduler.last_epoch += 1
+            self._behind[number] += 1
+        else:
+            self._own_step(scheduler, *args, **kwargs)
+        if script.between_passes:  # within an epoch, learners do not take equally many steps
+            self._exchange(scheduler, number)
+
+    def _exchange(self, scheduler: Any, number: int) -> None:
+        engine, groups = self._script.engine, scheduler.optimizer.param_groups
+        name = f"plateau {number} {scheduler.last_epoch}"
+        if number not in self._behind:
+            state = (scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter, *(x["lr"] for x in groups))
+            engine.share(name, tuple(map(float, state)))
+        elif (found := engine.ask_part(name, 1)) is not None and found.part is None:
+            scheduler.best, bad, cooldown, *scheduler._last_lr = found.sums
+            scheduler.num_bad_epochs, scheduler.cooldown_counter = int(bad), int(cooldown)
+            for group, rate in zip(groups, scheduler._last_lr, strict=True):
+                group["lr"] = group["lr"].fill_(rate) if hasattr(group["lr"], "fill_") else rate
+            del self._behind[number]
+
+
 class EpochRates:
-    """Records and restores these rates. Owned by the main thread. `run`: identifies the run."""
+    """Rates that a script sets between its epochs without a scheduler, as with `group["lr"] /= 4`. Owned by the main thread.
+
+    A replay cannot repeat such decisions, because its model does not change. So the first learner records its rates at the
+    start of each epoch. A late learner uses them when it gets its first batch. `run`: identifies the run.
+    """
 
     def __init__(self, script: RatedScript, run: str) -> None:
         self._script, self._run = script, run
@@ -119,7 +180,10 @@ class EpochRates:
 
 
 class PastRates:
-    """The learning rates with which this learner has trained at each place in the data. Owned by the main thread."""
+    """The learning rates with which this learner has trained at each place in the data. Owned by the main thread.
+
+    After a roll-back, a script cannot go back to an earlier epoch. So the lost batches get the rates that they had before.
+    """
 
     def __init__(self, script: RatedScript) -> None:
         self._script, self._warned = script, False
