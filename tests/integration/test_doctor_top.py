@@ -284,7 +284,8 @@ def test_doctor_reports_another_version_and_an_unreachable_synchronizer(
         )
         found = await examine(server.address[1], token_file)()
         assert found["coordinator protocol"].state == found["coordinator token"].state == "ok"
-        assert found["plesio version"].state == "failed" and found["plesio version"].mend
+        version = found["plesio version" if knows_probes else "first answer"]
+        assert version.state == "failed" and "install the same version" in version.mend
         if knows_probes:
             assert found["plesio version"].found == f"{VERSION} here, 9.9 there"
             assert found["advertised address"].state == "ok"
