@@ -19,6 +19,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, task_id
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
+from plesio.pool.worker.culprits import StackFile
 from plesio.pool.worker.slot_process import SlotProcess
 from tests.pool_by_hand import ANN, Bench, results, runs
 
@@ -169,3 +170,8 @@ def test_a_late_ack_is_named_but_a_repeated_one_is_not() -> None:
     assert e.ConfirmSettled(ANN, 4) in bench.handle(s.SettleMessages(ANN, 4, (taken_away,), False))
     for _ in range(2):
         assert e.ConfirmSettled(BOB, 2) in bench.handle(s.SettleMessages(BOB, 2, (taken_away,), True))
+
+
+def test_a_slot_needs_no_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("os.memfd_create")
+    assert StackFile().take() == ""

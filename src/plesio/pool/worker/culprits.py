@@ -13,6 +13,7 @@ import faulthandler
 import os
 import re
 import signal
+import tempfile
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -61,7 +62,11 @@ class StackFile:
     """A file in memory, to which a slot's process writes the stack of one thread. Owned by the node."""
 
     def __init__(self) -> None:
-        self._descriptor = os.memfd_create("stack")
+        if hasattr(os, "memfd_create"):
+            self._descriptor = os.memfd_create("stack")
+        else:  # a Python that was built for an old C library, as some of conda's are
+            self._descriptor, path = tempfile.mkstemp()
+            os.unlink(path)
         weakref.finalize(self, os.close, self._descriptor)
         self._ticks: dict[int, int] = {}  # the CPU time of each thread at the last `probe`
 
