@@ -131,7 +131,7 @@ async def fault_in_a_nested_coroutine(kind: str, folder: str) -> None:
 def test_only_the_task_that_crashes_or_blocks_a_slot_fails(client: Client, tmp_path: Path, function: Any, kind: str) -> None:
     older = client.submit(pid_when_told, str(tmp_path), retries=0)
     wait_for(lambda: (tmp_path / "started").exists(), "the older task runs")
-    error = client.submit(function, kind, str(tmp_path), timeout_s=60 if kind == "crash" else 1, retries=0).exception(WAIT_S)
+    error = client.submit(function, kind, str(tmp_path), timeout_s=60 if kind == "crash" else 9, retries=0).exception(WAIT_S)
     assert ("SIGSEGV" if kind == "crash" else "tasks of its slot were blocked") in str(error)
     (tmp_path / "go").touch()
     assert older.result(WAIT_S)

@@ -91,6 +91,7 @@ def start(
     """
     from plesio.pool.address import running_pool
     from plesio.runs import requests
+    from plesio.training.reports.log import plural
     from plesio.wire import token_file as tokens
 
     requires = read_amounts(require, "--require")
@@ -99,8 +100,7 @@ def start(
         if token_file is None and (local := running_pool(Path(on))) is not None:
             token_file = Path(local.token_file)
         future = requests.start(client, spec, priority, requires, tokens.read(token_file) if token_file else "", say)
-        learners = f"{spec.learners} learner{'s' * (spec.learners != 1)}"
-        say(f"run {spec.run} is submitted to the pool, with {learners} and priority {priority}")
+        say(f"run {spec.run} is submitted to the pool, with {plural(spec.learners, 'learner')} and priority {priority}")
         if not detach:
             follow(client, spec.run, future, as_json)
         elif as_json:
@@ -149,6 +149,8 @@ def follow(client: Client, run: str, future: Future, as_json: bool) -> None:
 
 
 def _progress(row: dict[str, Any]) -> str:
+    from plesio.training.reports.log import plural
+
     if row.get("tokens") is None:
         return f"{row['state']}"
     until = f" of {row['until']}" if row.get("until") else ""
@@ -156,5 +158,4 @@ def _progress(row: dict[str, Any]) -> str:
     units = f", {done} of {total} units" if total else ""
     loss = f", loss {row['loss']:.3f}" if row.get("loss") is not None else ""
     held_out = f", held-out loss {row['held_out']:.3f}" if row.get("held_out") is not None else ""
-    live = f"{row['live']} learner{'s' * (row['live'] != 1)}"
-    return f"{row['state']}: {row['tokens']}{until} tokens{units}, {live}{loss}{held_out}"
+    return f"{row['state']}: {row['tokens']}{until} tokens{units}, {plural(row['live'], 'learner')}{loss}{held_out}"

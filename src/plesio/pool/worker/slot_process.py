@@ -54,7 +54,7 @@ class SlotProcess:
 
     @property
     def running(self) -> int:
-        """The id of the plain task that the slot runs, or of the concurrent task that has ended its process; 0: none."""
+        """The id of the plain task that the slot runs, or of the concurrent task that is blamed for its end; 0: none."""
         return self._culprit or self.status.running()[0]
 
     @property

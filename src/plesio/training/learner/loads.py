@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-MAX_ENTRIES = 100  # of a loaded dict, only so many are searched
+MAX_ENTRIES = 100  # how many entries of a loaded dict are searched for an epoch
 _written_unix_s: dict[str, float] = {}  # the path of each such file -> when the file was written
 
 

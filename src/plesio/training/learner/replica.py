@@ -62,7 +62,7 @@ class Replica:
         self.base_buffers = buffers.copy(self.buffers)
         self._frozen_sums: dict[str, int] | None = None  # the frozen parameters' checksums at the last `load`
         self._frozen_sizes: dict[str, tuple[float, float]] = {}  # likewise, their sums and norms
-        self._warned = False  # of SLIGHTLY_CHANGED
+        self._warned = False  # whether SLIGHTLY_CHANGED was printed
         self._checks = 0  # how often `check_frozen` was called
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
