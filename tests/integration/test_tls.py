@@ -173,6 +173,16 @@ def test_top_and_doctor_work_over_tls(start: Callable[[str], Run], folder: Path)
     assert {c["name"]: c["state"] for c in json.loads(out)["checks"]}["coordinator TLS"] == "failed", (out, err)
 
 
+def test_a_resume_that_forgets_tls_warns(start: Callable[[str], Run], folder: Path) -> None:
+    run = start(certificate("trainer"))
+    run.stop()
+    rounds = len(run.events("RoundClosed"))
+    run.process = plesio(folder, "resume", "runs/r", "--listen", f"127.0.0.1:{run.port}")
+    wait_for(lambda: len(run.events("RoundClosed")) > rounds, "the run continues")
+    run.process.send_signal(signal.SIGINT)
+    assert "this run has used --tls before" in run.process.communicate(timeout=120)[1]
+
+
 def test_a_run_with_unusable_files_starts_nothing(folder: Path) -> None:
     words = ["run", "--name", "r", "--listen", "127.0.0.1:0"]
     refused(plesio(folder, *words, "--tls", certificate("gpu1"), str(SCRIPT)), "for clients only")

@@ -22,6 +22,7 @@ import os
 import shutil
 import stat
 import struct
+import tempfile
 import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
@@ -36,6 +37,15 @@ _HEX = frozenset("0123456789abcdef")
 _COUNT = struct.Struct("<q")
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _OPEN = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
+
+
+def memory_file(name: str) -> int:
+    """Create a file without a path, in memory if possible, and return its descriptor."""
+    if hasattr(os, "memfd_create"):  # some of conda's Pythons lack it, because they were built for an old C library
+        return os.memfd_create(name)
+    descriptor, path = tempfile.mkstemp(prefix=name)
+    os.unlink(path)
+    return descriptor
 
 
 class Shares:

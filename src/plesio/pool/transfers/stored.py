@@ -12,7 +12,7 @@ from typing import Any
 
 from plesio.errors import CannotSend, SegmentGone
 from plesio.journal.journal import Journal
-from plesio.values.shared_memory import Shares
+from plesio.values.shared_memory import Shares, memory_file
 from plesio.wire.resumable import PART_BYTES
 
 PREFIX = "segment/"  # part N of a segment is the note segment/NAME/N
@@ -60,7 +60,7 @@ class StoredShares(Shares):
 
     @contextlib.contextmanager
     def _create_in_memory(self, size: int) -> Iterator[tuple[str, int]]:
-        name, descriptor = os.urandom(16).hex(), os.memfd_create("plesio-upload")
+        name, descriptor = os.urandom(16).hex(), memory_file("plesio-upload")
         try:
             os.ftruncate(descriptor, size)
             self._in_memory[name] = memoryview(mmap.mmap(descriptor, size))

@@ -13,12 +13,13 @@ import faulthandler
 import os
 import re
 import signal
-import tempfile
 import weakref
 from collections.abc import Callable
 from pathlib import Path
 from types import CoroutineType, FunctionType
 from typing import Any
+
+from plesio.values.shared_memory import memory_file
 
 FATAL = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)  # `faulthandler` handles these
 PROBE = getattr(signal, "SIGRTMIN", 34) + 3  # clients import this module, too, and macOS lacks that name
@@ -62,11 +63,7 @@ class StackFile:
     """A file in memory, to which a slot's process writes the stack of one thread. Owned by the node."""
 
     def __init__(self) -> None:
-        if hasattr(os, "memfd_create"):
-            self._descriptor = os.memfd_create("stack")
-        else:  # a Python that was built for an old C library, as some of conda's are
-            self._descriptor, path = tempfile.mkstemp()
-            os.unlink(path)
+        self._descriptor = memory_file("stack")
         weakref.finalize(self, os.close, self._descriptor)
         self._ticks: dict[int, int] = {}  # the CPU time of each thread at the last `probe`
 

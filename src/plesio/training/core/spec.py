@@ -33,6 +33,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     predicted_tokens_per_s: float | None = None  # if the planner has chosen the strategy
     started_unix_s: float = 0.0
     own_learners: bool = False  # whether learners are started on the synchronizer's machine
+    used_tls: bool = False  # whether a command of this run has had --tls
 
     def uplink_of(self, kind: Kind) -> str:
         """Return the codec of the learners' pushes in rounds of this kind; see Strategy.kind."""
