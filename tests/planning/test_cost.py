@@ -99,3 +99,10 @@ def test_each_formula_has_a_table_and_a_plot(formula: object) -> None:
     found = sweep(formula, **given | {varied: [2, 3, 4]} | ({"utilisation": 0.5} if "utilisation" in given else {}))  # type: ignore[arg-type]
     assert len(repr(found).splitlines()) == 4 and all(math.isfinite(row[found.name]) for row in found.rows)
     assert "polyline" in found.plot() and ElementTree.fromstring(found.html()) is not None
+
+
+@pytest.mark.parametrize("every", [100, [50, 100]])
+def test_a_sweep_over_text_is_plotted_only_along_a_number(every: int | list[int]) -> None:
+    given = {"utilisation": 0.9, "params": 1e9, "layers": 24, "step_s": 0.1}
+    html = sweep(bandwidth_for, method=["diloco", "streaming"], every=every, **given).html()
+    assert "streaming" in html and ("<svg" in html) == isinstance(every, list)

@@ -154,5 +154,5 @@ class StageFormat:
     def add_piece(self, side: Payload, inner: Tensor, start: int, piece: Tensor, weight: float) -> None:
         """Add k values of the tensor, from index `start` on, to piece: (k,). `start`: a multiple of `unit`. See `add`."""
         raise NotImplementedError(
-            f"codec {self!r} must define the method add_piece to decode a part, or its property `unit` must be 0"
+            f"codec {self!r} has a `unit` above 0, but no method add_piece; define add_piece, or let `unit` return 0"
         )

@@ -202,7 +202,7 @@ def recovery_share(recovered: float, load: float) -> float:
 def resources(work_s: float, nodes: int, recovered_s: float = 0.0, overhead_s: float = 0.0) -> float:
     """Return C = f(L, N, R) in machine seconds: the work, the repeated work, and each node's overhead.
 
-    The textbook leaves f open, and this is its simplest form. Leaves out the time in which nodes wait.
+    The sum is the simplest form of f. It leaves out the time in which nodes wait.
     """
     return work_s + recovered_s + nodes * overhead_s
 

@@ -6,6 +6,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence
 from html import escape
+from numbers import Real
 from typing import Any
 
 from plesio.errors import UserError
@@ -30,8 +31,11 @@ class Sweep:
         return text_table([*self.varied, self.name], self._cells())
 
     def plot(self) -> str:
-        """Return the plot as HTML. The first varied argument is its x axis, and each value of the others is a line."""
-        x, *others = self.varied
+        """Return the plot as HTML. The first varied number is its x axis, and each value of the others is a line."""
+        x = next((key for key in self.varied if all(isinstance(row[key], Real) for row in self.rows)), None)
+        if x is None:
+            return ""
+        others = [key for key in self.varied if key != x]
         lines: dict[str, list[tuple[float, float]]] = {}
         for row in (row for row in self.rows if math.isfinite(row[self.name])):
             lines.setdefault(", ".join(f"{key}={row[key]}" for key in others), []).append((row[x], row[self.name]))

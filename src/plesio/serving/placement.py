@@ -154,8 +154,9 @@ class PoolReplicas:
 
 
 def replica_task(host: str, port: int, name: str, purpose: str) -> str:
-    """Run a replica in a process of its own, and describe its end. `host`: the router's; '' for the pool's machine.
+    """Run a replica in its own process, and return why it has ended.
 
+    `host`: the router's address, or '' if the router is on the pool's machine.
     When the process has ended, the task reports that as its progress, and keeps the slot for the replacement.
     """
     slot, tls = context.slot(), context.tls()

@@ -1,10 +1,11 @@
 """Decides how long the pool keeps tasks that have ended. Pure.
 
-The pool deletes a task one day after its end, or earlier if the client no longer needs the result. Of these tasks, it
-keeps the newest KEPT. The results of those without a key also have two limits in bytes, and the oldest go first. One
-limit is for tasks whose names a program knows, so a loop over other tasks' large results cannot displace them. A result
-in a segment is deleted at once if it has neither a key nor a known name. The pool never deletes a task while an
-unfinished task needs its result.
+The pool keeps an ended task for at most a day, but always while an unfinished task needs its result. Among the tasks whose
+clients have dropped the results, only the newest KEPT stay.
+
+Dropped results without a key also have a limit in bytes, and the oldest go first. The limit is NAMED_BYTES if a program has
+read the task's name, and otherwise UNNAMED_BYTES. So a loop over many results cannot displace the named ones. A large
+result, which lies in a segment, is freed at once if it has neither a key nor a known name.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Counts the messages and child tasks that a running task has submitted, until the pool has stored them.
 
-The slot reports a task's result only after that. If the slot dies earlier, the task runs again and repeats them.
+The slot reports a task's result only when all are stored. If the slot dies earlier, the task runs again and repeats them.
 """
 
 from __future__ import annotations

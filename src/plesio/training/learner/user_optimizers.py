@@ -304,7 +304,7 @@ class UserOptimizers:
             if len(wanted) != len(optimizer.param_groups):
                 raise UserError(
                     f"{type(optimizer).__name__} has {len(optimizer.param_groups)} parameter groups here, but "
-                    f"{len(wanted)} on another learner; add every parameter group before run.prepare(...)"
+                    f"{len(wanted)} on another learner; give all learners the same groups, before run.prepare(...)"
                 )
             self._apply(optimizer, wanted, gradients, settings.loss)
 

@@ -147,7 +147,7 @@ def _fault_count(summary: dict[str, Any]) -> str:
 def _tiles(summary: dict[str, Any]) -> str:
     participants, sent = summary["effective_participants"], summary["wire_bytes"]["up"] + summary["wire_bytes"]["down"]
     losses = [
-        (f"{summary[key]:.4f}", f"{name} (at the start: {summary[f'{key}_start']:.4f})")
+        (f"{summary[key]:.4g}", f"{name} (at the start: {summary[f'{key}_start']:.4g})")
         for name, key in LOSSES.items()
         if summary[key] is not None
     ]
