@@ -64,10 +64,16 @@ def check_way(path: Path, *, must_exist: bool = False) -> None:
 
 def import_from(folder: str) -> None:
     """Search this folder first for modules. If it is public, importing another user's file from it raises UserError."""
-    with contextlib.suppress(OSError):
-        if os.stat(folder).st_mode & stat.S_IWOTH:
-            _FolderGuard(folder).install()
+    if is_public(folder):
+        _FolderGuard(folder).install()
     sys.path.insert(0, folder)
+
+
+def is_public(folder: str) -> bool:
+    """Return whether all users can write to this folder."""
+    with contextlib.suppress(OSError):
+        return bool(os.stat(folder).st_mode & stat.S_IWOTH)
+    return False
 
 
 class ImportGuard(abc.ABC):

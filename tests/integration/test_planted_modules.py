@@ -20,6 +20,7 @@ from plesio.pool.placers.placed_worker import PlacedWorker, WorkerOrder
 from plesio.pool.worker import modules
 from plesio.processes import child
 from plesio.processes.launcher import ProcessSpec
+from plesio.runs import code
 
 STRANGER = 60001
 OWN_MODULE = """
@@ -216,3 +217,18 @@ def test_a_worker_searches_no_missing_folder_and_no_target_of_a_planted_link(
         assert str(project) not in client.submit(f"{public}/own.py:path", retries=0).result(120)
         project.mkdir()
         assert str(project) in client.submit(f"{public}/own.py:path", retries=0).result(120)
+
+
+@as_root
+def test_a_planted_module_is_not_sent_to_a_pool(public: Path) -> None:
+    with pytest.raises(UserError, match=f"bait.py belongs to the user {STRANGER}"):
+        code.pack(public)
+
+
+@pytest.mark.parametrize("mode", [0o1777, 0o755])
+def test_numba_reads_no_settings_from_a_public_folder(mode: int, public: Path) -> None:
+    public.chmod(mode)
+    (public / ".numba_config.yaml").write_text(f"cache_dir: {public / 'pickles'}")
+    program = "from plesio.codecs.kernels import compiled_loops; compiled_loops('blocks')"
+    subprocess.run([sys.executable, "-P", "-c", program], cwd=public, check=True, timeout=120)
+    assert (public / "pickles").exists() == (mode == 0o755)

@@ -179,8 +179,9 @@ def test_a_request_with_nan_fails_and_does_not_spoil_later_ones(tmp_path: Path) 
         ([999], 1, "from 0 to 256"),
         ("a", 512, "lower max_tokens"),
         ("a" * 40_000, 1, "far longer"),
+        ("a" * 20_000, 1, "far longer"),
     ],
-    ids=range(4),
+    ids=range(5),
 )
 def test_a_prompt_that_does_not_fit_is_refused(tmp_path: Path, prompt: Any, count: int, hint: str) -> None:
     with pytest.raises(InvalidRequest, match=hint):

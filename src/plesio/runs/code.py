@@ -20,6 +20,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path, PurePosixPath
 
+from plesio import permissions
 from plesio.errors import UserError, WireError
 
 MAX_BYTES = 64 << 20
@@ -35,7 +36,7 @@ SECRET_NAME = re.compile(r"(.*-)?token|page-key|api-key|store")  # `store` has t
 TOKEN_BYTES = 1 << 14  # no token is longer
 # The first line of a key in PEM format, and the beginning of its content. The key may be indented, in a string, or in XML.
 PRIVATE_KEY = re.compile(
-    rb"PRIVATE KEY-----(?:\\[rn]|b['\"]|&#\w{1,4};|<br ?/?>|\W){1,80}(?:Proc-Type:|(?:[A-Za-z0-9+/](?:\r?\n)?){40})"
+    rb"PRIVATE KEY-----(?:\\[rn]|b['\"]|&#\w{1,4};|<br ?/?>|\W){1,80}(?:Proc-Type:|(?:\\?[A-Za-z0-9+/](?:\r?\n)?){40})"
 )
 
 
@@ -54,7 +55,7 @@ def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda word
                     f"limit was reached at {path.relative_to(folder)}); start the run in the folder of its code, and keep "
                     "data elsewhere or list it in .gitignore"
                 )
-            content = path.read_bytes()
+            content = permissions.read(path)  # the workers could no longer tell that another user has planted it
             info = tarfile.TarInfo(path.relative_to(folder).as_posix())
             info.size, info.mode = len(content), 0o755 if os.access(path, os.X_OK) else 0o644
             archive.addfile(info, io.BytesIO(content))

@@ -12,7 +12,7 @@ from transformers.utils import cached_file
 
 from plesio.errors import UserError
 from plesio.serving.engines.base import InvalidRequest
-from plesio.serving.engines.prompts import CHARACTERS
+from plesio.serving.engines.prompts import is_far_too_long
 
 POOLINGS = {"pooling_mode_mean_tokens": "mean", "pooling_mode_cls_token": "cls", "pooling_mode_lasttoken": "lasttoken"}
 
@@ -75,6 +75,7 @@ class TextEncoder:
         self.embeds = recipe.pooling != "labels"
         self._device = model.device
         self._padding = getattr(model.config, "pad_token_id", None)
+        self._tokenizer = tokenizer
         self._tokenize = functools.lru_cache(4096)(tokenize)  # for `batch`
 
     def tokens(self, record: Any) -> int:
@@ -82,7 +83,7 @@ class TextEncoder:
         if not all(isinstance(text, str) for text in texts) or len(texts) not in (1, 1 if self.embeds else 2):
             pair = "" if self.embeds else ', or a pair such as ["a query", "a document"]'
             raise InvalidRequest(f'this model needs a text; send a JSON string, such as "a sentence"{pair}')
-        fits = sum(map(len, texts)) <= CHARACTERS * self.longest
+        fits = not is_far_too_long("".join(texts), self._tokenizer, self.longest)
         if not fits or not 0 < (count := len(self._tokenize(*texts)["input_ids"])) <= self.longest:
             raise InvalidRequest(
                 f"a text must have 1 to {self.longest} tokens for this model, unlike {texts[0][:40]!r}; split longer texts"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +14,16 @@ from plesio.serving.engines.base import InvalidRequest
 from plesio.serving.messages import ServeRequest
 
 CHARACTERS = 64  # a text with more than this many characters for each allowed token is refused before it is tokenized
+USUAL_CHARACTERS, PIECE = 8, 1 << 16  # above the first limit, a text's tokens are counted in pieces of so many characters
 TAIL = 8  # a token's text can depend on the tokens before it, so decoding begins with up to this many of the prompt
+
+
+def is_far_too_long(text: str, tokenizer: Any, limit: int) -> bool:
+    """Return whether a text has far more than `limit` tokens. Tokenizing all of a huge text would look like a hang."""
+    if not USUAL_CHARACTERS * limit < len(text) <= CHARACTERS * limit:
+        return len(text) > CHARACTERS * limit
+    counts = (len(tokenizer.encode(text[i : i + PIECE], verbose=False)) for i in range(0, len(text), PIECE))
+    return any(total > 2 * limit for total in itertools.accumulate(counts))
 
 
 class TextStream:
@@ -76,12 +86,10 @@ class Vocabulary:
         if request.kind not in ("complete", "chat"):
             raise InvalidRequest("this model generates text; use /v1/completions or /v1/chat/completions")
         if len(request.body) > CHARACTERS * self.context:
-            raise InvalidRequest(
-                f"the prompt is far longer than the model's context of {self.context} tokens; shorten it"
-            )
+            raise self._far_too_long()
         body = msgspec.json.decode(request.body)
         prompt = self._chat(body) if request.kind == "chat" else body
-        prompt = self.tokenizer.encode(prompt, verbose=False) if isinstance(prompt, str) else prompt
+        prompt = self._encode(prompt) if isinstance(prompt, str) else prompt
         if not prompt or not 0 <= min(prompt) <= max(prompt) < self.size:
             raise InvalidRequest(f"the prompt needs at least one token, and only tokens from 0 to {self.size - 1}")
         limit = len(prompt) + (request.sampling.max_tokens or max(1, self.context - len(prompt)))
@@ -102,7 +110,15 @@ class Vocabulary:
             text = self.tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
         except (TemplateError, ValueError) as error:
             raise InvalidRequest(f"the model's chat template refuses these messages: {error}") from None
-        return list(self.tokenizer.encode(text, add_special_tokens=False, verbose=False))
+        return self._encode(text, add_special_tokens=False)
+
+    def _encode(self, text: str, **options: bool) -> list[int]:
+        if is_far_too_long(text, self.tokenizer, self.context):
+            raise self._far_too_long()
+        return list(self.tokenizer.encode(text, verbose=False, **options))
+
+    def _far_too_long(self) -> InvalidRequest:
+        return InvalidRequest(f"the prompt is far longer than the model's context of {self.context} tokens; shorten it")
 
     def _decode(self, tokens: list[int]) -> str:
         return str(
