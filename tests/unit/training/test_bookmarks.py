@@ -6,6 +6,7 @@ import copy
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -256,6 +257,7 @@ def test_a_resumed_script_gets_the_rate_that_it_had_set_by_hand_unless_it_was_ed
         list(trained(first))
         first.optimizer.param_groups[0]["lr"] /= 2
     next(trained(first))
+    dealer.shared.clear()  # a resumed run has a new coordinator
     late = Learner(dealer, 0, base=BATCHES)
     group = late.optimizer.param_groups[0]
     group["lr"] = 0.3 if case == "edited rate" else 0.1
@@ -280,3 +282,49 @@ def test_batches_that_a_roll_back_has_lost_get_their_earlier_rates(capsys: pytes
         learner.train()
     assert used == [0.2, 0.2, 0.3, *[0.4] * BATCHES]
     assert capsys.readouterr().err.count("has gone back to a snapshot") == 1
+
+
+@pytest.mark.parametrize("first_has_begun", [False, True])
+def test_a_look_at_a_batch_before_a_fixed_decay_changes_no_rate(first_has_begun: bool) -> None:
+    def epochs(learner: Learner) -> None:
+        for epoch in range(2):
+            list(trained(learner))
+            next(iter(learner.loaders[0]))
+            learner.optimizer.param_groups[0]["lr"] *= 0.1 if epoch == 1 else 1
+
+    epochs(first := Learner(dealer := Dealer(), 0, loader()))
+    if first_has_begun:
+        next(trained(first))
+    late = Learner(dealer, 1, loader(), base=BATCHES)
+    late.script.engine.participant.first = SimpleNamespace(held=False)
+    epochs(late)
+    assert list(trained(late)) and not late.script.replaying
+    assert late.optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
+
+
+def test_a_script_whose_checkpoint_has_another_rate_gets_the_runs_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = Learner(dealer := Dealer(), 0, loader())
+    for _ in range(2):
+        list(trained(first))
+        first.optimizer.param_groups[0]["lr"] /= 2
+    next(trained(first))
+    late = Learner(dealer, 1, base=BATCHES)
+    late.optimizer.param_groups[0]["lr"] = 0.05
+    monkeypatch.setattr(PreparedScript, "resumed", property(lambda script: script is late.script))
+    late.loaders = prepare_loaders([loader()], late.script)
+    while list(trained(late)) and late.script.replaying:
+        pass
+    assert late.optimizer.param_groups[0]["lr"] == 0.025
+
+
+@pytest.mark.parametrize("before", [0, np.float32(0.5)])
+def test_each_group_gets_its_own_earlier_rate(before: Any) -> None:
+    learner = Learner(Dealer(), 0, loader())
+    learner.optimizer.add_param_group({"params": [torch.zeros(1)], "lr": 0.25})
+    groups, optimizers = learner.optimizer.param_groups, learner.script.engine.replica.optimizers
+    groups[0]["lr"] = before
+    list(trained(learner))
+    groups[0]["lr"] = 0.001
+    learner.script.engine.participant.units.put_back([(0, 0)])
+    next(iter(learner.loaders[0]))
+    assert [(id(x), rate) for x, rate in optimizers.rates_of_step] == [(id(groups[0]), before), (id(groups[1]), 0.25)]

@@ -95,7 +95,7 @@ def test_an_uploaded_configuration_names_no_kernel_on_hugging_face(text: bytes) 
         OuterState("none").check_state(state_file({"file.config.json": torch.tensor(list(text), dtype=torch.uint8)}))
 
     check(b'{"_name_or_path": "a/b", "attn_implementation": "sdpa", "limit": Infinity, "attribute_map": {"x": "y"}}')
-    with pytest.raises(CodecError, match="names code"):
+    with pytest.raises(CodecError, match="no valid JSON" if text == b"[" else "the setting '.*' .* may name code"):
         check(text)
 
 
@@ -296,5 +296,5 @@ def test_the_part_of_a_tensor_that_no_rank_has_is_zero_and_not_old_memory(
 def test_a_follower_refuses_a_configuration_that_names_a_kernel() -> None:
     text = b'{"attn_implementation": "a/b"}'
     follower = mock.Mock(_models=[], _tensors={"file.config.json": torch.tensor(list(text), dtype=torch.uint8)})
-    with pytest.raises(CodecError, match="names code"):
+    with pytest.raises(CodecError, match="may name code"):
         Follower.files(follower)

@@ -40,6 +40,7 @@ class Dealer:
         self.started_unix_s = started_unix_s
         self.free: dict[int, deque[int]] = {}
         self.done: list[tuple[int, int]] = []
+        self.shared: dict[str, tuple[float, ...]] = {}
 
     def take(self, epoch: int | None, units: int) -> tuple[int, int] | None:
         if epoch is None:
@@ -90,10 +91,10 @@ class Engine:
         pass
 
     def share(self, name: str, values: tuple[float, ...]) -> None:
-        pass
+        self.dealer.shared.setdefault(name, values)
 
-    def ask_part(self, name: str, parts: int) -> None:
-        return None
+    def ask_part(self, name: str, parts: int) -> Any:
+        return SimpleNamespace(sums=self.dealer.shared[name]) if name in self.dealer.shared else None
 
     def step(self, tokens: int, *args: Any, **kwargs: Any) -> None:
         self.tokens += tokens
@@ -113,6 +114,7 @@ class Learner:
 
     def train(self) -> None:
         self.model(torch.ones(1, 1)).sum().backward()
+        self.script._before_step()
         self.script._after_step(self.optimizer, None)
 
 

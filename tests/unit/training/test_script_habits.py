@@ -113,3 +113,12 @@ def test_a_sparse_buffer_is_refused_with_the_mend() -> None:
     model.register_buffer("edges", torch.eye(2).to_sparse())
     with pytest.raises(UserError, match="'edges' is a sparse tensor.*persistent=False"):
         tensors_of([model], model.parameters())
+
+
+def test_a_sampler_may_count_its_epochs_from_one() -> None:
+    class Curriculum(DistributedSampler[int]):
+        def __iter__(self) -> Any:
+            return iter(range(8 // self.epoch))
+
+    (sampler := Curriculum(numbers(), 1, 0)).set_epoch(1)
+    assert BatchOrder(DataLoader(numbers(), BATCH, sampler=sampler)).checksum()

@@ -119,7 +119,7 @@ class SharedClient:
             if self.run_over and turn * ASK_AGAIN_S >= SAY_S:
                 raise WireError(f"the run is over, and its coordinator does not answer about {key!r}; read it earlier")
             if turn * ASK_AGAIN_S == SAY_S:
-                print(f"plesio: no answer from the coordinator; still waiting for the shared tensor {key!r}", file=sys.stderr)
+                print(f"plesio: still waiting for the coordinator to send the shared tensor {key!r}", file=sys.stderr)
 
 
 class StrongTensor:

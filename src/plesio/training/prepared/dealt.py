@@ -70,7 +70,7 @@ class DealtLoader(PreparedLoader):
         self._counted = False  # whether the newest pass has had a batch that counts
         self._holds = False  # whether the script has left the last pass with a batch that it may still train on
         self._replays = self._behind = False  # whether it has printed REPLAY_BEGINS but not REPLAY_ENDS; and BEHIND
-        self.accumulation, self._rates = Accumulation(script), EpochRates(script, script.resumption.run)
+        self.accumulation, self.rates = Accumulation(script), EpochRates(script, script.resumption.run)
         self._steps_before = 0, 0  # (steps of all learners, steps of this one) when the newest pass began
 
     @property
@@ -217,7 +217,7 @@ class DealtLoader(PreparedLoader):
             seen: set[int] = set()  # the batches that the script has got
             yield from self._deal(seen, lambda: script.activity == before and not self.trains)
             if script.activity != before or (self.trains and self._epoch_batches):
-                self._rates.end()
+                self.rates.end()
                 self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
                 script.missed = min(script.missed, self._missed - self._share)
                 return
@@ -236,7 +236,7 @@ class DealtLoader(PreparedLoader):
         if (script.late or not script.own_steps) and script.resumed:  # begin with the checkpoint's epoch, if known
             saved = script.resumption.epoch
             self._epoch = max(self._epoch, saved) if saved >= 0 else current_epoch(engine, dataset, self._epoch)
-        self._rates.begin(self._epoch)
+        self.rates.begin(self._epoch)
         unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle
         self._epoch_batches, engine.participant.edits.fills = len(self._batches(self._epoch)), True
         if not self._epoch_batches:  # the epoch's units remain for the next pass
@@ -264,7 +264,7 @@ class DealtLoader(PreparedLoader):
                 continue
             if unit is None:
                 break
-            self._rates.restore(self._epoch)
+            self.rates.find()
             for batch in self._load(self._drawing(dataset, unit)):
                 drawn = self._drawn.batches[0]
                 if script.equal_parts and drawn.unit[0] != self._epoch:
@@ -275,7 +275,7 @@ class DealtLoader(PreparedLoader):
                 if self._is_due(drawn):
                     self._tell_replay(False)
                     self._counted = True
-                    self._rates.past.on_batch(drawn.unit, self._epoch)
+                    self.rates.past.on_batch(drawn.unit, self._epoch)
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))
                     self._count(_size(drawn.samples), batch)

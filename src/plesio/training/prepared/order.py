@@ -125,14 +125,16 @@ class BatchOrder:
         return itertools.islice(self._sampler(), index, None, count)
 
     def checksum(self) -> int:
-        """Return a checksum of two samples. It is equal on all learners if their data are; 0 if the samples are random."""
+        """Return a checksum of two samples. It is equal on all learners if their data are; 0 if it is unknown or random."""
         parts: tuple[Any, ...] = (self._loader.batch_sampler, self._loader.sampler)
         parts += (getattr(parts[0], "sampler", None),)
         epochs = [(x, x.epoch) for x in parts if hasattr(x, "set_epoch") and "epoch" in getattr(x, "__dict__", ())]
         try:
             for part, _ in epochs:  # a script that continues from its checkpoint has already set a later epoch
-                part.epoch = 0
+                part.epoch = 1  # scripts count their epochs from 0 or from 1
             batches = self.batches(0, 0)
+        except (ArithmeticError, LookupError):  # the sampler has no such epoch
+            return 0
         finally:
             for part, epoch in epochs:
                 part.epoch = epoch

@@ -6,8 +6,8 @@ import sys
 import time
 import weakref
 from collections import Counter, deque
+from numbers import Real
 from typing import Any, Protocol
-from zlib import crc32
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -107,15 +107,19 @@ class EpochRates:
     """Rates that a script sets between its epochs without a scheduler, as with `group["lr"] /= 4`. Owned by the main thread.
 
     A replay cannot repeat such decisions, because its model does not change. So the first learner records its rates at the
-    start of each epoch. A late learner uses them when it gets its first batch. `run`: identifies the run.
+    start of each epoch. A late learner uses them from its first step on. `run`: identifies the run.
+
+    A script may look at a batch of an epoch before it sets that epoch's rates. Only a step proves that a pass trains.
     """
 
     def __init__(self, script: RatedScript, run: str) -> None:
         self._script, self._run = script, run
         self._first = self._rates()  # a script that begins with other rates, as after an edit, finds no records
         self._set = False  # whether the script has changed a rate since then
-        self._at_start: tuple[float, ...] = ()  # of the pass under way
-        self._restored = -1  # the epoch of the last `restore`
+        self._epoch, self._at_start = -1, tuple[float, ...]()  # of the pass under way
+        self._looks = False  # whether the script has begun an epoch twice, other than the first one
+        self._asked = self._recorded = False  # whether this pass has looked for the run's rates, and has recorded its own
+        self._found: tuple[tuple[float, ...], bool] = (), False  # the run's rates, and whether they replace the script's
         self._told: tuple[int, tuple[float, ...]] = -1, ()  # the newest epoch, and the first rates that it was shared with
         self.past = PastRates(script)
         self._by_step = False  # whether the script has changed a rate within a pass
@@ -125,58 +129,69 @@ class EpochRates:
         script = self._script
         if script.equal_parts or script.engine.replica.layout.places:
             return []
-        groups = (group for optimizer in script.optimizers for group in optimizer.param_groups)
-        return [group for group in groups if "initial_lr" not in group and isinstance(group.get("lr"), int | float)]
+        return [group for group in _rated_groups(script) if "initial_lr" not in group]
 
     def _rates(self) -> tuple[float, ...]:
         return tuple(float(group["lr"]) for group in self._groups())
 
     def begin(self, epoch: int) -> None:
         """Call this at the start of a pass, before the learner asks for a batch."""
-        script = self._script
-        self._at_start = () if self._by_step else self._rates()
-        self._set, self._restored = self._set or self._at_start != self._first, -1
-        if self._at_start and not script.replaying and script.engine.participant.first.held:
-            notes.add("rates", (self._run, epoch, self._first), (time.time(), self._at_start))
-            if self._told[0] != epoch:
-                self._told = epoch, self._at_start
-            script.engine.share(self._name(epoch, again=self._told[1] != self._at_start), self._at_start)
+        before, self._at_start = self._at_start, () if self._by_step else self._rates()
+        self._set |= self._at_start != self._first
+        self._looks |= self._epoch == epoch > 0
+        self._epoch, self._asked, self._recorded, self._found = epoch, False, False, ((), False)
+        if not self._script.replaying and not (self._looks and self._at_start == before):
+            self._record()
 
     def end(self) -> None:
         """Call this after a complete pass."""
         self._script.engine.replica.optimizers.rates_of_step = []
         self._by_step |= self._rates() != self._at_start
 
-    def restore(self, epoch: int) -> None:
+    def find(self) -> None:
         """Call this when the learner has got a unit. In a late learner that has not trained yet, it handles messages."""
-        if not (self._script.replaying and self._at_start) or self._at_start != self._rates() or self._restored == epoch:
+        if not (self._script.replaying and self._at_start) or self._at_start != self._rates() or self._asked:
             return
-        self._restored = epoch
+        self._asked, epoch = True, self._epoch
         shared = self._shared(epoch)
         rates = self._noted(epoch) or shared
-        if not (rates or self._set or self._script.resumed):  # the run has not begun this epoch yet
-            rates = self._noted(epoch - 1) or self._shared(epoch - 1)
-        if len(rates) != len(self._at_start) or rates == self._at_start:
-            return
-        if self._set and not shared:  # the run was resumed, so the user may have edited the script's schedule
-            logs.warn(DIFFERENT.format(_text(self._at_start), _text(rates)))
-            return
-        for group, rate in zip(self._groups(), rates, strict=True):
-            group["lr"] = rate
-        self._at_start = rates
-        print(f"plesio: this learner continues with the run's learning rate, {_text(rates)}", file=sys.stderr)
+        if not (rates or self._set):  # the run has not begun this epoch yet
+            rates = () if self._script.resumed else self._noted(epoch - 1) or self._shared(epoch - 1)
+        if len(rates) == len(self._at_start) and rates != self._at_start:
+            self._found = rates, bool(shared) or not self._set  # after a resume, the user may have edited the schedule
 
-    def _name(self, epoch: int, *, again: bool) -> str:
-        """`again`: the script has looked at a batch of this epoch before it set the rates. A name keeps its first value."""
-        return f"{RATES}{epoch} {crc32(repr(self._first).encode())} {again}"
+    def before_step(self) -> None:
+        """Call this before each step that counts."""
+        (rates, replaces), self._found = self._found, ((), False)
+        if rates and not replaces:
+            logs.warn(DIFFERENT.format(_text(self._at_start), _text(rates)))
+        elif rates and self._at_start == self._rates():
+            for group, rate in zip(self._groups(), rates, strict=True):
+                group["lr"] = rate
+            self._at_start = rates
+            print(f"plesio: this learner continues with the run's learning rate, {_text(rates)}", file=sys.stderr)
+        if not self._recorded:
+            self._record()
+
+    def _record(self) -> None:
+        script, epoch, self._recorded = self._script, self._epoch, True
+        if self._at_start and script.engine.participant.first.held:
+            notes.add("rates", (self._run, epoch, self._first), (time.time(), self._at_start))
+            if self._told[0] != epoch:
+                self._told = epoch, self._at_start
+            name = _name(epoch, again=self._told[1] != self._at_start)
+            script.engine.share(name, (float(script.resumed), *self._first, *self._at_start))
 
     def _noted(self, epoch: int) -> tuple[float, ...]:
         return tuple(max(notes.find("rates", (self._run, epoch, self._first)), default=(0, ()))[1])
 
     def _shared(self, epoch: int) -> tuple[float, ...]:
-        answers = (self._script.engine.ask_part(self._name(epoch, again=again), 1) for again in (True, False))
-        rates = next((answer.sums for answer in answers if answer is not None and answer.sums), ())
-        return rates if all(0 <= x <= GROWTH * max(*self._first, *self._at_start, 0) for x in rates) else ()
+        """Return the first learner's rates, if both scripts began with the same ones, or one has loaded a checkpoint."""
+        answers = (self._script.engine.ask_part(_name(epoch, again=again), 1) for again in (True, False))
+        resumed, *both = next((answer.sums for answer in answers if answer is not None and answer.sums), (0.0,))
+        first, rates = tuple(both[: len(both) // 2]), tuple(both[len(both) // 2 :])
+        fits = first == self._first or resumed or self._script.resumed
+        return rates if fits and all(0 <= x <= GROWTH * max(*self._first, *self._at_start, 0) for x in rates) else ()
 
 
 class PastRates:
@@ -187,25 +202,35 @@ class PastRates:
 
     def __init__(self, script: RatedScript) -> None:
         self._script, self._warned = script, False
-        self._changes: deque[tuple[UnitId, tuple[float, ...]]] = deque(maxlen=KEPT_CHANGES)  # (from this unit on, rates)
+        # (from this unit on, the rate for the first parameter of each group); a script may add or replace groups
+        self._changes: deque[tuple[UnitId, dict[int, float]]] = deque(maxlen=KEPT_CHANGES)
         self._epoch = -1  # of the newest call
 
     def on_batch(self, unit: UnitId, epoch: int) -> None:
         """Call this before the script gets a batch of this unit. `epoch`: the epoch of the script's loop."""
-        script = self._script
-        rates: tuple[float, ...] = ()
-        groups = [x for optimizer in script.optimizers for x in optimizer.param_groups if type(x.get("lr")) is float]
+        rates: dict[int, float] = {}
+        groups = {id(group["params"][0]): group for group in _rated_groups(self._script) if group["params"]}
         if unit[0] < epoch:
-            rates = next((found for start, found in reversed(self._changes) if start <= unit), ())
+            rates = next((found for start, found in reversed(self._changes) if start <= unit), {})
             if self._changes and not self._warned:
                 self._warned = True
                 logs.warn(WENT_BACK)
         else:
-            now = tuple(group["lr"] for group in groups)
+            now = {key: float(group["lr"]) for key, group in groups.items()}
             if not self._changes or self._changes[-1][1] != now:
                 self._changes.append((unit if self._epoch == epoch else (epoch, 0), now))
             self._epoch = epoch
-        script.engine.replica.optimizers.rates_of_step = list(zip(groups, rates, strict=False))
+        self._script.engine.replica.optimizers.rates_of_step = [(groups[x], rates[x]) for x in groups if x in rates]
+
+
+def _rated_groups(script: RatedScript) -> list[dict[str, Any]]:
+    """Return the parameter groups whose learning rate is a number of Python or numpy."""
+    return [x for optimizer in script.optimizers for x in optimizer.param_groups if isinstance(x.get("lr"), Real)]
+
+
+def _name(epoch: int, *, again: bool) -> str:
+    """`again`: the script has looked at a batch of this epoch before it set the rates. A name keeps its first value."""
+    return f"{RATES}{epoch} {again}"
 
 
 def _text(rates: tuple[float, ...]) -> str:

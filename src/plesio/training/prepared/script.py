@@ -24,7 +24,7 @@ from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, Replaye
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
 from plesio.training.prepared.queues import warn_of_queues
-from plesio.training.prepared.rates import Plateaus
+from plesio.training.prepared.rates import EpochRates, Plateaus
 from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow, parameters_of
 from plesio.training.prepared.step_numbers import estimate, next_number
@@ -40,10 +40,11 @@ class BatchSource(Protocol):
 
 
 class DealtSource(BatchSource, Protocol):
+    rates: EpochRates
+
     def check_step(self) -> None: ...
     def limit_steps(self, steps: int) -> int: ...
     def at_exit(self) -> None: ...
-
     def dealt_batches(self) -> int: ...
     def is_ahead(self) -> bool: ...
     def exact_epoch(self) -> int: ...
@@ -62,10 +63,7 @@ class PreparedScript:
         self, engine: LearnerEngine, models: list[torch.nn.Module], optimizers: list[Optimizer], index: int, loads: bool,
         loaded: int = 0, bookmark: Bookmark | None = None,
     ) -> None:  # fmt: skip
-        self.engine = engine
-        self.models = models
-        self.optimizers = optimizers
-        self.index = index
+        self.engine, self.models, self.optimizers, self.index = engine, models, optimizers, index
         self.loads = loads  # whether the script has a prepared loader
         self.loaders = 0  # how many loaders were prepared
         self.originals: list[DataLoader[Any]] = []  # the loaders given to `run.prepare` since the last optimizer step
@@ -322,6 +320,8 @@ class PreparedScript:
         self._early.end()
         catch_up()
         self.kept.update()
+        if self.dealt is not None and not self._hooked.skipping:
+            self.dealt.rates.before_step()
 
     def _after_step(self, optimizer: Optimizer, closure_loss: Any) -> None:
         """Count a step, and let the learner push and wait as the run's strategy requires."""

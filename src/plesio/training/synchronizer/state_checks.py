@@ -44,20 +44,26 @@ def check_files(tensors: Mapping[str, Tensor]) -> None:
         try:
             json.loads(tensors[name].numpy().tobytes(), object_pairs_hook=_refuse_kernels)
         except (ValueError, RecursionError):
-            raise CodecError(f"the received {name[len(FILE) :]} is no valid JSON, or names code on Hugging Face") from None
+            raise CodecError(f"the received {name[len(FILE) :]} is no valid JSON") from None
 
 
 def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
-    """Raise ValueError for a setting such as "attn_implementation": "owner/name". transformers would run that repository."""
-    if any("_implementation" in key and "/" in repr(value) for key, value in pairs):
-        raise ValueError
-    if any(key == "attribute_map" and re.search("_implementation|attribute_map|__", repr(value)) for key, value in pairs):
-        raise ValueError  # this map would give a setting for kernels another name
-    if any(isinstance(value, list) and re.search("_implementation|attribute_map", repr(value)) for _, value in pairs):
-        raise ValueError  # transformers also accepts settings as a list of pairs
-    if any(key == "backbone" and "/" in repr(value) for key, value in pairs):
-        raise ValueError  # transformers would read that repository's configuration
+    for key, value in pairs:
+        if _may_name_code(key, value):
+            raise CodecError(
+                f"the setting {key[:80]!r} of the model's configuration may name code on Hugging Face, which transformers "
+                "would run; remove this setting, or rename it if it is your own"
+            )
     return tuple(pairs)
+
+
+def _may_name_code(key: str, value: object) -> bool:
+    """Return True for a setting such as "attn_implementation": "owner/name"."""
+    if ("_implementation" in key or key == "backbone") and "/" in repr(value):  # a backbone has a configuration, too
+        return True
+    if key == "attribute_map" and re.search("_implementation|attribute_map|__", repr(value)):
+        return True  # this map would give a setting for kernels another name
+    return isinstance(value, list) and bool(re.search("_implementation|attribute_map", repr(value)))  # a list of pairs
 
 
 def check_buffers(uploaded: Mapping[str, Tensor], known: Mapping[str, Tensor]) -> None:
