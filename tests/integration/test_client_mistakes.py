@@ -310,6 +310,15 @@ def test_a_worker_checks_a_scheduled_name_that_the_program_has_not_imported(
     wait_printed("missing a required argument: 'name'")
 
 
+@pytest.mark.usefixtures("capsys")
+def test_a_schedule_says_that_it_waits_for_a_slow_task(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.pool.client.periodic.SLOW_S", 0.0)
+    schedule = client.schedule(abs, 1, every_s=0.05, delay_s=3600)
+    wait_printed("is skipped until task")
+    schedule.stop()
+    assert schedule.latest is not None and schedule.latest.cancel()
+
+
 def test_a_program_that_ends_before_the_first_start_of_its_schedule_is_told(pool: None, folder: Path) -> None:
     program = f"""import plesio
 client = plesio.connect(folder="pool")

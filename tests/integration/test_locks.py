@@ -23,6 +23,7 @@ from plesio.errors import LeaseLost, UserError, WireError, WouldDeadlock
 from plesio.pool.client import Client
 from plesio.pool.client.counters import Barrier
 from plesio.pool.client.locks import HeldLock, Lock
+from tests.pages import blocks
 
 WAIT_S = 150.0
 HOLDER = """
@@ -49,6 +50,14 @@ for word in sys.stdin:
         print("done", flush=True)
     except LeaseLost:
         print("lost", flush=True)
+"""
+SCHEDULER = """
+import sys, types
+from plesio.pool.client.client import open_client
+from plesio.pool.client.dial import Address
+
+client = open_client(Address("127.0.0.1", int(sys.argv[1]), sys.argv[2]))
+jobs = types.SimpleNamespace(convert="math:sqrt")
 """
 
 
@@ -452,3 +461,33 @@ def test_under_kills_and_pauses_the_histories_are_linearizable(tmp_path: Path) -
     report = locks.run(0, tmp_path, 1)
     assert report["troubles"] == [], report
     assert min(report["operations"].values()) > 0, report
+
+
+def test_the_guides_schedule_stops_with_its_lock_and_begins_again(crew: PoolProcesses, client: Client) -> None:
+    (loop,) = (x for x in blocks("docs/guides/more-tasks.md", "python") if 'lock("schedule")' in x)
+    words = [sys.executable, "-c", SCHEDULER + loop, str(crew.port), crew.token]
+    with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as program:
+        try:
+            wait_for(lambda: any(x["name"] == "schedule" for x in client.ask("locks")), "the program's lock", WAIT_S)
+            program.send_signal(signal.SIGSTOP)
+            with client.lock("schedule"):
+                program.send_signal(signal.SIGCONT)
+                wait_for(lambda: waiting(client, "schedule"), "the program's new request", WAIT_S)
+        finally:
+            program.kill()
+        assert "the schedule of math:sqrt has stopped, because it has lost" in program.communicate()[1]
+
+
+def test_a_schedule_goes_on_after_its_lock_is_released(client: Client) -> None:
+    with client.lock("setup"):
+        schedule = client.schedule(abs, 1, every_s=0.05)
+    first = schedule.latest
+    wait_for(lambda: schedule.latest is not first, "a further task", WAIT_S)
+    schedule.stop()
+    schedule.wait()
+
+
+def test_habits_from_threading_work_or_name_their_mend(client: Client) -> None:
+    with pytest.raises(UserError, match="fence=held"):
+        client.counter("habits").add(1, fence=client.lock("habits"))  # type: ignore[arg-type]
+    client.lock("habits").acquire(timeout=-1).release()

@@ -51,6 +51,8 @@ class Counter:
     def _change(
         self, how: str, amount: int = 0, expected: int | None = None, fence: HeldLock | None = None
     ) -> Callable[[ClientLocks], AccessValue]:
+        if fence is not None and not isinstance(fence, HeldLock):
+            raise UserError("fence needs a held lock; write `with client.lock(name) as held:`, and pass fence=held")
         token = fence.own_token() if fence is not None else 0
         return lambda requests: requests.access(COUNTER, self._name, how, amount, expected, token)
 

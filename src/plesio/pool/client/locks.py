@@ -14,7 +14,9 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import Literal, NoReturn, overload
+from weakref import ref
 
 from plesio.errors import LeaseLost, UserError
 from plesio.pool.client import forks
@@ -23,6 +25,14 @@ from plesio.pool.core.client_locks import ClientLocks, Outcome
 from plesio.pool.core.effects import GrantLock, SendReply
 from plesio.pool.core.lock_table import CHECK, RWLOCK
 from plesio.pool.core.stimuli import Acquire
+
+NEWEST = 8  # so many locks of a thread or an asyncio task are remembered for `held_here`
+_acquired: ContextVar[tuple[ref[HeldLock], ...]] = ContextVar("acquired", default=())
+
+
+def held_here() -> list[HeldLock]:
+    """Return the newest locks that the current thread or asyncio task has acquired and not released."""
+    return [held for x in _acquired.get() if (held := x()) and not held.released and held.pid == os.getpid()]
 
 
 class HeldLock:
@@ -38,7 +48,7 @@ class HeldLock:
         self.key = key  # the frame of the generator that acquired the lock, or else `owner`
         self.thread = thread  # the thread that acquired the lock; None if an asyncio task is the owner
         self._lock = lock
-        self.pid = os.getpid()
+        self.pid, self.released = os.getpid(), False
 
     def __repr__(self) -> str:
         return f"<HeldLock {self._lock.kind} {self._lock.name!r} token {self.token}>"
@@ -144,6 +154,7 @@ class Lock:
         held = HeldLock(self, owner, outcome.number, outcome.token, key, thread)
         self._held.setdefault(key, []).append(held)
         self._numbers.add(held.number)
+        _acquired.set((*map(ref, held_here()), ref(held))[-NEWEST:])
         return held
 
     def release(self) -> None:
@@ -192,7 +203,7 @@ class Lock:
             mine.remove(held)
         except ValueError:
             return False
-        held.key = None  # a frame would keep the generator's variables alive
+        held.key, held.released = None, True  # a frame would keep the generator's variables alive
         self._numbers.discard(held.number)
         if not mine:
             self._held.pop(key, None)
@@ -225,7 +236,7 @@ def _read_wait(timeout: float | None, blocking: bool) -> tuple[float | None, boo
         timeout, blocking = None, timeout
     if not blocking and timeout is not None:
         raise UserError("acquire(blocking=False) does not wait, so it takes no timeout; pass only one of the two")
-    return timeout if blocking else 0, blocking
+    return (None if timeout == -1 else timeout) if blocking else 0, blocking  # -1: no limit, as in `threading`
 
 
 class ReadWriteLock:

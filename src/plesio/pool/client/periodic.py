@@ -12,17 +12,20 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
-from plesio.errors import PlesioError, TaskFailed, UserError
+from plesio.errors import LeaseLost, PlesioError, TaskFailed, UserError
 from plesio.pool.client import forks
 from plesio.pool.client.arguments import check_keywords, refuse_key, seconds_of, with_references
 from plesio.pool.client.functions import name_of, recipe_of
 from plesio.pool.client.future import Future
+from plesio.pool.client.locks import held_here
 from plesio.pool.core.options import RECIPE_OPTIONS
 from plesio.pool.core.submissions import find_recipe_problem
 from plesio.pool.worker.functions import call_problem, find_in
 from plesio.values import Ref, encode_call
 
 CLOCK_S = 1.0  # the thread reads the clock at least this often, because the clock may be set
+LOCKS_S = 5.0  # a schedule checks this often whether its program still holds the locks under which it began
+SLOW_S = 30.0  # the client tells the user if a task that is older than this causes a start to be skipped
 OPTIONS = (*RECIPE_OPTIONS, "key", "delay_s", "block", "on_durable", "kwargs")  # those of Client.submit
 
 
@@ -86,6 +89,9 @@ class PeriodicTask:
         self._name = name_of(fn.func if isinstance(fn, functools.partial) else fn)
         self._check: Future | None = None
         self._awaited = False
+        self._locks = held_here()
+        self._lost: LeaseLost | None = None
+        self._slow_s = math.inf  # from this time on, a skipped start is reported
         self._stopped = threading.Event()
         self.thread = threading.Thread(target=self._run, name="plesio-schedule", daemon=True)
 
@@ -119,24 +125,52 @@ class PeriodicTask:
             self._check.cancel()
 
     def wait(self) -> None:
-        """Wait until the schedule has stopped. This keeps a program alive that has nothing else to do."""
+        """Wait until the schedule has stopped. This keeps a program alive that has nothing else to do.
+
+        Raises LeaseLost if the schedule began under a lock, and has stopped because the program has lost that lock.
+        """
         self._awaited = True
         self.thread.join()
+        if self._lost is not None:
+            raise self._lost
 
     def _run(self) -> None:
-        due_s = self._next_s(self._clock())
+        due_s, check_s = self._next_s(self._clock()), time.monotonic() + LOCKS_S
         while not self._stopped.wait(min(CLOCK_S, due_s - self._clock())):
-            if self._clock() < due_s:
-                continue
-            if self.latest is None or self.latest.done():
-                try:
-                    self.latest = self._submit()
-                except PlesioError as error:
-                    if not self._stopped.is_set():
-                        print(f"plesio: a periodic task was not submitted: {error}", file=sys.stderr)
-                else:
-                    self.latest.add_done_callback(_print_failure)
-            due_s = self._next_s(self._clock())
+            is_due = self._clock() >= due_s
+            if is_due or time.monotonic() >= check_s:
+                self._check_locks()
+                check_s = time.monotonic() + LOCKS_S
+            if is_due and not self._stopped.is_set():
+                self._start_task()
+                due_s = self._next_s(self._clock())
+
+    def _check_locks(self) -> None:
+        """Stop if a lock is lost, because its next holder probably has the same schedule. A release does not count."""
+        for held in (x for x in self._locks if not x.released):
+            try:
+                held.check()
+            except PlesioError as error:  # after any other error, `submit` fails, too
+                if isinstance(error, LeaseLost) and not (held.released or self._stopped.is_set()):
+                    self._lost = LeaseLost(f"the schedule of {self._name} has stopped, because it has lost {held!r}")
+                    print(f"plesio: {self._lost}", file=sys.stderr)
+                    self.stop()
+
+    def _start_task(self) -> None:
+        if self.latest is None or self.latest.done():
+            try:
+                self.latest, self._slow_s = self._submit(), time.monotonic() + SLOW_S
+            except PlesioError as error:
+                if not self._stopped.is_set():
+                    print(f"plesio: a periodic task was not submitted: {error}", file=sys.stderr)
+            else:
+                self.latest.add_done_callback(_print_failure)
+        elif time.monotonic() >= self._slow_s:
+            self._slow_s = math.inf
+            print(
+                f"plesio: the periodic task {self._name} is skipped until task {self.latest.name} has ended; "
+                "if this task hangs, cancel it, and give the schedule a timeout_s", file=sys.stderr,
+            )  # fmt: skip
 
 
 def _print_failure(future: Future) -> None:
