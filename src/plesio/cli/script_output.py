@@ -8,6 +8,7 @@ from plesio.training.protocol import FIRST_DIED, TAKES_OVER
 
 TRACEBACK = b"Traceback (most recent call last):"
 MAX_BYTES = 1 << 20  # if a script writes more than this between two updates, only the end is printed
+KEPT_LINES = 1000  # of a learner that may have become the first one
 MOVED = (
     "`run.first` moved from {0} to {1}; if {0} died while it saved a file, this file is missing or incomplete, so check the "
     "script's files"
@@ -45,23 +46,29 @@ class ScriptOutput:
 class FirstLearnerOutput:
     """Reads the output of the learner for which `run.first` is true. `logs`: those of all learners, the first one's first.
 
-    `warnings`: a text for each death of a first learner.
+    `warnings`: a text for each death of a first learner. `first`: the first learner's name in the run's newest status.
     """
 
     def __init__(self, logs: list[Path]) -> None:
         self._outputs = [ScriptOutput(log) for log in logs]
         self._shown = self._outputs[0]
+        self._claims: dict[ScriptOutput, list[str]] = {}  # the newest lines of other learners since they took the role
         self.warnings: list[str] = []
+        self.first = ""
 
     def new_lines(self) -> list[str]:
         """Return the new lines of the first learner. If another one takes its place, go on with that learner's lines."""
         found = [line for line in self._shown.new_lines() if not line.endswith(TAKES_OVER)]
         for output in [x for x in self._outputs if x is not self._shown]:
-            lines = output.new_lines()
-            # While a resumed run gathers its learners, the role moves without a death. That needs no message.
-            moves = (i for i, x in enumerate(lines) if x.endswith(TAKES_OVER) and (FIRST_DIED in x or self.warnings))
-            if (start := next(moves, None)) is not None:
-                former, name, self._shown = self._shown.log.stem, output.log.stem, output
-                found += [f"plesio: {name} {TAKES_OVER}; its output follows:", *lines[start + 1 :]]
-                self.warnings += [MOVED.format(former, name)] if FIRST_DIED in lines[start] else []
+            former, name, died = self._shown.log.stem, output.log.stem, False
+            for line in output.new_lines():
+                if line.endswith(TAKES_OVER):
+                    self._claims[output], died = [], died or FIRST_DIED in line
+                elif output in self._claims:
+                    self._claims[output] = [*self._claims[output][-KEPT_LINES:], line]
+            # While a resumed run gathers its learners, the role can move to and fro. The status tells where it stays.
+            if output in self._claims and (died or self.warnings or name == self.first):
+                found += [f"plesio: {name} {TAKES_OVER}; its output follows:", *self._claims[output]]
+                self.warnings += [MOVED.format(former, name)] if died else []
+                self._shown, self._claims = output, {}
         return found

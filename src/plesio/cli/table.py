@@ -63,6 +63,8 @@ class LiveTable:
 
     def show(self, status: Status) -> None:
         """Show a new status in the table. If the output is no terminal, print at most one line every ten seconds."""
+        if self.output is not None:
+            self.output.first = status.first
         self._print_output()
         self._warn(status)
         if not status.learners:

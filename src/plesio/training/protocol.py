@@ -196,6 +196,7 @@ class Status(WireMessage, frozen=True):
     synchronizer: SynchronizerStatus = SynchronizerStatus()
     failed: bool = False  # whether an error is the reason for `stopping`
     journal_wait_s: float = 0.0  # for how long the coordinator has been waiting for its journal, and handled nothing
+    first: str = ""  # the learner for which `run.first` is true
 
 
 class SubscribeVersions(WireMessage, frozen=True):

@@ -83,7 +83,7 @@ class Run(StateKeeper):
         self.script: PreparedScript | None = None  # what `prepare` has prepared
         self._prepared = False
         self._evaluations = 0  # how often the script has called `evaluate_on`
-        self._steps_alone = 0  # number of optimizer steps of a prepared script that plesio did not start
+        self._steps_alone: Any = None  # the StepsAlone of a prepared script that plesio did not start
         self._shared: Any = None  # the SharedClient of a script that plesio did not start
         self._first = first
         self._seen_first: bool | None = None  # the last value of `first` that the script has read
@@ -128,20 +128,19 @@ class Run(StateKeeper):
         Lower must be better: a run with local steps saves the version with the lowest loss.
         Raises UserError if an object does not fit, or if the run trains another model.
         """
-        from plesio.training.learner.optimizer_objects import hookable
         from plesio.training.prepared.accelerated import number_process
         from plesio.training.prepared.checkpoints import find_loaded, save_whole_files
         from plesio.training.prepared.objects import is_loader, prepare_loaders, sort
         from plesio.training.prepared.script import PreparedScript
         from plesio.training.prepared.seeds import separate
+        from plesio.training.prepared.step_numbers import StepsAlone
 
         models, optimizers, loaders = sort(objects, first=not self._prepared, alone=self.alone)
         if any(hasattr(loader, "base_dataloader") for loader in loaders):
             self._refuse_group("a loader of accelerate")
         if self.alone:
             if optimizers:  # a script that trains alone may train one model after the other
-                self._steps_alone, innermost = 0, hookable(optimizers[-1])[-1]
-                innermost.register_step_post_hook(lambda *_: setattr(self, "_steps_alone", self._steps_alone + 1))
+                self._steps_alone = StepsAlone(optimizers)
         elif self.script is None:
             loaded = find_loaded(optimizers)
             engine = self._join(models, optimizers, evaluate)
@@ -166,9 +165,9 @@ class Run(StateKeeper):
 
         Use it instead of your own counter: then the loop of a restarted learner continues at the run's current step.
         A fast learner repeats some numbers, and a slow one skips some. But no learner repeats or skips a multiple of 5,
-        so a script can evaluate and save there.
+        so a script can evaluate and save there. Several optimizers that step in turn take one step together.
         """
-        return self.script.step if self.script is not None else self._steps_alone
+        return self.script.step if self.script is not None else self._steps_alone.count if self._steps_alone else 0
 
     @property
     def version(self) -> int:

@@ -11,6 +11,7 @@ from plesio.cli.script_output import FirstLearnerOutput
 from plesio.training.core.effects import SetFirst
 from plesio.training.learner.first import TOO_LATE, FirstRole
 from plesio.training.prepared.queues import warn_of_queues
+from plesio.training.protocol import TAKES_OVER
 
 
 @pytest.mark.parametrize("died", [True, False])
@@ -62,6 +63,15 @@ def test_the_terminal_follows_the_role_but_not_while_a_resumed_run_gathers(
     assert shown(0, died=False)[1:] == ["result of learner-0"]
     [warning] = output.warnings
     assert "from learner-0 to learner-1" in warning
+
+
+def test_the_terminal_shows_the_learner_that_is_first_after_a_resume(tmp_path: Path) -> None:
+    logs = [tmp_path / f"learner-{i}.log" for i in range(2)]
+    output = FirstLearnerOutput(logs)
+    logs[1].write_text(f"plesio: learner-1 {TAKES_OVER}\nresult\n")
+    assert output.new_lines() == []
+    output.first = "learner-1"
+    assert output.new_lines()[1:] == ["result"] and not output.warnings
 
 
 def test_a_learner_that_restarts_after_the_first_script_has_ended_claims_no_role(capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,10 +16,10 @@ class Script:
 
     learners, loads, between_passes = 2, False, False
 
-    def __init__(self, joined: int, counts_steps: bool, scale: int = 2) -> None:
+    def __init__(self, joined: int, follows_steps: bool, scale: int = 2) -> None:
         self.optimizers = [torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=1.0)]
         self.late = self.replaying = joined > 0
-        self.own_steps, self.steps, self.step, self.counts_steps = 0, 2 * joined, joined, counts_steps
+        self.own_steps, self.steps, self.step, self.follows_steps = 0, 2 * joined, joined, follows_steps
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizers[0], 0.5)
         schedules._follow(self.scheduler, self, scale)  # type: ignore[arg-type]
 

@@ -48,7 +48,7 @@ class RunProgress(Protocol):
     resumption: Resumption
 
     @property
-    def counts_steps(self) -> bool: ...
+    def follows_steps(self) -> bool: ...
 
     @property
     def moment(self) -> Moment: ...
@@ -158,7 +158,7 @@ class Following:
             if (pause > SLACK and not (script.loads or rhythm.count)) or (pause > 1 and rhythm.gap > SLACK):
                 self._told = True
                 logs.warn(ESTIMATED.format(type(scheduler).__name__))
-        elif self._jumped and not script.counts_steps and not self._told:
+        elif self._jumped and not script.follows_steps and not self._told:
             self._told = True
             logs.warn(JUMPS.format(type(scheduler).__name__, rhythm.gap))
 
@@ -210,7 +210,7 @@ class Following:
         script, (own, steps) = self.script, self.rhythm.last
         own_first, first = self.rhythm.first if self.late else (own_before, before)
         periods = self.rhythm.count - 1 if self.late else calls - self.early
-        elapsed = (steps - first) / script.learners if script.counts_steps else own - own_first
+        elapsed = (steps - first) / script.learners if script.follows_steps else own - own_first
         if not periods or elapsed <= 0:
             return calls
         return round((steps - before) / self.scale * periods / elapsed) + self.early

@@ -27,10 +27,9 @@ from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.rates import EpochRates, Plateaus
 from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow, parameters_of
-from plesio.training.prepared.step_numbers import estimate, next_number
+from plesio.training.prepared.step_numbers import LONGEST_ITERATION, Iterations, StepReads, estimate
 
 MOST_OPTIMIZERS = 16  # the largest number of optimizers that a script may create for the run's models after it has joined
-LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 
 
 class BatchSource(Protocol):
@@ -85,13 +84,12 @@ class PreparedScript:
         self._holds_ignored = 0  # how many steps must still be ignored, because the script holds batches of an ended loop
         self._known_steps = 0
         self._first_step = engine.arrivals.steps  # how many steps all learners had taken when this learner joined
-        self._step: tuple[int, int] | None = None  # (the last result of `step`, `own_steps` at that time)
+        self.step_reads = StepReads()
         self.samples = 0  # number of samples (for texts: tokens) since the last optimizer step
         self.passes = 0  # how many loops over training data are under way: several, if the script zips loaders
         self._activity_before = 0  # `activity` when the script got its last batch
         self._stepped: list[Optimizer] = []  # the optimizers that have stepped in this iteration of the script's loop
-        self._steps_per_iteration = len(optimizers)  # only the last of these optimizer steps is counted
-        self._iteration_known = len(optimizers) == 1  # false while `_steps_per_iteration` is only a guess
+        self._iterations = Iterations(len(optimizers))
         self._batches_end_iterations = False
         self._weight = 1  # number of samples (for texts: tokens) in the last step that `own_steps` counts
         self._loss: Any = None
@@ -129,7 +127,12 @@ class PreparedScript:
     @property
     def counts_steps(self) -> bool:
         """Whether the script has read `run.step`. It may then end its loop without regard to the epochs."""
-        return self._step is not None
+        return self.step_reads.count > 0
+
+    @property
+    def follows_steps(self) -> bool:
+        """Whether the script reads `run.step` in most of its steps, and not only to print it after an epoch."""
+        return 2 * self.step_reads.count > self.own_steps
 
     @property
     def epochs(self) -> int:
@@ -161,13 +164,9 @@ class PreparedScript:
     @property
     def step(self) -> int:
         """The number of the step that the script takes next; see Run.step. It changes only when this learner steps."""
-        if self._step is None or self._step[1] != self.own_steps:
-            reached = self.steps // self.learners
-            if self._step is not None:
-                shown, own_steps = self._step
-                reached = next_number(shown, reached) if self.own_steps == own_steps + 1 else max(shown, reached)
-            self._step = reached, self.own_steps
-        return self._step[0]
+        if self.step_reads.own_steps != self.own_steps:
+            self.step_reads.read(self.steps // self.learners, self.own_steps)
+        return self.step_reads.shown
 
     @property
     def ignores_steps(self) -> bool:
@@ -259,7 +258,8 @@ class PreparedScript:
 
     def _end_iteration(self) -> None:
         if self._stepped:
-            self._steps_per_iteration, self._stepped, self._iteration_known = len(self._stepped), [], True
+            self._iterations.end(len(self._stepped))
+            self._stepped = []
 
     def put_back(self, units: list[UnitId], *, untrained: bool = False, holds: bool = False) -> None:
         """Keep units for the script's next loop over its data.
@@ -341,9 +341,10 @@ class PreparedScript:
             begin_phase(optimizer, self._pass_began)
         self._used.add(id(optimizer))
         self._stepped.append(optimizer)
+        self.step_reads.stepped.update(() if self.passes else [id(optimizer)])
         if closure_loss is not None:
             self._loss = closure_loss
-        weight, counts = self.samples or self._weight, len(self._stepped) == self._steps_per_iteration
+        weight, counts = self.samples or self._weight, len(self._stepped) == self._iterations.steps
         counts |= self._hooked.searching == type(optimizer).__name__  # one such step can be a whole phase of the training
         if counts:
             self.own_steps += 1
@@ -356,8 +357,8 @@ class PreparedScript:
                 self.engine.ignore_step()
             if self.zips or self._ignoring:  # another loader skips this step, so the dealt batch must come again
                 self.put_back([], untrained=True)
-            if self.late and counts and self._iteration_known:
-                if self._steps_per_iteration > 1:
+            if self.late and counts and self._iterations.known:
+                if self._iterations.steps > 1:
                     self.engine.await_iteration()
                 self.late = False
             self._holds_ignored = max(0, self._holds_ignored - counts)

@@ -125,6 +125,7 @@ class StatusBoard:
             warnings=(*data_warnings(durable.identical, durable.other_samples), *setbacks),
             stopping=self.stopping,
             failed=self.failed,
+            first=durable.first,
             trouble=self.trouble,
             saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
             regions=durable.regions.regions,
