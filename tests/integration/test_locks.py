@@ -58,6 +58,8 @@ from plesio.pool.client.dial import Address
 
 client = open_client(Address("127.0.0.1", int(sys.argv[1]), sys.argv[2]))
 jobs = types.SimpleNamespace(convert="math:sqrt")
+schedule = client.schedule
+client.schedule = lambda *args, **options: (schedule(*args, **options), open(sys.argv[3], "w").close())[0]
 """
 
 
@@ -463,12 +465,12 @@ def test_under_kills_and_pauses_the_histories_are_linearizable(tmp_path: Path) -
     assert min(report["operations"].values()) > 0, report
 
 
-def test_the_guides_schedule_stops_with_its_lock_and_begins_again(crew: PoolProcesses, client: Client) -> None:
+def test_the_guides_schedule_stops_with_its_lock(crew: PoolProcesses, client: Client, tmp_path: Path) -> None:
     (loop,) = (x for x in blocks("docs/guides/more-tasks.md", "python") if 'lock("schedule")' in x)
-    words = [sys.executable, "-c", SCHEDULER + loop, str(crew.port), crew.token]
+    words = [sys.executable, "-c", SCHEDULER + loop, str(crew.port), crew.token, str(tmp_path / "begun")]
     with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as program:
         try:
-            wait_for(lambda: any(x["name"] == "schedule" for x in client.ask("locks")), "the program's lock", WAIT_S)
+            wait_for((tmp_path / "begun").exists, "the program's schedule", WAIT_S)
             program.send_signal(signal.SIGSTOP)
             with client.lock("schedule"):
                 program.send_signal(signal.SIGCONT)

@@ -183,7 +183,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     address = read_address(options.listen, "--listen")
     tls = load_tls(options.tls, serves=True) if options.tls else None
     if spec.used_tls and not tls and address[1]:
-        say("warning: this run has used --tls before. Without it, the weights cross the network unencrypted; add --tls")
+        say("warning: this run has used --tls before. Without it, the run's connections are not encrypted; add --tls")
     spec = msgspec.structs.replace(spec, used_tls=spec.used_tls or bool(tls))
     if tls and store:
         stores.check_verified(store)

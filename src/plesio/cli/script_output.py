@@ -8,7 +8,7 @@ from plesio.training.protocol import FIRST_DIED, TAKES_OVER
 
 TRACEBACK = b"Traceback (most recent call last):"
 MAX_BYTES = 1 << 20  # if a script writes more than this between two updates, only the end is printed
-KEPT_LINES = 1000  # of a learner that may have become the first one
+CLAIM_READS = 20  # if no status confirms within so many reads that a learner is the first one, it has lost the role again
 MOVED = (
     "`run.first` moved from {0} to {1}; if {0} died while it saved a file, this file is missing or incomplete, so check the "
     "script's files"
@@ -52,23 +52,33 @@ class FirstLearnerOutput:
     def __init__(self, logs: list[Path]) -> None:
         self._outputs = [ScriptOutput(log) for log in logs]
         self._shown = self._outputs[0]
-        self._claims: dict[ScriptOutput, list[str]] = {}  # the newest lines of other learners since they took the role
+        self._claims: dict[ScriptOutput, tuple[int, list[str]]] = {}  # (`_reads` when it took the role, its lines since)
+        self._reads = 0
         self.warnings: list[str] = []
         self.first = ""
 
     def new_lines(self) -> list[str]:
-        """Return the new lines of the first learner. If another one takes its place, go on with that learner's lines."""
-        found = [line for line in self._shown.new_lines() if not line.endswith(TAKES_OVER)]
+        """Return the new lines of the first learner. If another one takes its place, go on with that learner's lines.
+
+        While a resumed run gathers its learners, the role can move to and fro. The status tells where it stays.
+        """
+        self._reads += 1
+        self._claims = {x: claim for x, claim in self._claims.items() if self._reads - claim[0] <= CLAIM_READS}
+        lines = self._shown.new_lines()
+        found = [line for line in lines if not line.endswith(TAKES_OVER)]
+        if len(found) < len(lines):
+            self._claims[self._shown] = self._reads, []
         for output in [x for x in self._outputs if x is not self._shown]:
-            former, name, died = self._shown.log.stem, output.log.stem, False
+            former, name, moves, died = self._shown.log.stem, output.log.stem, False, False
             for line in output.new_lines():
                 if line.endswith(TAKES_OVER):
-                    self._claims[output], died = [], died or FIRST_DIED in line
+                    self._claims[output], moves, died = (self._reads, []), True, died or FIRST_DIED in line
                 elif output in self._claims:
-                    self._claims[output] = [*self._claims[output][-KEPT_LINES:], line]
-            # While a resumed run gathers its learners, the role can move to and fro. The status tells where it stays.
-            if output in self._claims and (died or self.warnings or name == self.first):
-                found += [f"plesio: {name} {TAKES_OVER}; its output follows:", *self._claims[output]]
-                self.warnings += [MOVED.format(former, name)] if died else []
-                self._shown, self._claims = output, {}
+                    self._claims[output][1].append(line)
+            if died or (moves and self.warnings) or (output in self._claims and name == self.first):
+                found += [f"plesio: {name} {TAKES_OVER}; its output follows:", *self._claims.pop(output)[1]]
+                self._shown = output
+                if died:
+                    self.warnings.append(MOVED.format(former, name))
+                    self._claims.clear()  # the status may still name the dead learner
         return found

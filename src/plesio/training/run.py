@@ -167,7 +167,7 @@ class Run(StateKeeper):
         A fast learner repeats some numbers, and a slow one skips some. But no learner repeats or skips a multiple of 5,
         so a script can evaluate and save there. Several optimizers that step in turn take one step together.
         """
-        return self.script.step if self.script is not None else self._steps_alone.count if self._steps_alone else 0
+        return self.script.step if self.script is not None else self._steps_alone.read() if self._steps_alone else 0
 
     @property
     def version(self) -> int:

@@ -328,3 +328,13 @@ def test_each_group_gets_its_own_earlier_rate(before: Any) -> None:
     learner.script.engine.participant.units.put_back([(0, 0)])
     next(iter(learner.loaders[0]))
     assert [(id(x), rate) for x, rate in optimizers.rates_of_step] == [(id(groups[0]), before), (id(groups[1]), 0.25)]
+
+
+def test_an_optimizer_gets_no_earlier_rate_of_another_one() -> None:
+    learner = Learner(Dealer(), 0, loader())
+    list(trained(learner))
+    learner.script.optimizers.append(torch.optim.Adam(learner.model.parameters(), lr=1e-4))
+    learner.script.engine.participant.units.put_back([(0, 0)])
+    next(iter(learner.loaders[0]))
+    [(group, rate)] = learner.script.engine.replica.optimizers.rates_of_step
+    assert group is learner.optimizer.param_groups[0] and rate == 0.1

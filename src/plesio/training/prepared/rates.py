@@ -34,6 +34,7 @@ UNKNOWN = (
     "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
 )
 KEPT_CHANGES = 20_000  # of the learning rates
+GroupKey = tuple[int, int]  # the ids of a parameter group's optimizer, and of its first parameter
 
 
 class RatedScript(Protocol):
@@ -129,7 +130,7 @@ class EpochRates:
         script = self._script
         if script.equal_parts or script.engine.replica.layout.places:
             return []
-        return [group for group in _rated_groups(script) if "initial_lr" not in group]
+        return [group for group in _rated_groups(script).values() if "initial_lr" not in group]
 
     def _rates(self) -> tuple[float, ...]:
         return tuple(float(group["lr"]) for group in self._groups())
@@ -202,14 +203,14 @@ class PastRates:
 
     def __init__(self, script: RatedScript) -> None:
         self._script, self._warned = script, False
-        # (from this unit on, the rate for the first parameter of each group); a script may add or replace groups
-        self._changes: deque[tuple[UnitId, dict[int, float]]] = deque(maxlen=KEPT_CHANGES)
+        # (from this unit on, the rate of each group); a script may add optimizers, and add or replace groups
+        self._changes: deque[tuple[UnitId, dict[GroupKey, float]]] = deque(maxlen=KEPT_CHANGES)
         self._epoch = -1  # of the newest call
 
     def on_batch(self, unit: UnitId, epoch: int) -> None:
         """Call this before the script gets a batch of this unit. `epoch`: the epoch of the script's loop."""
-        rates: dict[int, float] = {}
-        groups = {id(group["params"][0]): group for group in _rated_groups(self._script) if group["params"]}
+        rates: dict[GroupKey, float] = {}
+        groups = _rated_groups(self._script)
         if unit[0] < epoch:
             rates = next((found for start, found in reversed(self._changes) if start <= unit), {})
             if self._changes and not self._warned:
@@ -223,9 +224,10 @@ class PastRates:
         self._script.engine.replica.optimizers.rates_of_step = [(groups[x], rates[x]) for x in groups if x in rates]
 
 
-def _rated_groups(script: RatedScript) -> list[dict[str, Any]]:
+def _rated_groups(script: RatedScript) -> dict[GroupKey, dict[str, Any]]:
     """Return the parameter groups whose learning rate is a number of Python or numpy."""
-    return [x for optimizer in script.optimizers for x in optimizer.param_groups if isinstance(x.get("lr"), Real)]
+    found = ((optimizer, group) for optimizer in script.optimizers for group in optimizer.param_groups)
+    return {(id(o), id(x["params"][0])): x for o, x in found if x["params"] and isinstance(x.get("lr"), Real)}
 
 
 def _name(epoch: int, *, again: bool) -> str:

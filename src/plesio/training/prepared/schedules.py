@@ -109,6 +109,7 @@ class Following:
         self._told = self._jumped = False
         self.settled = self.loaded = False  # see `settle`; `loaded`: whether a late learner has loaded the scheduler's state
         self.forwards = False  # see `is_forwarded`
+        self._by_run_step = False  # whether `run.step` seems to have decided the last call
 
     def settle(self, scheduler: Any) -> None:
         """Before the scheduler's next step: find out how many of its steps so far were steps of this run."""
@@ -138,6 +139,7 @@ class Following:
         if self.script.between_passes:
             return 1  # the script steps its schedule once an epoch
         self.calls, self.used = self.calls + 1, not self.script.replaying
+        self._by_run_step = self.script.follows_steps
         if self.script.own_steps == 0:
             self.early = 1
         if self.anchor[0] != self.script.own_steps:
@@ -158,7 +160,7 @@ class Following:
             if (pause > SLACK and not (script.loads or rhythm.count)) or (pause > 1 and rhythm.gap > SLACK):
                 self._told = True
                 logs.warn(ESTIMATED.format(type(scheduler).__name__))
-        elif self._jumped and not script.follows_steps and not self._told:
+        elif self._jumped and not self._by_run_step and not self._told:
             self._told = True
             logs.warn(JUMPS.format(type(scheduler).__name__, rhythm.gap))
 
@@ -210,7 +212,7 @@ class Following:
         script, (own, steps) = self.script, self.rhythm.last
         own_first, first = self.rhythm.first if self.late else (own_before, before)
         periods = self.rhythm.count - 1 if self.late else calls - self.early
-        elapsed = (steps - first) / script.learners if script.follows_steps else own - own_first
+        elapsed = (steps - first) / script.learners if self._by_run_step else own - own_first
         if not periods or elapsed <= 0:
             return calls
         return round((steps - before) / self.scale * periods / elapsed) + self.early

@@ -131,8 +131,8 @@ class PreparedScript:
 
     @property
     def follows_steps(self) -> bool:
-        """Whether the script reads `run.step` in most of its steps, and not only to print it after an epoch."""
-        return 2 * self.step_reads.count > self.own_steps
+        """Whether the script reads `run.step` in most steps or has just read it, and not only prints it after an epoch."""
+        return 2 * self.step_reads.count > self.own_steps or self.step_reads.own_steps == self.own_steps
 
     @property
     def epochs(self) -> int:

@@ -1,6 +1,6 @@
 """The step numbers that a script sees, although its learner does not know the newest steps of the others."""
 
-from collections import Counter, deque
+from collections import Counter
 
 from torch.optim import Optimizer
 
@@ -8,55 +8,63 @@ from plesio.processes import logs
 from plesio.training.learner.optimizer_objects import hookable
 
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
-REMEMBERED = 32  # iterations; if two of them were shorter than predicted, the script's iterations are uneven
 UNEVEN = (
-    "the script's loop steps one of its optimizers several times in an iteration, and has no prepared DataLoader. plesio "
-    "takes each repeated step for a new iteration, so `run.step` grows faster than the loop's counter. If `run.step` "
-    "stands for that counter, prepare `DataLoader(range(N), batch_size=None)` and loop over it"
+    "between two reads of `run.step`, the script has stepped one optimizer once, and another one several times. Without a "
+    "prepared DataLoader, plesio counts each of these steps. If they are one iteration of your loop, `run.step` grows "
+    "faster than the loop's counter did; then prepare `DataLoader(range(N), batch_size=None)`, and loop over it"
 )
 
 
 class Iterations:
     """Predicts how many optimizer steps the next iteration of a script's loop has. The last of them counts for the run.
 
-    An iteration with fewer steps does not count. So if only some iterations step a further optimizer, as in TD3, the
-    prediction is the smaller number. `known`: false while `steps` is only the number of optimizers.
+    Usually that is the number of the last iteration. A shorter iteration does not count. If such iterations come regularly,
+    as in TD3, the prediction stays at the smaller number. `known`: false while `steps` is only the number of optimizers.
     """
 
     def __init__(self, optimizers: int) -> None:
         self.steps, self.known = optimizers, optimizers == 1
-        self._recent: deque[int] = deque(maxlen=1)
-        self._since_short = REMEMBERED  # one short iteration can be an accident, such as an overflow of GradScaler
+        self._since = self._period = 0  # iterations since the last one that did not count, and between the last two
+        self._longer = self._patience = 0  # longer iterations in a row, and how many of them leave the prediction unchanged
 
     def end(self, steps: int) -> None:
         """Record an iteration with this many steps."""
-        self._since_short += 1
+        self._since += 1
         if self.known and steps < self.steps:
-            self._recent = deque(maxlen=REMEMBERED if self._since_short <= REMEMBERED else 1)
-            self._since_short = 0
-        self._recent.append(steps)
-        self.steps, self.known = min(self._recent), True
+            # GradScaler also skips a step regularly, but rarely.
+            self._patience = 0 if self._since != self._period else self._since if self._since <= LONGEST_ITERATION else 1
+            self._period, self._since = self._since, 0
+        self._longer = self._longer + 1 if steps > self.steps else 0
+        if not 0 < self._longer <= self._patience:
+            self.steps, self._longer = steps, 0
+        self.known = True
 
 
 class StepsAlone:
-    """Counts the iterations of a script that plesio did not start. As in a run, one ends when an optimizer steps again."""
+    """`run.step` in a script that plesio did not start. Batches are unknown there, so reads help to find the iterations."""
 
     def __init__(self, optimizers: list[Optimizer]) -> None:
-        self.count = 0
-        self._iterations, self._stepped = Iterations(len(optimizers)), set[int]()
+        self._shown = self._counted = 0  # `_counted`: steps since the last read
+        self._iterations, self._in_iteration, self._since_read = Iterations(len(optimizers)), set[int](), Counter[int]()
         for optimizer in optimizers:
             hookable(optimizer)[-1].register_step_post_hook(self._after_step)
 
+    def read(self) -> int:
+        self._shown += 1 if _seems_one_iteration(self._counted, self._since_read) else self._counted
+        self._counted, self._since_read = 0, Counter()
+        return self._shown
+
     def _after_step(self, optimizer: object, *_: object) -> None:
-        if id(optimizer) in self._stepped:
-            self._iterations.end(len(self._stepped))
-            self._stepped.clear()
-        self._stepped.add(id(optimizer))
-        self.count += len(self._stepped) == self._iterations.steps
+        if id(optimizer) in self._in_iteration:
+            self._iterations.end(len(self._in_iteration))
+            self._in_iteration.clear()
+        self._in_iteration.add(id(optimizer))
+        self._since_read[id(optimizer)] += 1
+        self._counted += len(self._in_iteration) == self._iterations.steps
 
 
 class StepReads:
-    """The value of `run.step`, and how a script reads it. `count`: after how many of its steps the script has read it."""
+    """The value of `run.step` in a run. `count`: after how many of its steps the script has read it."""
 
     def __init__(self) -> None:
         self.shown = self.count = 0
@@ -68,11 +76,16 @@ class StepReads:
         """Update `shown`, because the learner has stepped. `reached`: the learners' mean number of steps."""
         passed = own_steps - self.own_steps
         self.shown = next_number(self.shown, reached) if self.count and passed == 1 else max(self.shown, reached)
-        if self.count and 1 < passed <= LONGEST_ITERATION and len(set(self.stepped.values())) > 1:
+        if self.count and _seems_one_iteration(passed, self.stepped):
             self._uneven += 1
             if self._uneven == 2:
                 logs.warn(UNEVEN)
         self.count, self.own_steps, self.stepped = self.count + 1, own_steps, Counter()
+
+
+def _seems_one_iteration(counted: int, stepped: Counter[int]) -> bool:
+    """Return whether several counted steps look like one iteration, because an optimizer has stepped only once in them."""
+    return 1 < counted <= LONGEST_ITERATION and 1 in stepped.values()
 
 
 def estimate(merged: int, own: int, at_most: int, learners: int) -> int:
