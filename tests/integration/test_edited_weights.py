@@ -134,3 +134,10 @@ def test_a_restarted_learner_gets_a_rate_that_the_script_has_lowered_by_hand(tmp
     asyncio.run(asyncio.wait_for(supervisor.run(), 180))
     assert (tmp_path / "died").exists()
     assert load_file(tmp_path / "model.safetensors")["weight"].item() == pytest.approx(4 * (1 + 0.5 + 0.25 + 0.125 + 0.0625))
+
+
+def test_no_merge_comes_between_the_steps_of_one_iteration(tmp_path: Path) -> None:
+    spec = RunSpec(run="r", learners=1, schedule=parse("diloco(every=1)"), script=str(SCRIPT.with_name("rare_generator.py")))
+    supervisor = Supervisor(Plan(spec=spec, run_dir=tmp_path, token="0" * 32), lambda _: None, lambda _: None)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 180))
+    assert sum(event["type"] == "RoundClosed" for event in read_events(tmp_path)) >= 20

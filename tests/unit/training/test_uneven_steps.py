@@ -70,5 +70,5 @@ def test_alone_several_steps_of_a_critic_are_one_step(order: int) -> None:
 def test_after_irregular_overflows_the_last_optimizer_counts_again() -> None:
     iterations = Iterations(2)
     for steps in (2, 2, 1, 2, 1, 1, 2, 2, 1, 2):
-        iterations.end(steps)
+        iterations.end(range(steps))
     assert iterations.steps == 2

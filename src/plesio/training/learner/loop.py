@@ -231,16 +231,17 @@ class LearnerEngine:
             else:
                 self.meter.logged.add(name, value)
 
-    def step(self, tokens: int, loss: float | None, ends_unit: bool, weight: float = 0.0) -> None:
+    def step(self, tokens: int, loss: float | None, ends_unit: bool, weight: float = 0.0, early: bool = False) -> None:
         """Count one optimizer step of the user's loop, and push and wait as the strategy requires.
 
         `tokens`: how much data the step used. `ends_unit`: whether the loop's unit ends with this step.
         If several optimizers step on the same samples, only the last step is counted. Its gradient has the weight
         `tokens` in the mean of all learners. For each earlier step, pass this weight as `weight`, and 0 as `tokens`.
+        `early`: a further optimizer may step on an existing graph. A local step then only counts, and changes no weights.
         """
         if not (weight and self.replica.optimizers.collects):
             with self.participant.edits.stepping():
-                self._step(tokens, loss, ends_unit, weight)
+                self._step(tokens, loss, ends_unit, weight, early and self.replica.kind == "local")
 
     def ignore_step(self) -> None:
         """Apply the version that waits for this step on a filler. If none waits, the script's next edits will be undone."""
@@ -254,10 +255,10 @@ class LearnerEngine:
             participant.handle_until(lambda: self.push_log.base != base or none_comes())
         self._in_iteration = self.push_log.base != base and self.arrivals.steps == steps
 
-    def _step(self, tokens: int, loss: float | None, ends_unit: bool, weight: float) -> None:
+    def _step(self, tokens: int, loss: float | None, ends_unit: bool, weight: float, early: bool) -> None:
         participant, units = self.participant, self.participant.units
         spent_s = self.meter.enter()
-        if participant.edits.seen:  # the former step has not waited for the end of the run
+        if participant.edits.seen and not early:  # the former step has not waited for the end of the run
             participant.handle_until(lambda: not self.arrivals.holds_final)
         if self.settings.slowdown > 1.0:
             time.sleep(spent_s * (self.settings.slowdown - 1.0))
@@ -267,7 +268,7 @@ class LearnerEngine:
             self.meter.step(tokens, loss, spent_s)
         participant.spans.add(Kind.COMPUTE, self.meter.left_s - spent_s, spent_s)
         rejoins, leaving = participant.rejoins, None
-        if self.replica.kind == "local":  # in other rounds, new versions are applied after the push below
+        if self.replica.kind == "local" and not early:  # in other rounds, new versions are applied after the push below
             try:
                 participant.handle_arrived()
             except SystemExit as error:  # first count this step, because the model contains it
@@ -283,11 +284,11 @@ class LearnerEngine:
                 self.push_log.add_units(ended)
             if leaving is not None:
                 raise leaving
-            if self.replica.kind == "local":
+            if self.replica.kind != "local":
+                self._push_gradient(weight)
+            elif not early:
                 self._push_delta_when_due()
                 self._share_when_due()
-            else:
-                self._push_gradient(weight)
         if self.arrivals.holds_final and not participant.edits.seen:  # else the final model still lacks the script's edits
             participant.handle_until(lambda: not self.arrivals.holds_final)
         if self.arrivals.run_over:

@@ -93,7 +93,6 @@ class PreparedScript:
         self._batches_end_iterations = False
         self._weight = 1  # number of samples (for texts: tokens) in the last step that `own_steps` counts
         self._loss: Any = None
-        self._losses = LossCopier()
         self.late = self.replaying = engine.participant.came_late
         self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
@@ -101,7 +100,7 @@ class PreparedScript:
         self.resumption, self._epoch_edits = Resumption(self, loaded, bookmark), EpochEdits(engine)
         self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
         self.first_inputs = FirstInputs(engine, index, self.learners, self.resumption.run)
-        self._copies = StaleCopies(models if self.late else [])
+        self._copies, self._losses = StaleCopies(models if self.late else []), LossCopier()
         self._hooked = engine.replica.optimizers
         self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
         self._hooked.skipping = self.late
@@ -258,7 +257,7 @@ class PreparedScript:
 
     def _end_iteration(self) -> None:
         if self._stepped:
-            self._iterations.end(len(self._stepped))
+            self._iterations.end(self._stepped)
             self._stepped = []
 
     def put_back(self, units: list[UnitId], *, untrained: bool = False, holds: bool = False) -> None:
@@ -374,16 +373,17 @@ class PreparedScript:
         self.plateaus.check()
         if counts:  # not earlier: the next optimizer's backward pass may need the old values
             self._changes.check()
-        if counts and self.own_steps == 1 and self.learners > 1:
-            warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)
-        if counts and not self.resumed:
-            self._copies.check(self.kept.addresses)
+            if self.own_steps == 1 and self.learners > 1:
+                warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)
+            if not self.resumed:
+                self._copies.check(self.kept.addresses)
+        early = self._iterations.may_go_on(self._stepped)
         if counts:
             loss, self._loss = self._loss, None
-            self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True)
+            self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True, early=early)
             for watch in (self._early, self._epoch_edits, self.first_inputs):
                 watch.compare()
-        elif self.engine.replica.kind != "local":
+        elif self.engine.replica.kind != "local" or (len(self._stepped) > self._iterations.steps and not early):
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:
             self._end()

@@ -1,6 +1,7 @@
 """The step numbers that a script sees, although its learner does not know the newest steps of the others."""
 
-from collections import Counter
+from collections import Counter, deque
+from collections.abc import Collection
 
 from torch.optim import Optimizer
 
@@ -26,10 +27,16 @@ class Iterations:
         self.steps, self.known = optimizers, optimizers == 1
         self._since = self._period = 0  # iterations since the last one that did not count, and between the last two
         self._longer = self._patience = 0  # longer iterations in a row, and how many of them leave the prediction unchanged
+        self._optimizers = deque([optimizers], maxlen=LONGEST_ITERATION)  # how many have stepped in each recent iteration
 
-    def end(self, steps: int) -> None:
-        """Record an iteration with this many steps."""
-        self._since += 1
+    def may_go_on(self, stepped: Collection[object]) -> bool:
+        """Return whether a further optimizer may step in an iteration in which these have stepped."""
+        return len(set(map(id, stepped))) < max(self._optimizers)
+
+    def end(self, stepped: Collection[object]) -> None:
+        """Record an iteration. `stepped`: the optimizer of each step."""
+        self._optimizers.append(len(set(map(id, stepped))))
+        steps, self._since = len(stepped), self._since + 1
         if self.known and steps < self.steps:
             # GradScaler also skips a step regularly, but rarely.
             self._patience = 0 if self._since != self._period else self._since if self._since <= LONGEST_ITERATION else 1
@@ -56,7 +63,7 @@ class StepsAlone:
 
     def _after_step(self, optimizer: object, *_: object) -> None:
         if id(optimizer) in self._in_iteration:
-            self._iterations.end(len(self._in_iteration))
+            self._iterations.end(self._in_iteration)
             self._in_iteration.clear()
         self._in_iteration.add(id(optimizer))
         self._since_read[id(optimizer)] += 1
