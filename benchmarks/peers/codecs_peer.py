@@ -28,7 +28,7 @@ PeerCodec = tuple[Callable[[Any], Any], Callable[[Any], Any], Callable[[Any], in
 
 
 def torch_codecs() -> dict[str, PeerCodec]:
-    """Return 8 bits with a scale for each 256 values, and the largest 1/64 of the values."""
+    """Return 8 bits with a scale for each 256 values, and the largest 1/64 of each 4,096 values, as plesio chooses them."""
     import torch
 
     def encode(x: Any) -> Any:
@@ -37,17 +37,22 @@ def torch_codecs() -> dict[str, PeerCodec]:
         return torch.quantize_per_channel(rows, scales, torch.zeros(len(rows)), 0, torch.qint8)
 
     def largest(x: Any) -> Any:
-        flat = x.view(-1)
-        indices = flat.abs().topk(len(flat) // 64).indices
-        return indices, flat[indices], len(flat)
+        rows = x.view(-1, 4096)
+        indices = rows.abs().topk(64, sorted=False).indices
+        return indices, rows.gather(1, indices)
 
     def spread(found: Any) -> Any:
-        indices, values, count = found
-        return torch.zeros(count).index_copy_(0, indices, values)
+        return torch.zeros(len(found[0]), 4096).scatter_(1, *found)
+
+    def rounded(x: Any) -> Any:
+        rows = x.view(-1, 256)
+        scales = rows.abs().amax(1, keepdim=True) / 127
+        return (rows / scales).round_().to(torch.int8), scales
 
     return {
         "quantize_per_channel": (encode, lambda q: q.dequantize().view(-1), lambda q: q.numel() + 4 * q.shape[0]),
-        "topk 1/64": (largest, spread, lambda found: 12 * len(found[1])),
+        "plain int8": (rounded, lambda found: found[0].float().mul_(found[1]), lambda x: x[0].numel() + 4 * len(x[1])),
+        "topk 1/64": (largest, spread, lambda found: 12 * found[1].numel()),
     }
 
 

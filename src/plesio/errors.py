@@ -53,6 +53,10 @@ class CannotSend(UserError):
     """The value cannot be sent to another process; send plain values, arrays or tensors."""
 
 
+class NotStored(CannotSend):
+    """The pool cannot store a large value, usually because its disk is full."""
+
+
 class CodecError(PlesioError):
     """A codec cannot encode this data, or cannot decode these bytes."""
 

@@ -26,9 +26,12 @@ import pytest
 from chaos.processes import in_session, log_file
 from chaos.waiting import wait_for
 from plesio.cli.cert import make as make_certificates
+from plesio.errors import UserError
 from plesio.pool.client import Client
 from plesio.pool.client.embedded import attach
+from plesio.values import Shares
 from plesio.web.events import MAX_LISTENERS
+from plesio.web.gateway import refusal_of
 from tests.pages import blocks
 
 PLESIO = [sys.executable, "-m", "plesio"]
@@ -325,6 +328,12 @@ def test_a_client_that_disconnects_while_it_waits_takes_no_message(up: Up) -> No
     up.post(f"/v1/queues/left/messages/{taken['id']}/ack")
 
 
+def test_a_full_disk_is_no_fault_of_the_request(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="no room") as refused, Shares(tmp_path, limit_bytes=1).create(1 << 20):
+        pass
+    assert refusal_of(refused.value).status == 503
+
+
 def test_a_full_queue_gets_429_and_does_not_delay_other_queues(up: Up) -> None:
     row = up.post("/v1/queues/small", {"capacity": 2, "paused": True})
     assert (row["capacity"], row["paused"], row["waiting"]) == (2, True, 0)
@@ -519,9 +528,11 @@ def test_events_report_tasks_workers_and_counts_and_continue_after_the_last_even
     again.wait("worker", slot="here.0", state="gone")
     again.wait("worker", slot="here.0", state="joined")
     again.close()
-    elsewhere = Listener(up, "999999999-0")
-    elsewhere.wait("missed")
-    elsewhere.close()
+    assert "missed" not in [event for event, *_ in again.events]
+    for of_another_journal in ("999999999-0", f"{id.rpartition('-')[0]}-1"):
+        elsewhere = Listener(up, of_another_journal)
+        elsewhere.wait("missed")
+        elsewhere.close()
     assert up.call("GET", "/v1/events", **{"Last-Event-ID": "no id"}).status == 422
 
 

@@ -27,6 +27,7 @@ from chaos.postgres import PASSWORD, Postgres
 from chaos.waiting import free_port, wait_for, wait_printed
 from plesio.errors import CannotSend, UserError
 from plesio.journal.lease import Candidate
+from plesio.journal.postgres_session import PostgresSession
 from plesio.journal.store import Store
 from plesio.journal.urls import remember_store, store_of
 from plesio.pool import standby as hosts
@@ -217,6 +218,17 @@ def test_wrong_uses_are_refused_without_the_password(
         said = typed_in(tmp_path, "up", "--dir", ".", "--store", url, code=code)
         assert reason in said and PASSWORD not in said
     assert "--standby needs" in typed_in(tmp_path, "up", "--standby", code=2)
+
+
+def test_a_reload_of_the_servers_settings_cannot_weaken_commits(postgres: Postgres) -> None:
+    async def setting() -> Any:
+        await (session := PostgresSession(postgres.url)).open()
+        try:
+            return await session.run("SELECT setting, source FROM pg_settings WHERE name = 'synchronous_commit'")
+        finally:
+            await session.close()
+
+    assert asyncio.run(setting()) == [("on", "session")]
 
 
 def test_a_host_that_starts_again_waits_for_its_database(postgres: Postgres, tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ from plesio.training.launch.standby import FailoverSupervisor
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
 from plesio.training.remote import commands as remote
 from plesio.training.remote.files import RemoteFiles
-from plesio.training.remote.working_copy import WorkingCopy
+from plesio.training.remote.working_copy import IN_STORE, WorkingCopy
 from plesio.training.reports import tensorboard
 from plesio.training.reports.events import is_finished
 from plesio.training.reports.files import replace
@@ -271,7 +271,7 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
     files, token = RemoteFiles(options.url, say), tokens.read(options.token_file)
     if files.read(SPEC_FILE) is None:
         raise UserError(f"this machine sees no run in {files.url}; start the leader first, with a --dir that both share")
-    if files.read(remote.IN_STORE) is None:
+    if files.read(IN_STORE) is None:
         raise UserError(f"{files.url} was started without --store or without --dir; a run with a standby needs both")
     spec = read_spec(Path(), options.url)
     leader = asyncio.run(checks.check_standby(store, spec, files, token, say))

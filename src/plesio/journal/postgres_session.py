@@ -32,7 +32,7 @@ CONFIGURE = f"""
 SELECT set_config('lock_timeout', '{LEASE_S:g}s', false), set_config('client_min_messages', 'warning', false),
   set_config('default_transaction_isolation', 'read committed', false),
   set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '1', false),
-  CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', false) END
+  set_config('synchronous_commit', regexp_replace(current_setting('synchronous_commit'), '^(off|local)$', 'on'), false)
 """
 REFUSALS = ("authentication failed", "does not exist", "no password supplied", "pg_hba.conf", "invalid ")
 LIMITS = ("too many clients", "too many connections", "remaining connection slots")

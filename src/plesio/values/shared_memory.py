@@ -27,7 +27,7 @@ import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
-from plesio.errors import CannotSend, SegmentGone, UserError, ValueRefused
+from plesio.errors import NotStored, SegmentGone, UserError, ValueRefused
 from plesio.values.layout import SegmentPart, offsets
 
 FREE_SHARE = 1 / 4  # the part of `limit_bytes` that files kept for reuse may take
@@ -85,7 +85,7 @@ class Shares:
             if not isinstance(error, OSError):
                 raise
             if error.errno in _NO_ROOM:
-                raise CannotSend(
+                raise NotStored(
                     f"there is no room for a value of {size >> 20} MiB in {self.folder}: {error.strerror}; free some "
                     "space there, or delete the futures of results that you no longer need"
                 ) from error

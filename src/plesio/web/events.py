@@ -1,8 +1,9 @@
 """The route that reports what happens in a pool, as server-sent events.
 
 The events come from the pool's journal. It is read separately for each connected client (a listener), so that slow
-listeners need no buffer. An event's id is the number of its batch in the journal and its place in the batch. A listener
-can send `Last-Event-ID` to continue after that event. If the next event is no longer stored, it gets a `missed` event.
+listeners need no buffer. An event's id has the number of its batch in the journal, its place in the batch, and the batch's
+time. The time tells batches apart that have got the same number after a restored backup.
+A listener can send `Last-Event-ID` to continue after that event. If the next event is no longer stored, it gets `missed`.
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ COUNTS_S = 1.0  # the shortest time between two `counts` events
 ALIVE_S = 15.0  # after this time without an event, the listener gets an SSE comment, to show that the connection works
 BATCHES = 16  # how many batches of the journal are read at a time
 MESSAGE_LENGTH = 2000  # how many characters of a task's error message an event contains at most
+ID = r"^[0-9]{1,15}-[0-9]{1,9}(-[0-9]{1,18})?$"  # with the place 0, the time is that of the batch before
 
 Event = tuple[str, dict[str, Any]]  # (the event's name, its data)
 ABOUT = (
     "`task`: a task ended (id, state: done, dead or cancelled; kind and message if it failed). "
     "`worker`: a slot joined or is gone. `counts`: the number of tasks in each state; at once, then after changes. "
-    "`missed`: the pool no longer keeps the events before this one."
+    "`missed`: the pool no longer keeps the events before this one, or its journal has gone back."
 )
 
 
@@ -56,7 +58,7 @@ class Stream(StreamingResponse):
 
 @router.get("", response_class=Stream, responses=documented() | {200: {"description": ABOUT}})
 async def events(
-    request: Request, last_event_id: Annotated[str | None, Header(pattern=r"^[0-9]{1,15}-[0-9]{1,9}$")] = None
+    request: Request, last_event_id: Annotated[str | None, Header(pattern=ID)] = None
 ) -> Stream:
     """Send all events from now on. With the header `Last-Event-ID`, start after the event with this id."""
     gateway = gateway_of(request)
@@ -81,15 +83,16 @@ async def _listen(gateway: Gateway, folder: Path, since: tuple[int, ...] | None)
 
 async def _follow(gateway: Gateway, store: Store, since: tuple[int, ...] | None) -> AsyncIterator[str]:
     journal: Journal[Any, DurablePool] = Journal(store, POOL)
-    next_seq, skip = since or (await store.last_seq() + 1, 0)
-    if next_seq > await store.last_seq() + 1:
-        yield _text("missed", {"why": "the pool has a new journal"})
-        next_seq, skip = await store.last_seq() + 1, 0
+    next_seq, skip, stamp = (*since, 0)[:3] if since else await _end_of(journal)
     last_counts: dict[str, Any] = {}
-    id = "" if since else f"{next_seq}-0"
+    id = "" if since else f"{next_seq}-0-{stamp}"
     counted_s = sent_s = 0.0
     while True:
         now_s = time.monotonic()
+        batches = await journal.since(next_seq - 1, BATCHES)
+        if (batches or now_s - counted_s > COUNTS_S) and await _has_changed(journal, next_seq - (not skip), stamp):
+            batches, (next_seq, skip, stamp) = [], await _end_of(journal)
+            yield _text("missed", {"why": "the pool has a new or a restored journal"}, f"{next_seq}-0-{stamp}")
         if now_s - counted_s > COUNTS_S:
             counted_s = now_s
             with suppress(Refusal):  # if the pool does not answer, try again a second later
@@ -97,21 +100,42 @@ async def _follow(gateway: Gateway, store: Store, since: tuple[int, ...] | None)
                     last_counts, sent_s = counts, now_s
                     yield _text("counts", counts, id)
                     id = ""
-        batches = await journal.since(next_seq - 1, BATCHES)
         if batches and batches[0][0] > next_seq:
             yield _text("missed", {"why": "the journal no longer has these events"})
         for seq, unix_s, facts in batches:
             found = [event for fact in facts for event in events_of(fact, unix_s)]
             sent = skip if seq == next_seq else 0
-            next_seq, skip = seq + 1, 0
+            next_seq, skip, stamp = seq + 1, 0, _stamp(unix_s)
             if len(found) > sent:
-                sent_s = now_s
-                yield "".join(_text(*event, f"{seq}-{n}") for n, event in enumerate(found, 1) if n > sent)
+                sent_s, id = now_s, ""
+                yield "".join(_text(*event, f"{seq}-{n}-{stamp}") for n, event in enumerate(found, 1) if n > sent)
         if not batches:
             await sleep(POLL_S)
         if now_s - sent_s > ALIVE_S:
             sent_s = now_s
             yield ": no news\n\n"
+
+
+def _stamp(unix_s: float) -> int:
+    return int(unix_s * 1000)
+
+
+async def _stamp_of(journal: Journal[Any, DurablePool], seq: int) -> int:
+    """Return the time of a batch in milliseconds; 0 if the journal does not have it."""
+    return next((_stamp(unix_s) for number, unix_s, _ in await journal.since(max(0, seq - 1), 1) if number == seq), 0)
+
+
+async def _end_of(journal: Journal[Any, DurablePool]) -> tuple[int, int, int]:
+    """Return the three numbers of the id that follows all events so far."""
+    last = await journal.store.last_seq()
+    return last + 1, 0, await _stamp_of(journal, last)
+
+
+async def _has_changed(journal: Journal[Any, DurablePool], seq: int, stamp: int) -> bool:
+    """Return whether the journal has lost or replaced a batch that a listener knows. `stamp`: its time, or 0."""
+    if found := await _stamp_of(journal, seq):
+        return stamp not in (0, found)
+    return seq > await journal.store.last_seq()
 
 
 def _text(event: str, data: dict[str, Any], id: str = "") -> str:

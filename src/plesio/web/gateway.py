@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from fastapi import Request
 
 from plesio.core.refusals import Refusals
-from plesio.errors import AccessRefused, PlesioError, QueueFull, TaskFailed, UserError
+from plesio.errors import AccessRefused, NotStored, PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import Client, Future
 from plesio.pool.client.future import in_loop
 from plesio.pool.core.options import MESSAGE, id_of
@@ -251,6 +251,6 @@ def refusal_of(error: PlesioError) -> Refusal:
         return Refusal(429, "full", str(error), retry_s=max(1.0, error.retry_s))
     if isinstance(error, TaskFailed):
         return Refusal(422, error.kind, error.message)
-    if isinstance(error, UserError) and not isinstance(error, AccessRefused):
+    if isinstance(error, UserError) and not isinstance(error, AccessRefused | NotStored):
         return Refusal(422, "invalid", str(error), where="body")
     return unavailable(str(error))

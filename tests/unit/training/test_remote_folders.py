@@ -151,6 +151,19 @@ def test_a_leader_says_that_its_folder_is_unmounted_and_continues_when_it_is_bac
     assert not (tmp_path / "away").exists() and load(machine(tmp_path, "b", in_store=True), report) == b"first"
 
 
+def test_a_run_in_a_database_writes_its_deleted_settings_again(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/run.json").write_text("{}")
+    said: list[str] = []
+    commands.create(copy := WorkingCopy(shared(tmp_path), tmp_path / "a", said.append), b"{}", in_store=True)
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(copy.keep_current(), 0.01))
+    for name in ("run.json", "journal/in-store"):
+        copy.files.delete(name)
+    copy.close()
+    assert "were deleted" in said[0] and copy.files.read("run.json") and copy.files.read("journal/in-store")
+
+
 def test_a_living_owner_keeps_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(owners, "BEAT_S", 0.03)
     copy = WorkingCopy(shared(tmp_path), tmp_path, print)
@@ -184,12 +197,12 @@ def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyP
     for name in ("token", "follow-token", "follow.json", "store", "node-key.pem", "logs/learner-0.log"):
         (tmp_path / "a" / name).write_text("key-of-the-cloud and token-of-the-run, 1 hunter2 hunt p%40ss p@ss a query 2222")
     copy = WorkingCopy(shared(tmp_path), tmp_path / "a", print)
-    copy.secrets = {"token-of-the-run"}
-    (tmp_path / "shared" / owners.FOLDER).mkdir(parents=True)
+    copy.secrets, copy.owner = {"token-of-the-run"}, owners.claim(copy.files, 1)
     with pytest.raises(TimeoutError):
         asyncio.run(asyncio.wait_for(copy.keep_current(), 0.01))
     copy.close()
     found = {path.name: path.read_text() for path in (tmp_path / "shared").rglob("*") if path.is_file()}
+    del found["1"]  # the owner's file
     assert found == {"learner-0.log": "[secret] and [secret], 1" + " [secret]" * 6}
 
 

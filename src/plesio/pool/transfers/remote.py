@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
-from plesio.errors import AccessRefused, CannotSend, PlesioError, SegmentGone, TransferFailed, UserError, WireError
+from plesio.errors import AccessRefused, NotStored, PlesioError, SegmentGone, TransferFailed, UserError, WireError
 from plesio.pool.transfers import messages as m
 from plesio.values.layout import ALIGNMENT, SegmentPart, offsets
 from plesio.wire.addresses import describe
@@ -56,13 +56,13 @@ class RemoteShares:
 
         def upload(channel: BlockingChannel) -> str:
             channel.send(m.encode(m.PutSegment(offsets(buffers)[-1])))
-            _reply(channel, CannotSend)
+            _reply(channel, NotStored)
             for buffer in buffers:
                 for offset in range(0, len(buffer), PART_BYTES):
                     channel.send(b"", buffer[offset : offset + PART_BYTES])
                 if padding := -len(buffer) % ALIGNMENT:
                     channel.send(b"", bytes(padding))
-            return _reply(channel, CannotSend).name
+            return _reply(channel, NotStored).name
 
         return self._transfer(upload)
 

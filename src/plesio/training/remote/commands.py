@@ -13,12 +13,11 @@ from plesio import permissions
 from plesio.errors import Fenced, StoreError, UserError
 from plesio.training.remote import journal_copies, owners
 from plesio.training.remote.files import RemoteFiles, check_url, is_url
-from plesio.training.remote.working_copy import WorkingCopy, origin_of
+from plesio.training.remote.working_copy import IN_STORE, WorkingCopy, mark_in_store, origin_of
 from plesio.training.reports.events import is_finished
 from plesio.training.reports.log import lines
 
 SPEC = "run.json"
-IN_STORE = f"{journal_copies.FOLDER}/in-store"  # this file exists if a database keeps the journal
 Say = Callable[[str], None]
 
 
@@ -104,7 +103,7 @@ def create(copy: WorkingCopy, spec: bytes, in_store: bool = False) -> None:
         raise UserError(f"{files.url} exists already; choose another --dir{advice}")
     owner = owners.claim(files, 1)
     if in_store:
-        files.write(IN_STORE, b"The journal of this run is in the database that --store has named.\n")
+        mark_in_store(files)
     else:
         copy.own(owner)
     files.write(SPEC, spec)

@@ -211,6 +211,8 @@ def _explain(error: BaseException) -> str:
         return reason
     if is_full(error):
         return f"{reason}; the disk of this folder is full, so free some space there"
+    if "request time" in reason:  # S3 refuses a request that is 15 minutes off
+        return f"{reason}; correct this machine's clock"
     if isinstance(error, PermissionError) or "Credential" in type(error).__name__:
         return f"{reason}; check the credentials (for S3: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY) and their rights"
     if isinstance(error, NotADirectoryError | FileExistsError):

@@ -22,6 +22,7 @@ from plesio.training.reports.files import replace
 from plesio.training.reports.follow import Tail
 
 ORIGIN = "remote.json"
+IN_STORE = f"{journal_copies.FOLDER}/in-store"  # this file exists if a database keeps the journal
 NOTICES = "remote-waits.jsonl"  # the synchronizer's messages about the storage; the command prints them
 OWN_EVENTS = "events-own.jsonl"  # events of this working copy that the URL lacked at a resume; `--rewind` can use them
 UPLOAD_S = 10.0  # the shortest pause between two uploads of the logs
@@ -52,6 +53,10 @@ def origin_of(run_dir: Path) -> Origin | None:
         return None
     except msgspec.MsgspecError:
         raise UserError(f"{run_dir / ORIGIN} is damaged; delete {run_dir}, and resume the run by its URL") from None
+
+
+def mark_in_store(files: RemoteFiles) -> None:
+    files.write(IN_STORE, b"The journal of this run is in the database that --store has named.\n")
 
 
 class WorkingCopy:
@@ -162,6 +167,13 @@ class WorkingCopy:
                 failing = True
 
     def _upload(self, files: RemoteFiles) -> None:
+        if self.owner is None and self.leads() and files.read(IN_STORE) is None:  # a bucket's lifecycle rule can do this
+            mark_in_store(files)
+            self._uploaded.clear()
+            self.say(
+                f"warning: files of this run were deleted at {files.url}. The run writes its settings and logs again. Until "
+                "its next snapshot, a resume or a standby may fail; find out what deletes these files"
+            )
         for path in (*self.run_dir.glob("*"), *self.run_dir.glob("logs/*")):
             name = path.relative_to(self.run_dir).as_posix()
             if not COPIED.fullmatch(name) or path.is_symlink():
