@@ -425,7 +425,7 @@ def test_the_last_optimizer_step_on_a_batch_ends_its_unit() -> None:
     learner = learners(lambda: [DataLoader(numbers(), BATCH, shuffle=True)])[0]
     engine, critic = learner.script.engine, torch.optim.SGD(learner.model.parameters(), lr=0.1)
     ended = []
-    engine.step = lambda tokens, loss, ends_unit, weight=0.0: ended.append(ends_unit)  # type: ignore[method-assign]
+    engine.step = lambda tokens, loss, ends_unit, **options: ended.append(ends_unit)  # type: ignore[method-assign]
     engine.replica.kind = "replicated"
     for _ in learner.loaders[0]:
         for optimizer in (critic, critic, learner.optimizer):

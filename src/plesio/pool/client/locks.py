@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Literal, NoReturn, overload
+from weakref import ref
 
 from plesio.errors import LeaseLost, UserError
 from plesio.pool.client import forks
@@ -26,12 +27,13 @@ from plesio.pool.core.lock_table import CHECK, RWLOCK
 from plesio.pool.core.stimuli import Acquire
 
 NEWEST = 8  # so many locks of a thread or an asyncio task are remembered for `held_here`
-_acquired: ContextVar[tuple[HeldLock, ...]] = ContextVar("acquired", default=())
+# The references are weak, because the end of a task releases the locks that its code has dropped.
+_acquired: ContextVar[tuple[ref[HeldLock], ...]] = ContextVar("acquired", default=())
 
 
 def held_here() -> list[HeldLock]:
     """Return the newest locks that the current thread or asyncio task has acquired and not released."""
-    return [held for held in _acquired.get() if not held.released and held.pid == os.getpid()]
+    return [held for x in _acquired.get() if (held := x()) and not held.released and held.pid == os.getpid()]
 
 
 class HeldLock:
@@ -153,7 +155,7 @@ class Lock:
         held = HeldLock(self, owner, outcome.number, outcome.token, key, thread)
         self._held.setdefault(key, []).append(held)
         self._numbers.add(held.number)
-        _acquired.set((*held_here(), held)[-NEWEST:])
+        _acquired.set((*map(ref, held_here()), ref(held))[-NEWEST:])
         return held
 
     def release(self) -> None:
@@ -204,7 +206,6 @@ class Lock:
             return False
         held.key, held.released = None, True  # a frame would keep the generator's variables alive
         self._numbers.discard(held.number)
-        _acquired.set(tuple(held_here()))
         if not mine:
             self._held.pop(key, None)
         return True
