@@ -338,3 +338,16 @@ def test_an_optimizer_gets_no_earlier_rate_of_another_one() -> None:
     next(iter(learner.loaders[0]))
     [(group, rate)] = learner.script.engine.replica.optimizers.rates_of_step
     assert group is learner.optimizer.param_groups[0] and rate == 0.1
+
+
+def test_a_late_learner_gets_the_rate_of_a_group_that_the_script_has_added() -> None:
+    first = Learner(dealer := Dealer(), 0, loader())
+    first.optimizer.add_param_group({"params": [torch.zeros(1)], "lr": 0.5})
+    list(trained(first))
+    first.optimizer.param_groups[1]["lr"] /= 4
+    next(trained(first))
+    late = Learner(dealer, 1, loader(), base=BATCHES)
+    late.optimizer.add_param_group({"params": [torch.zeros(1)], "lr": 0.5})
+    while list(trained(late)) and late.script.replaying:
+        pass
+    assert [group["lr"] for group in late.optimizer.param_groups] == [0.1, 0.125]

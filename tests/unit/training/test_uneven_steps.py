@@ -33,17 +33,14 @@ def in_a_run() -> PreparedScript:
     return PreparedScript(Engine(Dealer(), 0), [model], optimizers, 0, False)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("loop", LOOPS)
-def test_an_iteration_is_one_step_alone_and_in_a_run(loop: str, order: int, capsys: pytest.CaptureFixture[str]) -> None:
-    script, alone, (model, optimizers) = in_a_run(), Run(None, True), parts()
-    alone.prepare(model, *optimizers[::order])
+def test_an_iteration_is_one_step(loop: str, capsys: pytest.CaptureFixture[str]) -> None:
+    script = in_a_run()
     for i in range(ITERATIONS):
-        assert min(script.step, alone.step) >= 0
+        assert script.step >= 0
         for number in LOOPS[loop](i):
             script._after_step(script.optimizers[number], None)
-            optimizers[number].step()
-    assert ITERATIONS - 4 <= script.own_steps == alone.step <= ITERATIONS
+    assert ITERATIONS - 4 <= script.own_steps <= ITERATIONS
     assert "run.step" not in capsys.readouterr().err
 
 
@@ -56,19 +53,29 @@ def test_several_steps_of_a_critic_get_a_warning(capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().err.count("grows faster than the loop's counter") == 1
 
 
-@pytest.mark.parametrize("order", [1, -1])
-def test_alone_several_steps_of_a_critic_are_one_step(order: int) -> None:
-    run, (model, optimizers), iterations = Run(None, True), parts(), 0
-    run.prepare(model, *optimizers[::order])
-    while run.step < 20 and iterations < ITERATIONS:
-        iterations += 1
-        for number in (0, 0, 0, 0, 0, 1):
+@pytest.mark.parametrize("numbers", [(0, 1), (0, 0, 0, 1)])
+def test_alone_uneven_optimizers_get_a_warning(numbers: tuple[int, ...], capsys: pytest.CaptureFixture[str]) -> None:
+    run, (model, optimizers) = Run(None, True), parts()
+    run.prepare(model, *optimizers)
+    for i in range(20):
+        assert run.step == i
+        for number in numbers:
             optimizers[number].step()
-    assert iterations == 20
+    assert capsys.readouterr().err.count("do not step equally often") == (len(numbers) > 2)
+
+
+@pytest.mark.parametrize("numbers", [[0] * 5 + [1] * 5, [0, 0, 0, 1, 2, 0, 1, 2, 0, 1, 2]], ids=["replaced", "added"])
+def test_a_new_phase_changes_no_merge(numbers: list[int]) -> None:
+    script, steps = in_a_run(), []
+    optimizers = [*script.optimizers, parts()[1][0]]
+    script.engine.step = lambda *_, ends_unit, early=False, weight=0: steps.append((ends_unit, early))  # type: ignore
+    for number in numbers:
+        script._after_step(optimizers[number], None)
+    assert set(steps) == {(True, False)}
 
 
 def test_after_irregular_overflows_the_last_optimizer_counts_again() -> None:
     iterations = Iterations(2)
     for steps in (2, 2, 1, 2, 1, 1, 2, 2, 1, 2):
-        iterations.end(range(steps))
+        iterations.end(steps)
     assert iterations.steps == 2

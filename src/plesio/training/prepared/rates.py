@@ -190,7 +190,7 @@ class EpochRates:
         """Return the first learner's rates, if both scripts began with the same ones, or one has loaded a checkpoint."""
         answers = (self._script.engine.ask_part(_name(epoch, again=again), 1) for again in (True, False))
         resumed, *both = next((answer.sums for answer in answers if answer is not None and answer.sums), (0.0,))
-        first, rates = tuple(both[: len(both) // 2]), tuple(both[len(both) // 2 :])
+        first, rates = tuple(both[: len(self._first)]), tuple(both[len(self._first) :])  # a script may have added groups
         fits = first == self._first or resumed or self._script.resumed
         return rates if fits and all(0 <= x <= GROWTH * max(*self._first, *self._at_start, 0) for x in rates) else ()
 

@@ -27,7 +27,7 @@ from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.rates import EpochRates, Plateaus
 from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow, parameters_of
-from plesio.training.prepared.step_numbers import LONGEST_ITERATION, Iterations, StepReads, estimate
+from plesio.training.prepared.step_numbers import LONGEST_ITERATION, Iterations, LateOptimizers, StepReads, estimate
 
 MOST_OPTIMIZERS = 16  # the largest number of optimizers that a script may create for the run's models after it has joined
 
@@ -78,18 +78,16 @@ class PreparedScript:
         self._pass_began, self._used = Moment(), set[int]()  # `_used`: the ids of the optimizers that have stepped
         self.optimizer_steps = 0  # unlike `own_steps`, this counts each optimizer of an iteration
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
-        self.between_passes = False
+        self.between_passes = self._ignoring = False
         self.handles_end = False  # whether the script itself checks that the run is over
-        self._ignoring = False
         self._holds_ignored = 0  # how many steps must still be ignored, because the script holds batches of an ended loop
-        self._known_steps = 0
         self._first_step = engine.arrivals.steps  # how many steps all learners had taken when this learner joined
-        self.step_reads = StepReads()
+        self.step_reads, self._known_steps = StepReads(), 0
         self.samples = 0  # number of samples (for texts: tokens) since the last optimizer step
         self.passes = 0  # how many loops over training data are under way: several, if the script zips loaders
         self._activity_before = 0  # `activity` when the script got its last batch
         self._stepped: list[Optimizer] = []  # the optimizers that have stepped in this iteration of the script's loop
-        self._iterations = Iterations(len(optimizers))
+        self._iterations, self._further = Iterations(len(optimizers)), LateOptimizers()
         self._batches_end_iterations = False
         self._weight = 1  # number of samples (for texts: tokens) in the last step that `own_steps` counts
         self._loss: Any = None
@@ -257,7 +255,8 @@ class PreparedScript:
 
     def _end_iteration(self) -> None:
         if self._stepped:
-            self._iterations.end(self._stepped)
+            self._iterations.end(len(self._stepped))
+            self._further.end(self._stepped)
             self._stepped = []
 
     def put_back(self, units: list[UnitId], *, untrained: bool = False, holds: bool = False) -> None:
@@ -377,13 +376,14 @@ class PreparedScript:
                 warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)
             if not self.resumed:
                 self._copies.check(self.kept.addresses)
-        early = self._iterations.may_go_on(self._stepped)
+        early = self._further.may_follow(self._stepped, self.passes > 0) and not self._hooked.searching
+        owed, self._further.owes = self._further.owes, early and (counts or self._further.owes)
         if counts:
             loss, self._loss = self._loss, None
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True, early=early)
             for watch in (self._early, self._epoch_edits, self.first_inputs):
                 watch.compare()
-        elif self.engine.replica.kind != "local" or (len(self._stepped) > self._iterations.steps and not early):
+        elif self.engine.replica.kind != "local" or (owed and not early):
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:
             self._end()

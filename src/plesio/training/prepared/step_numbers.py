@@ -1,6 +1,6 @@
 """The step numbers that a script sees, although its learner does not know the newest steps of the others."""
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Collection
 
 from torch.optim import Optimizer
@@ -13,6 +13,10 @@ UNEVEN = (
     "between two reads of `run.step`, the script has stepped one optimizer once, and another one several times. Without a "
     "prepared DataLoader, plesio counts each of these steps. If they are one iteration of your loop, `run.step` grows "
     "faster than the loop's counter did; then prepare `DataLoader(range(N), batch_size=None)`, and loop over it"
+)
+ALONE = (
+    "the script's optimizers do not step equally often. Without `plesio run`, `run.step` counts the steps of the last one "
+    "that run.prepare(...) has got. So the last one should be an optimizer that steps once in each iteration"
 )
 
 
@@ -27,16 +31,10 @@ class Iterations:
         self.steps, self.known = optimizers, optimizers == 1
         self._since = self._period = 0  # iterations since the last one that did not count, and between the last two
         self._longer = self._patience = 0  # longer iterations in a row, and how many of them leave the prediction unchanged
-        self._optimizers = deque([optimizers], maxlen=LONGEST_ITERATION)  # how many have stepped in each recent iteration
 
-    def may_go_on(self, stepped: Collection[object]) -> bool:
-        """Return whether a further optimizer may step in an iteration in which these have stepped."""
-        return len(set(map(id, stepped))) < max(self._optimizers)
-
-    def end(self, stepped: Collection[object]) -> None:
-        """Record an iteration. `stepped`: the optimizer of each step."""
-        self._optimizers.append(len(set(map(id, stepped))))
-        steps, self._since = len(stepped), self._since + 1
+    def end(self, steps: int) -> None:
+        """Record an iteration with this many steps."""
+        self._since += 1
         if self.known and steps < self.steps:
             # GradScaler also skips a step regularly, but rarely.
             self._patience = 0 if self._since != self._period else self._since if self._since <= LONGEST_ITERATION else 1
@@ -47,27 +45,46 @@ class Iterations:
         self.known = True
 
 
+class LateOptimizers:
+    """Predicts whether a further optimizer steps after the step that counts. A merge between them would break its graph.
+
+    `owes`: whether the counted step of this iteration has left the merge to a later step.
+    """
+
+    def __init__(self) -> None:
+        self.owes = False
+        self._most = self._seen = 0  # how many optimizers the last long iteration had, and the number of such iterations
+        self._since = self._gap = 0  # iterations since that one, and the most between two of them; 0: too many, or unknown
+
+    def may_follow(self, stepped: Collection[object], in_pass: bool) -> bool:
+        """`in_pass`: whether batches end the iterations. Otherwise, a single long one may be the change to a new phase."""
+        limit = LONGEST_ITERATION if in_pass and self._seen == 1 else min(2 * self._gap, LONGEST_ITERATION)
+        return self._since < limit and len(set(map(id, stepped))) < self._most
+
+    def end(self, stepped: Collection[object]) -> None:
+        """Record an iteration. `stepped`: the optimizer of each step."""
+        self.owes, self._since, count = False, self._since + 1, len(set(map(id, stepped)))
+        is_recent = self._seen and self._since <= LONGEST_ITERATION
+        if count > 1 and (count >= self._most or not is_recent):
+            self._gap = max(self._gap, self._since) if is_recent else 0
+            self._most, self._seen, self._since = count, self._seen + 1, 0
+
+
 class StepsAlone:
-    """`run.step` in a script that plesio did not start. Batches are unknown there, so reads help to find the iterations."""
+    """`run.step` in a script that plesio did not start. It sees no batches, so it counts the last optimizer's steps."""
 
     def __init__(self, optimizers: list[Optimizer]) -> None:
-        self._shown = self._counted = 0  # `_counted`: steps since the last read
-        self._iterations, self._in_iteration, self._since_read = Iterations(len(optimizers)), set[int](), Counter[int]()
+        self._counts, self._warned = Counter[int](), False
+        self._ids = [id(hookable(optimizer)[-1]) for optimizer in optimizers]
         for optimizer in optimizers:
-            hookable(optimizer)[-1].register_step_post_hook(self._after_step)
+            hookable(optimizer)[-1].register_step_post_hook(lambda stepped, *_: self._counts.update([id(stepped)]))
 
     def read(self) -> int:
-        self._shown += 1 if _seems_one_iteration(self._counted, self._since_read) else self._counted
-        self._counted, self._since_read = 0, Counter()
-        return self._shown
-
-    def _after_step(self, optimizer: object, *_: object) -> None:
-        if id(optimizer) in self._in_iteration:
-            self._iterations.end(self._in_iteration)
-            self._in_iteration.clear()
-        self._in_iteration.add(id(optimizer))
-        self._since_read[id(optimizer)] += 1
-        self._counted += len(self._in_iteration) == self._iterations.steps
+        counts = [self._counts[key] for key in self._ids]
+        if max(counts) - min(counts) > LONGEST_ITERATION and not self._warned:
+            self._warned = True
+            logs.warn(ALONE)
+        return counts[-1]
 
 
 class StepReads:
@@ -83,16 +100,11 @@ class StepReads:
         """Update `shown`, because the learner has stepped. `reached`: the learners' mean number of steps."""
         passed = own_steps - self.own_steps
         self.shown = next_number(self.shown, reached) if self.count and passed == 1 else max(self.shown, reached)
-        if self.count and _seems_one_iteration(passed, self.stepped):
+        if self.count and 1 < passed <= LONGEST_ITERATION and 1 in self.stepped.values():
             self._uneven += 1
             if self._uneven == 2:
                 logs.warn(UNEVEN)
         self.count, self.own_steps, self.stepped = self.count + 1, own_steps, Counter()
-
-
-def _seems_one_iteration(counted: int, stepped: Counter[int]) -> bool:
-    """Return whether several counted steps look like one iteration, because an optimizer has stepped only once in them."""
-    return 1 < counted <= LONGEST_ITERATION and 1 in stepped.values()
 
 
 def estimate(merged: int, own: int, at_most: int, learners: int) -> int:
