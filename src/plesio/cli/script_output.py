@@ -60,7 +60,7 @@ class FirstLearnerOutput:
     def new_lines(self) -> list[str]:
         """Return the new lines of the first learner. If another one takes its place, go on with that learner's lines.
 
-        While a resumed run gathers its learners, the role can move to and fro. The status tells where it stays.
+        While a resumed run gathers its learners, the role can move several times. The status names its final holder.
         """
         self._reads += 1
         self._claims = {x: claim for x, claim in self._claims.items() if self._reads - claim[0] <= CLAIM_READS}

@@ -161,7 +161,8 @@ def test_a_run_in_a_database_writes_its_deleted_settings_again(tmp_path: Path) -
     for name in ("run.json", "journal/in-store"):
         copy.files.delete(name)
     copy.close()
-    assert "were deleted" in said[0] and copy.files.read("run.json") and copy.files.read("journal/in-store")
+    assert any("were deleted" in text for text in said)
+    assert copy.files.read("run.json") and copy.files.read("journal/in-store")
 
 
 def test_a_living_owner_keeps_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,8 @@ from plesio.serving.engines.base import InvalidRequest
 from plesio.serving.messages import ServeRequest
 
 CHARACTERS = 64  # a text with more than this many characters for each allowed token is refused before it is tokenized
-USUAL_CHARACTERS, PIECE = 8, 1 << 16  # above the first limit, a text's tokens are counted in pieces of so many characters
+USUAL_CHARACTERS = 8  # if a text has more characters than this for each allowed token, it is first counted in pieces
+PIECE = 1 << 16  # characters
 TAIL = 8  # a token's text can depend on the tokens before it, so decoding begins with up to this many of the prompt
 
 

@@ -23,7 +23,7 @@ ALONE = (
 class Iterations:
     """Predicts how many optimizer steps the next iteration of a script's loop has. The last of them counts for the run.
 
-    Usually that is the number of the last iteration. A shorter iteration does not count. If such iterations come regularly,
+    Usually it has as many as the last iteration. A shorter iteration does not count. If such iterations come regularly,
     as in TD3, the prediction stays at the smaller number. `known`: false while `steps` is only the number of optimizers.
     """
 
@@ -36,8 +36,8 @@ class Iterations:
         """Record an iteration with this many steps."""
         self._since += 1
         if self.known and steps < self.steps:
-            # GradScaler also skips a step regularly, but rarely.
-            self._patience = 0 if self._since != self._period else self._since if self._since <= LONGEST_ITERATION else 1
+            patience = self._since if self._since <= LONGEST_ITERATION else 1  # a long period can be GradScaler's overflows
+            self._patience = patience if self._since == self._period else 0
             self._period, self._since = self._since, 0
         self._longer = self._longer + 1 if steps > self.steps else 0
         if not 0 < self._longer <= self._patience:
@@ -46,7 +46,7 @@ class Iterations:
 
 
 class LateOptimizers:
-    """Predicts whether a further optimizer steps after the step that counts. A merge between them would break its graph.
+    """Predicts whether a further optimizer steps after the counted step. A merge would break that optimizer's graph.
 
     `owes`: whether the counted step of this iteration has left the merge to a later step.
     """
@@ -57,7 +57,10 @@ class LateOptimizers:
         self._since = self._gap = 0  # iterations since that one, and the most between two of them; 0: too many, or unknown
 
     def may_follow(self, stepped: Collection[object], in_pass: bool) -> bool:
-        """`in_pass`: whether batches end the iterations. Otherwise, a single long one may be the change to a new phase."""
+        """Return whether a further optimizer may step in an iteration in which these optimizers have stepped.
+
+        `in_pass`: whether batches end the iterations. If not, a change to a new optimizer looks like one long iteration.
+        """
         limit = LONGEST_ITERATION if in_pass and self._seen == 1 else min(2 * self._gap, LONGEST_ITERATION)
         return self._since < limit and len(set(map(id, stepped))) < self._most
 
