@@ -34,8 +34,9 @@ class Registry(dict[str, str]):
         if name not in known:
             similar = difflib.get_close_matches(name, known, n=1)
             advice = f"did you mean {similar[0]!r}?" if similar else f"known are: {', '.join(sorted(known))}"
-            if self.group and not similar:
-                advice += f". If another package defines this {self.kind}, install that package on this machine"
+            if self.group:
+                install = f"If another package defines this {self.kind}, install that package on this machine"
+                advice += f" {install}" if similar else f". {install}"
             raise UnknownName(f"{self.kind} {name!r} is unknown; {advice}")
 
     def load(self, name: str) -> Any:

@@ -184,15 +184,22 @@ def test_a_process_keeps_its_certificates_while_the_files_are_unusable(
     assert own.current() is own.current() is not own
 
 
-def test_https_uses_a_renewed_certificate_without_a_restart(tmp_path: Path) -> None:
+@pytest.mark.parametrize("then_expired", [False, True])
+def test_https_uses_a_renewed_certificate_without_a_restart_but_not_an_expired_one(
+    tmp_path: Path, then_expired: bool
+) -> None:
     listener = SimpleNamespace(setsockopt=ignore, trust=ignore)
     context = configure(lambda scope: None, listener, files(made(tmp_path, 80), "a")).ssl
-    cert.renew_all(tmp_path, 90)
+    if not then_expired:
+        cert.renew_all(tmp_path, 90)
+    valid = (tmp_path / "a.pem").read_text()
+    if then_expired:
+        shutil.copytree(made(tmp_path / "old", 100), tmp_path, dirs_exist_ok=True)
 
     async def main() -> None:
         with contextlib.closing(await asyncio.start_server(lambda _, to: to.close(), "127.0.0.1", 0, ssl=context)) as server:
             shown = await asyncio.to_thread(ssl.get_server_certificate, server.sockets[0].getsockname())
-            assert shown == (tmp_path / "a.pem").read_text()
+            assert shown == valid
 
     asyncio.run(asyncio.wait_for(main(), WAIT_S))
 

@@ -153,6 +153,18 @@ def test_a_script_that_raises_fails_its_run_with_its_message(pool: PoolCommand) 
     assert row["state"] == "failed" and "no such data" in row["error"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [(), ("--epochs", "1", "--learners", "1")])
+def test_the_error_of_a_script_after_its_training_is_named(pool: PoolCommand, limit: tuple[str, ...]) -> None:
+    """With a limit, the run is finished before the error. That is only a warning, as without a pool."""
+    name = f"late-{len(limit)}"
+    shutil.copy(SCRIPTS / "fails_after_training.py", pool.code)
+    run = pool.command("run", "--on", str(pool.folder), "--name", name, *limit, "fails_after_training.py", *limit[:1])
+    _, words = run.communicate(timeout=300)
+    assert run.returncode == (0 if limit else 1) and "no/such/best" in words and f"plesio runs fetch {name}" in words, words
+    assert pool.run(name)["state"] == "finished" and (pool.folder / "runs" / name / "model.safetensors").exists()
+
+
 def test_runs_can_be_listed_over_http(pool: PoolCommand) -> None:
     def ask(method: str, path: str) -> tuple[int, Any]:
         token = (pool.folder / "http-token").read_text().strip()

@@ -253,7 +253,10 @@ def bandwidth(way: str, bytes_per_s: float) -> Check:
 
 
 def settings(link: LinkMeasurement, parameters: int, step_s: float) -> Check:
-    """Check whether the default settings suit this link, or recommend others. `parameters`, `step_s`: see Probed."""
+    """Check whether the default settings suit this link, or recommend others.
+
+    `parameters`: the model's size. `step_s`: seconds per step. 0 means unknown.
+    """
     name = "settings"
     if not parameters or not step_s:
         mend = "try again when the run has trained a few steps, to see the best settings for this link"

@@ -277,8 +277,7 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
     leader = asyncio.run(checks.check_standby(store, spec, files, token, say))
     if is_loopback(read_address(options.listen, "--listen")[0]) and not is_loopback(leader.host):
         raise UserError("other machines could not reach this standby; add --listen, e.g. --listen 0.0.0.0:7700")
-    if any(getattr(own, name) != getattr(spec, name) for name in ("schedule", "uplink", "until_tokens", "epochs")):
-        say("the run keeps the strategy, the codec and the limits that it was started with")
+    checks.report_differences(own, spec, say)
     return msgspec.structs.replace(spec, script=own.script, argv=own.argv, learners=own.learners), leader
 
 
@@ -377,7 +376,10 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) 
     if summary["best_version"] is not None:
         lines.append(f"warning: {summary['setbacks'][-1]}")
     place = options.url or run_dir
-    lines += [f"model:    {place}/{file.name}" for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
+    files = [file.name for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
+    lines += [f"model:    {place}/{file}" for file in files]
+    if "model-1.safetensors" in files:
+        lines.append("          one file for each model, in the order in which the script has given them to plesio")
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:

@@ -146,6 +146,8 @@ def follow(client: Client, run: str, future: Future, as_json: bool) -> None:
         say(f"warning: {text}")
     if as_json:
         print_json(row)
+    if late := row.get("failed_after_training"):
+        raise PlesioError(f"the run's model is complete, but the script of {', '.join(late)} has failed after the training")
 
 
 def _progress(row: dict[str, Any]) -> str:

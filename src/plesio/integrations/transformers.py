@@ -49,7 +49,7 @@ def attach(trainer: Trainer, run: Run | None = None) -> Run:
 def _check(trainer: Trainer) -> None:
     if trainer.args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
         raise UserError(
-            "this Trainer divides its work among processes of its own, but a learner is one process; "
+            "this Trainer divides its work among processes of its own, which plesio does not support; "
             "start the script with `plesio run`, without torchrun, accelerate launch, DeepSpeed or FSDP"
         )
     if trainer.args.auto_find_batch_size:

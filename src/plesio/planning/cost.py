@@ -161,7 +161,10 @@ def kingman_wait_s(utilisation: float, service_s: float, arrival_cv: float = 1.0
 
 @_checked
 def checkpoint_interval_s(checkpoint_s: float, mtbf_s: float) -> float:
-    """Return sqrt(2CM), the interval that wastes least (Young 1974). Holds only if a checkpoint is far shorter than M."""
+    """Return the interval between checkpoints that wastes the least time: sqrt(2 * checkpoint_s * mtbf_s) (Young 1974).
+
+    `mtbf_s`, the mean time between failures, must be far longer than `checkpoint_s`.
+    """
     return math.sqrt(2 * checkpoint_s * mtbf_s)
 
 

@@ -24,7 +24,7 @@ from plesio.pool.core.spares import explain_stall
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query, QueryReply, paused_key
-from plesio.pool.task_waits import explain_deadlock, explain_lock_waits
+from plesio.pool.task_waits import describe_barrier, explain_deadlock, explain_lock_waits
 from plesio.version import VERSION
 
 MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
@@ -307,8 +307,10 @@ def _locks(state: PoolState, _: str) -> list[dict[str, Any]]:
 
 
 def _holders(state: PoolState, argument: str) -> str:
-    """Return a message for a program that waits for a lock, or '' if the lock is free. `argument`: 'KIND NAME'."""
+    """Return a message for a program that waits for a lock or barrier; '' if it is free. `argument`: 'KIND NAME'."""
     kind, _, name = argument.partition(" ")
+    if kind == BARRIER and (waiter := state.volatile.waits.first((kind, name))) is not None:
+        return f"waiting at {describe_barrier(state, waiter)}"
     owners = ", ".join([hold.owner for hold in state.durable.locks.by_key.get((kind, name), {}).values()][:MAX_ROWS])
     return owners and f"waiting for {kind} {name!r}, held by {owners} (host:pid thread); if that process hangs, kill it"
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from plesio.pool.core.lock_table import HELD, admits
+from plesio.pool.core.lock_table import BARRIER, HELD, admits
+from plesio.pool.core.locks import count_parties
 from plesio.pool.core.options import client_of, name_of
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.core.wait_queues import Owner, Waiter
@@ -39,8 +40,13 @@ def explain_deadlock(state: PoolState, id: int, owner: Owner) -> str:
     return ""
 
 
+def describe_barrier(state: PoolState, waiter: Waiter) -> str:
+    """Say how many parties wait at the waiter's barrier."""
+    return f"barrier {waiter.name!r}, where {count_parties(state.volatile, waiter.key)} of {waiter.limit} parties have come"
+
+
 def explain_lock_waits(state: PoolState, client: int) -> list[tuple[str, str]]:
-    """Return (lock, message) for each lock that may delay this client's tasks.
+    """Return (lock, message) for each lock or barrier that may delay this client's tasks.
 
     The pool does not know for what a task waits. So while one of the client's tasks waits for the pool, all locks count.
     """
@@ -49,6 +55,11 @@ def explain_lock_waits(state: PoolState, client: int) -> list[tuple[str, str]]:
     found: dict[str, str] = {}
     for waiter in state.volatile.waits.by_owner.values():
         lock = f"{waiter.kind} {waiter.name!r}"
+        if waiter.kind == BARRIER and waiter.task and client_of(waiter.task) == client and lock not in found:
+            found[lock] = (
+                f"task {name_of(waiter.task)} waits at {describe_barrier(state, waiter)}; a task that runs again after a "
+                "fault waits there forever if the others have passed already, so give such a wait a timeout"
+            )
         if not waiter.task or waiter.kind not in HELD or lock in found:
             continue
         holds = list(state.durable.locks.by_key.get(waiter.key, {}).values())

@@ -52,6 +52,7 @@ class PoolSupervisor(Supervisor):
         self.learner_tasks: list[Future] = []
         self.written_s = 0.0
         self.failures: dict[str, str] = {}  # a message for each learner whose task has failed
+        self.failed_at: dict[str, int] = {}  # learner that has joined and failed -> the run's merged tokens at that time
         self.work, self.work_s = m.SynchronizerStatus(), 0.0  # what the synchronizer does, and since when
 
     async def run(self) -> None:
@@ -105,6 +106,8 @@ class PoolSupervisor(Supervisor):
                 plan = later if self._goes_on() else "is not replaced"
                 self.failures[name] = f"{name} has failed, and {plan}: {storage.error_text(error).removeprefix(f'{name}: ')}"
                 self.say(self.failures[name])
+                if self.status is not None and any(x.name == name for x in self.status.learners):
+                    self.failed_at[name] = self.status.merged_tokens
                 if pause_s is None or not await self._replace(index, pause_s):
                     raise
                 del self.failures[name]
@@ -156,6 +159,7 @@ class PoolSupervisor(Supervisor):
             "loss": sum(losses) / len(losses) if losses else None,
             "held_out": status.losses[-1][1] if status.losses else None,
             "hangs": {x.name: describe_hang(x) for x in status.learners if x.stack} | slow | self.failures,
+            "failed_after_training": [x for x in self.failures if self.failed_at.get(x) == status.merged_tokens],
         }  # fmt: skip
         with contextlib.suppress(OSError):
             storage.write_whole(self.plan.run_dir / storage.PROGRESS, msgspec.json.encode(progress))

@@ -60,7 +60,7 @@ class SegmentStore(Protocol):
 
 
 def offsets(buffers: Sequence[memoryview]) -> list[int]:
-    """Return where each buffer begins if they are aligned and follow each other. One more element is the total size."""
+    """Return the aligned start of each buffer, followed by the total size."""
     starts = [0]
     for buffer in buffers:
         starts.append(starts[-1] + len(buffer) + -len(buffer) % ALIGNMENT)

@@ -13,6 +13,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, QueueChange, Recipe, task_id
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.state import freeze
+from plesio.pool.task_waits import explain_lock_waits
 from tests.pool_by_hand import ANN, FN, Bench, encode, results, runs
 
 BEN = "b" * 16
@@ -382,16 +383,38 @@ def test_the_order_to_stop_a_cancelled_task_is_repeated_while_it_runs() -> None:
     assert pool.handle(s.NodeUp("node of x", (("x", "1"),), (task_id(1, 2),))) == []
 
 
-def test_a_second_copy_that_was_lost_with_its_connection_is_forgotten() -> None:
+def with_a_straggler(retries: int = 1, uses_barrier: bool = False) -> Bench:
+    """Return a pool in which task 30 has taken far longer than the tasks before it."""
     pool = Bench("x", "y", *"abcdefghij")
     for n in range(1, 30):
         pool.submit(n)
+        if uses_barrier:
+            pool.handle(s.Acquire(ANN, n, "barrier", "b", "main", True, 1, task=task_id(1, n)))
         pool.finish(pool.task(n).owner, n)
-    pool.submit(30)
+    pool.submit(30, retries=retries)
     for _ in range(8):
         for slot in list(pool.state.durable.slots.values()):
             pool.handle(s.NodeUp(slot.node, ((slot.name, slot.incarnation),)))
         pool.wait(0.2)
+    return pool
+
+
+def test_a_slow_task_gets_no_copy_without_retries_or_if_its_function_uses_barriers() -> None:
+    assert not with_a_straggler(retries=0).state.volatile.copies
+    assert not with_a_straggler(uses_barrier=True).state.volatile.copies
+
+
+def test_a_task_and_its_copy_are_one_party_of_a_barrier_and_the_client_is_told_who_waits() -> None:
+    pool = with_a_straggler()
+    for number, owner in enumerate(("original", "copy"), 1):
+        assert not pool.handle(s.Acquire(ANN, number, "barrier", "b", owner, True, 2, task=task_id(1, 30)))
+    ((_, text),) = explain_lock_waits(pool.state, 1)
+    assert "waits at barrier 'b', where 1 of 2 parties have come" in text
+    assert pool.handle(s.Acquire(ANN, 3, "barrier", "b", "other", True, 2)) == [e.SendReply(ANN, n, 0) for n in (1, 2, 3)]
+
+
+def test_a_second_copy_that_was_lost_with_its_connection_is_forgotten() -> None:
+    pool = with_a_straggler()
     ((id, slot),) = pool.state.volatile.copies.items()
     pool.slot_up(slot)
     assert id not in pool.state.volatile.copies

@@ -10,6 +10,7 @@ import threading
 from pathlib import Path
 from unittest import mock
 
+import msgspec
 import pytest
 
 from plesio.errors import Fenced, JournalRewound, UserError
@@ -17,6 +18,7 @@ from plesio.journal.memory import MemoryStore
 from plesio.records import Version
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
+from plesio.training.core.spec import RunSpec
 from plesio.training.failover import checks
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
@@ -25,6 +27,8 @@ from plesio.training.launch.supervisor import Supervisor
 from plesio.training.remote.uploads import RemoteSnapshots
 from plesio.training.remote.working_copy import Origin
 from plesio.training.reports.files import append, replace
+from plesio.training.strategies.presets import Sync
+from plesio.training.strategies.schedule import Schedule
 from plesio.training.synchronizer import snapshots
 from tests.unit.training.test_core_defences import A, B, Pair
 
@@ -130,3 +134,11 @@ def test_a_leader_ends_with_76_whichever_of_its_servers_notices_lost_writes(tmp_
         FailoverSupervisor._on_exit(command, child, mock.Mock(code=JournalRewound.exit_code))
     (error,) = command._step_down.call_args.args
     assert error.exit_code == 76 and "the folder lacks a snapshot" in str(error)
+
+
+def test_a_standby_warns_if_its_script_has_other_arguments() -> None:
+    said: list[str] = []
+    run = RunSpec(run="r", learners=1, schedule=Schedule.of(Sync()), argv=("--epochs", "50"))
+    for argv in (run.argv, ()):
+        checks.report_differences(msgspec.structs.replace(run, argv=argv), run, said.append)
+    assert ["gets no arguments here, but the run began with `--epochs 50`" in text for text in said] == [True]

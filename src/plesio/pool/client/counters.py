@@ -77,7 +77,8 @@ class Barrier:
         return _value(await self._requests.call_async(self._wait(this_task(), timeout), timeout or None))
 
     def _wait(self, owner: str, timeout: float | None) -> Callable[[ClientLocks], Acquire]:
-        return lambda requests: requests.acquire(BARRIER, self._name, owner, True, self._parties, timeout != 0)
+        task = self._requests.calling_task(False)
+        return lambda requests: requests.acquire(BARRIER, self._name, owner, True, self._parties, timeout != 0, task)
 
 
 class Event:

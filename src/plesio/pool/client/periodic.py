@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from plesio.errors import LeaseLost, PlesioError, TaskFailed, UserError
@@ -39,8 +39,15 @@ def timetable(every_s: float | None, cron: str | None) -> tuple[Callable[[], flo
     from cronsim import CronSim, CronSimError
 
     def next_s(now_s: float) -> float:
-        starts = (start.timestamp() for start in CronSim(cron, datetime.fromtimestamp(now_s)))
-        return next(start_s for start_s in starts if start_s > now_s)  # an hour repeats at the end of summer time
+        """An hour repeats at the end of summer time. As in cron, only a schedule with `*` as its hour runs in both."""
+        found: list[float] = []
+        for start in CronSim(cron, datetime.fromtimestamp(now_s) - timedelta(hours=1)):
+            first_s, repeated_s = start.timestamp(), start.replace(fold=1).timestamp()
+            if first_s < repeated_s > now_s and cron.split()[-4].startswith("*"):
+                found.append(repeated_s)
+            if first_s > now_s:
+                return min([first_s, *found])
+        raise StopIteration
 
     try:
         next_s(time.time())

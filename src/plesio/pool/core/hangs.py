@@ -90,7 +90,10 @@ def requeue_hung_messages(tx: PoolTransaction) -> None:
 
 
 def ask_about_new_functions(tx: PoolTransaction) -> None:
-    """Let one slot import each unknown function that waits. The slot answers only if the function is concurrent."""
+    """Find out whether waiting tasks can run concurrently: ask one slot to import each new function.
+
+    The slot answers only if the function is concurrent.
+    """
     for recipe in _waiting(tx, ASK_S):
         if recipe.fn in tx.volatile.costs_s:
             continue

@@ -11,7 +11,7 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import BARRIER, EVENT, HELD, LEASE_S, BarrierHistory, Key, LockHold, ReplyLog, admits
 from plesio.pool.core.state import ClientRecord
-from plesio.pool.core.transaction import PoolTransaction
+from plesio.pool.core.transaction import PoolTransaction, VolatilePool
 from plesio.pool.core.wait_queues import Step, Waiter, find_deadlock
 
 MAX_LOCKS = 100_000  # how many locks can be held at once; also how many counters, events and barriers can exist
@@ -76,6 +76,8 @@ def _enqueue(tx: PoolTransaction, waiter: Waiter, wait: bool) -> None:
     """Grant a request at once if possible. Otherwise let it wait, or reject it if `wait` is False or there is a deadlock."""
     waits = tx.volatile.waits
     waits.add(waiter)
+    if waiter.kind == BARRIER and (task := tx.tasks.records.get(waiter.task)) is not None:
+        tx.volatile.use_barriers.add(task.recipe.fn)
     grant_waiters(tx, waiter.key)
     if waiter.ticket not in waits.tickets:
         return
@@ -124,10 +126,15 @@ def grant_waiters(tx: PoolTransaction, key: Key) -> None:
         for waiter in waits.waiters(key):
             waits.remove(waiter.ticket)
             tx.order(e.SendReply(*waiter.ticket, 1))
-    elif first.kind == BARRIER and len(waits.queues[key]) >= first.limit:
+    elif first.kind == BARRIER and len(waits.queues[key]) >= first.limit and count_parties(tx.volatile, key) >= first.limit:
         _pass_barrier(tx, key[1], waits.waiters(key))
     elif first.kind in HELD:
         _grant_lock(tx, key)
+
+
+def count_parties(volatile: VolatilePool, key: Key) -> int:
+    """Return how many parties wait at a barrier. A task and its second copy are one party."""
+    return len({x.task if x.task in volatile.copies else x.ticket for x in volatile.waits.waiters(key)})
 
 
 def _grant_lock(tx: PoolTransaction, key: Key) -> None:

@@ -211,7 +211,7 @@ def rebalance(tx: PoolTransaction) -> None:
 def speculate(tx: PoolTransaction) -> None:
     """Run second copies of unusually slow tasks on idle slots. The pool uses the result that arrives first.
 
-    The method is LATE, by Zaharia and others, 2008.
+    The method is LATE, by Zaharia and others, 2008. Only tasks with `retries` get a copy: they expect to run again.
     """
     slots, copies, policy = tx.volatile.slots, tx.volatile.copies, tx.policies.speculation
     room = policy.room(len(slots), len(copies))
@@ -220,7 +220,7 @@ def speculate(tx: PoolTransaction) -> None:
     stragglers: list[tuple[float, TaskRecord]] = []
     for slot in slots.values():
         task = tx.tasks.records.get(next(iter(slot.tasks), 0))
-        if task is None or not may_copy(tx, slot, task):
+        if task is None or not task.recipe.retries or not may_copy(tx, slot, task):
             continue
         usual_s = None if task.recipe.fn in tx.volatile.concurrent else tx.volatile.costs_s.get(task.recipe.fn)
         spent_s = tx.now_s - slot.progress_s
@@ -234,9 +234,9 @@ def may_copy(tx: PoolTransaction, slot: SlotSchedule, task: TaskRecord) -> bool:
     """May another slot run a second copy of the task that this slot runs?"""
     if task.state is not TaskState.LEASED or task.owner != slot.name or task.id in tx.volatile.copies:
         return False
-    # A copy must not be one more learner, submit the same children again, or use resources without a lease.
+    # A copy must not be one more learner or party, submit the same children again, or use resources without a lease.
     harmful = task.recipe.yields_s > 0 or slot.name in tx.volatile.waiting or resources.counted(task.recipe)
-    return not harmful and slot.copied_in_vain != task.id
+    return not harmful and task.recipe.fn not in tx.volatile.use_barriers and slot.copied_in_vain != task.id
 
 
 def start_copy(tx: PoolTransaction, task: TaskRecord) -> None:

@@ -145,6 +145,7 @@ class VolatilePool:
         self.unblocked: set[str] = set()  # names of the spare slots that are unblocked; see spares.py
         self.active_s = 0.0  # when a task last ran without waiting
         self.copies: dict[int, str] = {}  # task -> the slot that runs a second copy of it
+        self.use_barriers: set[str] = set()  # functions whose tasks have waited at a barrier; they get no second copies
         self.buckets: dict[str, TokenBucket] = {}  # queue -> its rate limit, if it has one
         # queue -> (session, request number) -> how many messages the client requests
         self.message_requests: dict[str, dict[tuple[str, int], int]] = {}

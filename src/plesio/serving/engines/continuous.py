@@ -92,7 +92,7 @@ class ContinuousBatch:
         return plan
 
     def finish(self, plan: StepPlan, tokens: list[int]) -> list[tuple[int, int]]:
-        """End a step with the result of `choose_tokens`. Returns what `step` returns."""
+        """End a step with the result of `choose_tokens`. Return (request's id, token) for each new token."""
         found = []
         for number, (row, token) in enumerate(zip(self._rows, tokens, strict=True)):
             row.done = plan.spans[number][1]

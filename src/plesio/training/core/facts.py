@@ -82,7 +82,7 @@ class RoundClosed(Fact, frozen=True):
     version: Version
     strategy: str
     pushes: tuple[tuple[str, int, int], ...]  # (learner, generation, number) of each push in the round
-    factors: tuple[float, ...]  # one for each push: its weight in the merge; see merge.py and `rounds._share_of_round`
+    factors: tuple[float, ...]  # one for each push: its weight in the merge; see merge.py and `rounds._factors`
     contributors: int  # how many learners pushed in this round; with Free and Bounded: in the last few rounds
     live: int  # number of live learners
     tokens: int

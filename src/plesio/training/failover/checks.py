@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import shlex
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -40,7 +41,8 @@ async def check_new(url: str, spec: RunSpec, say: Say) -> None:
     """Raise PlesioError unless the database can hold this new run."""
     async with _opened(url, spec, say) as store:
         if (await store.head()).epoch:
-            raise UserError("the journal that --store names is in use; remove `journal=` from the URL, or change it")
+            advice = "choose another name after `journal=`, or remove `journal=` from the URL"
+            raise UserError(f"the journal that --store names is in use; {advice}")
 
 
 async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say: Say) -> None:
@@ -107,6 +109,18 @@ async def watch_folder(run_dir: Path) -> None:
     finally:
         with contextlib.suppress(OSError):
             flag.unlink()
+
+
+def report_differences(standby: RunSpec, run: RunSpec, say: Say) -> None:
+    """Tell the user how a standby's command differs from the run's. Arguments may differ on purpose, as a path does."""
+    if any(getattr(standby, name) != getattr(run, name) for name in ("schedule", "uplink", "until_tokens", "epochs")):
+        say("the run keeps the strategy, the codec and the limits that it was started with")
+    if standby.argv != run.argv:
+        own, leaders = (f"`{shlex.join(spec.argv)}`" if spec.argv else "no arguments" for spec in (standby, run))
+        say(
+            f"warning: the script gets {own} here, but the run began with {leaders}. After a take-over, this machine's "
+            "script can end the run; make sure that both scripts train equally long"
+        )
 
 
 async def check_standby(url: str, spec: RunSpec, files: RemoteFiles, token: str, say: Say) -> LeaderNote:

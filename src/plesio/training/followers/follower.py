@@ -45,8 +45,8 @@ FORKED = (
 class Follower:
     """Keeps models at the newest version of a run. `follow` creates it. Threads can share it.
 
-    A background thread downloads. The models change only in `update`, and keep their weights while the run is away.
-    `for version in weights:` waits for each new version and updates the models, until the run is finished.
+    A background thread downloads. The models change only in `update`, and keep their weights while the run cannot be
+    reached. `for version in follower:` waits for each new version and updates the models, until the run is finished.
     """
 
     def __init__(

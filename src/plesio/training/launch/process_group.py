@@ -36,7 +36,7 @@ from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.groups.messages import RESTART
 from plesio.training.launch import gpus
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
-from plesio.training.launch.recorded_errors import ENDED_LATE, recorded_error, unrecorded_error
+from plesio.training.launch.recorded_errors import ended_late, has_recorded_error, recorded_error, unrecorded_error
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
@@ -303,11 +303,12 @@ class ProcessGroup:
             reason = "left" if ended.code == 0 else "killed" if ended.code < 0 or regroups else "exited"
             self._report_end(s.ProcessEnded(child.name, child.incarnation, reason))
         at_end = (ended.code < 0 or regroups) and any(c.done and c.member == child.member for c in self.learners)
+        log = self.run_dir / "logs" / f"{child.name}.log"
         if child.learner and (ended.code == 0 or at_end or self.finished.is_set()):
-            child.done, child.warnings = True, logs.take_warnings(self.run_dir / "logs" / f"{child.name}.log")
+            child.done, child.warnings = True, logs.take_warnings(log)
             took_part = self.status is not None and any(x.name == child.name for x in self.status.learners)
             if ended.code and took_part and self.finished.is_set() and not self.ending:
-                child.warnings.append(ENDED_LATE.format(child.name, describe_exit(ended.code)))
+                child.warnings.append(ended_late(child.name, ended.code, log))
             for text in child.warnings:
                 if not any(text in other.warnings for other in self.learners if other is not child):
                     self.say(f"warning from {child.name}: {printable_lines(text)}")
@@ -321,7 +322,6 @@ class ProcessGroup:
             return
         pause_s = child.restarts.pause_s(time.monotonic() - child.started_s)
         if child.restarts.exhausted:
-            log = self.run_dir / "logs" / f"{child.name}.log"
             self.give_up(PlesioError(f"{child.restarts.explain(child.name, ended.code)}; see {log}"))
             return
         why = "has lost another rank of its group" if regroups else f"ended ({describe_exit(ended.code)})"
@@ -342,10 +342,9 @@ class ProcessGroup:
     def _script_error(self, child: ManagedProcess) -> PlesioError:
         """Return the error that ended a process. If the user's script raised it, the message names the script's line."""
         log = self.run_dir / "logs" / f"{child.name}.log"
-        path = Path(f"{log}.error")
         if self.journal_watch.is_lost() or not self.run_dir.is_dir():
             return self._deleted()
-        if not (path.exists() and path.read_bytes().endswith(b"\n")):
+        if not has_recorded_error(log):
             return unrecorded_error(child.name, child.learner, log, self.run_dir, self.how_to_continue())
         return recorded_error(child.name, child.learner, log)
 

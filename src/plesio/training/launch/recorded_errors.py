@@ -9,13 +9,26 @@ from pathlib import Path
 from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError
 from plesio.processes import logs
+from plesio.processes.restarts import describe_exit
 
 USER_ERRORS = ("UserError", "ModelMismatch", "TokenRefused", "TlsRefused", "ProtocolRefused", "UnknownName")
 FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
-ENDED_LATE = (
-    "{} ended ({}) after the training, and is not restarted. Files that its script saves, as under `if run.first:`, may be "
-    "missing; use model.safetensors in the run's folder instead"
-)
+
+
+def has_recorded_error(log: Path) -> bool:
+    """Return whether `<log>.error` exists and is complete."""
+    path = Path(f"{log}.error")
+    return path.exists() and path.read_bytes().endswith(b"\n")
+
+
+def ended_late(name: str, exit_code: int, log: Path) -> str:
+    """Return the warning about a learner that has failed after the run was finished."""
+    raised = exit_code > 0 and has_recorded_error(log)
+    why = str(recorded_error(name, True, log)).removeprefix(f"{name}: ") if raised else describe_exit(exit_code)
+    return (
+        f"{name} ended ({why}) after the training, and is not restarted. Files that its script saves, as under "
+        "`if run.first:`, may be missing; use model.safetensors in the run's folder instead"
+    )
 
 
 def unrecorded_error(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_continue: str) -> PlesioError:

@@ -123,7 +123,7 @@ class ServingApp(Guard):
         self.metrics.add_answer(began_s, output.usage[2])
 
     async def _send_result(self, send: Send, body: bytes, headers: Headers) -> None:
-        """Send JSON. Raises Refusal if it is large, and other clients have not read their large answers yet."""
+        """Send a JSON answer. Raises Refusal for a large one while too many bytes of other large answers are unread."""
         size_bytes = len(body) if len(body) > PART_BYTES else 0
         if size_bytes and self._unread_bytes >= MAX_UNREAD_BYTES:
             raise busy(f"clients have not read {MAX_UNREAD_BYTES >> 20} MiB of answers yet; try again in a moment")
