@@ -179,6 +179,19 @@ def test_lightning_divides_a_limit_of_batches_so_that_its_schedule_ends_with_the
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("learners", "case"), [(2, "steady"), (1, "kill")])
+def test_lightning_keeps_a_limit_of_ordered_batches_and_its_counters_follow_the_run(
+    tmp_path: Path, learners: int, case: str
+) -> None:
+    output = "".join(train(tmp_path, "manual_lightning.py", case, strategy="localsgd(every=1)", learners=learners))
+    counts = load_file(tmp_path / "runs/run/model.safetensors")["counts"]
+    assert counts[:12].all() and not counts[12:].any()
+    by_batch, by_epoch, steps = zip(*(map(int, x) for x in re.findall(r"result: (\d+) (\d+) (\d+)", output)), strict=True)
+    assert max(by_batch) > 36 and set(by_epoch) == {4} and sum(steps) > 2 * 42, output  # 48 batches in all
+    assert "has read" not in output
+
+
+@pytest.mark.slow
 def test_lightning_validates_with_several_loaders_and_a_restarted_learner_skips_past_epochs(tmp_path: Path) -> None:
     first, second = train(tmp_path, "counted_lightning.py", "dict", "kill", strategy="localsgd(every=1)")
     assert "steps [6, 6, 6, 6], validations 4" in first and re.search(r"steps \[0, 0, \d, [1-6]\]", second)

@@ -22,6 +22,7 @@ from plesio.processes import logs
 from plesio.training.followers.shared import try_lock
 from plesio.training.prepared import seeds
 from plesio.training.prepared.dealt import DealtLoader
+from plesio.training.prepared.order import first_batches
 from plesio.training.prepared.schedules import set_scale
 from plesio.training.run import Run, join
 
@@ -52,6 +53,15 @@ def _ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> Non
             print(f"plesio: this learner continues where the run is, and not from the checkpoint {path}", file=sys.stderr)
 
     connector.resume_start = skip
+
+
+def _set_global_step(trainer: Any, step: int) -> None:
+    """Set `trainer.global_step`, which has no setter."""
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
+    else:
+        loop.manual_optimization.optim_step_progress.total.completed = step
 
 
 def _package() -> str:
@@ -152,11 +162,13 @@ class PlesioStrategy(SingleDeviceStrategy):
         trainer.callbacks.insert(0, before_others)
         self._callbacks = SharedCallbacks(self.run, trainer)
         self._callbacks.follow()
+        # With `max_steps`, a schedule counts one learner's steps; otherwise it counts all learners' steps.
+        scale = self.run.script.learners if trainer.max_steps > 0 else 1
         for config in self.lr_scheduler_configs:
-            if config.interval == "epoch":
-                set_scale(config.scheduler, None)
-            else:  # with `max_steps`, the schedule counts one learner's steps; otherwise all learners' steps
-                set_scale(config.scheduler, self.run.script.learners if trainer.max_steps > 0 else 1)
+            if not trainer.lightning_module.automatic_optimization:  # the script steps it, and `interval` means nothing
+                set_scale(config.scheduler, scale, lambda: trainer.current_epoch)
+            else:
+                set_scale(config.scheduler, None if config.interval == "epoch" else scale)
 
     @property
     def restore_checkpoint_after_setup(self) -> bool:
@@ -187,21 +199,26 @@ class PlesioStrategy(SingleDeviceStrategy):
         if self.run.alone or not self.lightning_module.trainer.training:
             return dataloader
         self._added = 0  # Lightning counts the batches of a new loader again
-        self._loaders.append(EpochLoader(dataloader, self.run, self._equal_part))
+        self._loaders.append(EpochLoader(dataloader, self.run, self._equal_part, self._batches))
         return self._loaders[-1]
+
+    def _batches(self) -> float:
+        """Return how many batches Lightning plans for an epoch of all learners together; inf for a stream."""
+        return float(self.lightning_module.trainer.num_training_batches - self._added)
 
     def _equal_part(self) -> int | None:
         """Return how many batches this learner trains in this epoch; None if its only loader decides that.
 
-        With several loaders, a stream or `limit_train_batches`, Lightning counts batches. Then learners take equal parts.
+        With several loaders, a stream or a limit on shuffled batches, Lightning counts. Then learners take equal parts.
         """
         trainer, script, loader = self.lightning_module.trainer, self.run.script, self._loaders[0]
         if self._trained:
             return 0
-        batches, accumulated = trainer.num_training_batches - self._added, trainer.accumulate_grad_batches
+        batches, accumulated = self._batches(), trainer.accumulate_grad_batches
         if script is None or not 0 < batches < math.inf:
             return None
-        if len(self._loaders) == 1 and not isinstance(loader.dataset, IterableDataset) and batches == length_hint(loader):
+        is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
+        if len(self._loaders) == 1 and not is_stream and batches == length_hint(loader.used()):
             return None
         share = -(-batches // script.learners)
         steps_left = (trainer.current_epoch + 1) * -(-share // accumulated) - self._missed_steps
@@ -223,6 +240,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._set_rank()
         trainer = self.lightning_module.trainer
         self._ignoring.close()
+        if script.replaying:
+            _set_global_step(trainer, round(script.steps // script.learners * self._callbacks.steps_per_iteration()))
         if not batch_idx:
             trainer.fit_loop.max_batches, self._added = trainer.num_training_batches - self._added, 0
         if (batches := self._equal_part()) == 0:  # the epoch was over before this learner joined
@@ -231,7 +250,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
         elif batches is None and batch_idx + 1 >= trainer.num_training_batches:
             self._add_batch(trainer.fit_loop)
-        share, interval = (trainer.num_training_batches - self._added) / script.learners, trainer.val_check_interval
+        share, interval = self._batches() / script.learners, trainer.val_check_interval
         if isinstance(interval, float) and trainer.val_check_batch is not None:
             # inf: validate after the last batch
             trainer.val_check_batch = math.inf if interval == 1.0 else max(1, int(share * interval))
@@ -301,9 +320,9 @@ class EpochLoader:
     Lightning ends an epoch after this learner's last batch. So `complete` then waits for the batches of the others.
     """
 
-    def __init__(self, loader: Any, run: Run, equal_part: Callable[[], int | None]) -> None:
+    def __init__(self, loader: Any, run: Run, equal_part: Callable[[], int | None], planned: Callable[[], float]) -> None:
         self._loader = loader
-        self._equal_part = equal_part
+        self._equal_part, self._planned = equal_part, planned
         self._run = run
         self._divided: Any = None
         self._pass: Any = None  # the iterator over the batches of the epoch under way
@@ -322,7 +341,7 @@ class EpochLoader:
             yield from self._loader
             return
         if self._divided is None:
-            self._divided = self._run.prepare(self._loader)
+            self._divided = self._run.prepare(self.used())
             if isinstance(self._divided, DealtLoader):
                 self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
         if batches is not None and script is not None:
@@ -333,6 +352,10 @@ class EpochLoader:
             self._again = False
         self._pass = iter(self._divided)
         yield from self._pass
+
+    def used(self) -> Any:
+        """Return a loader of the batches that are trained. Without shuffling, a limit of batches excludes the later ones."""
+        return first_batches(self._loader, self._planned())
 
     def at_end(self) -> bool:
         """Return whether the loader has no further batch for now."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import csv
+import io
 import os
 import sys
 import time
@@ -60,7 +61,7 @@ class SharedCallbacks:
 
     def __init__(self, run: Run, trainer: Any) -> None:
         assert run.script is not None and run.script.engine.arrivals.spec is not None
-        self._run, self._trainer, self._engine = run, trainer, run.script.engine
+        self._run, self._trainer, self._script, self._engine = run, trainer, run.script, run.script.engine
         started = round(run.script.engine.arrivals.spec.started_unix_s * 1000)  # a folder can serve several runs
         self._path = Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{started}-lightning")
         self._checkpoints = [x for x in trainer.checkpoint_callbacks if hasattr(x, "best_k_models")]
@@ -91,6 +92,10 @@ class SharedCallbacks:
         elif first_of_epoch:
             self.write()
 
+    def steps_per_iteration(self) -> float:
+        """Return how many optimizers the first learner has stepped in an iteration, on average. Lightning counts each."""
+        return float(self._read().get("steps_per_iteration", 1.0))
+
     def write(self, ended: bool = False) -> None:
         """Record the callbacks' state, if this learner saves. `ended`: no further checkpoint follows."""
         if not self.saves:
@@ -99,6 +104,7 @@ class SharedCallbacks:
             "checkpoints": _states(self._checkpoints, CHECKPOINT_FIELDS),
             "stopping": _states(self._trainer.early_stopping_callbacks, STOPPING_FIELDS),
             "log_versions": [logger.version for logger in self._loggers],
+            "steps_per_iteration": self._script.optimizer_steps / self._script.own_steps if self._script.own_steps else 1.0,
             "epoch": self._epoch, "ended": ended, "stopped": ended and bool(self._trainer.should_stop),
         }  # fmt: skip
         self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -181,7 +187,10 @@ class SharedCallbacks:
 
     def _read(self) -> dict[str, Any]:
         """Return the record; an empty one if this machine has none."""
-        return dict(torch.load(self._path, map_location="cpu", weights_only=True)) if self._path.exists() else {}
+        if not self._path.exists():
+            return {}
+        record = io.BytesIO(self._path.read_bytes())  # with a path, `loads.watch` would take it for the script's checkpoint
+        return dict(torch.load(record, map_location="cpu", weights_only=True))
 
 
 def _states(callbacks: list[Any], fields: tuple[str, ...]) -> dict[str, dict[str, Any]]:

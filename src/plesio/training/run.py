@@ -164,7 +164,7 @@ class Run(StateKeeper):
         """The number of all learners' optimizer steps, divided by `learners`. Within an epoch, it is an estimate.
 
         Use it instead of your own counter: then the loop of a restarted learner continues at the run's current step.
-        A fast learner repeats some numbers, and a slow one skips some. But no learner repeats or skips a multiple of 5,
+        A fast learner repeats some numbers, and a slow one skips some. But no learner skips a multiple of 5,
         so a script can evaluate and save there. Several optimizers that step in turn take one step together.
         """
         return self.script.step if self.script is not None else self._steps_alone.read() if self._steps_alone else 0

@@ -351,3 +351,34 @@ def test_a_late_learner_gets_the_rate_of_a_group_that_the_script_has_added() -> 
     while list(trained(late)) and late.script.replaying:
         pass
     assert [group["lr"] for group in late.optimizer.param_groups] == [0.1, 0.125]
+
+
+@pytest.mark.parametrize(("case", "rate"), [("fixed", 0.025), ("guarded", 0.025), ("by step", 0.05), ("no record", 0.05)])
+def test_a_replay_does_not_lower_a_rate_again_that_was_loaded_with_the_runs_state(case: str, rate: float) -> None:
+    """The loaded rate is that of the second epoch, and the run is in its third."""
+    first = Learner(dealer := Dealer(), 0, loader())
+    for _ in range(2):
+        list(trained(first))
+        first.optimizer.param_groups[0]["lr"] /= 2
+    next(trained(first))
+    if case in ("by step", "no record"):
+        dealer.shared.clear()
+    late = Learner(dealer, 1, base=BATCHES)
+    late.script.engine.replica.optimizers.loaded.load([late.optimizer], [[{"lr": 0.1}]], [[{"lr": 0.05}]])
+    late.loaders, group = prepare_loaders([loader()], late.script), late.optimizer.param_groups[0]
+    for _ in range(3):
+        for _ in trained(late):
+            assert case != "by step" or group["lr"] == 0.05
+        group["lr"] /= 2 if case == "fixed" and late.script.replaying else 1
+    assert not late.script.replaying and group["lr"] == rate
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_a_break_that_may_exclude_samples_gets_a_warning(shuffle: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), 1, shuffle=shuffle))
+    for _ in range(3):
+        for index, _ in enumerate(learner.loaders[0]):
+            learner.train()
+            if index == SAMPLES // 5:
+                break
+    assert capsys.readouterr().err.count("also trained on the later batches") == (not shuffle)

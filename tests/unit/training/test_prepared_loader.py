@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 from plesio.errors import UserError
 from plesio.training.learner import loads
 from plesio.training.learner.first import FirstRole
+from plesio.training.learner.loaded_settings import LoadedSettings
 from plesio.training.learner.units import LeasedUnits
 from plesio.training.prepared.checkpoints import save_whole_files
 from plesio.training.prepared.dealt import BEHIND
@@ -68,7 +69,7 @@ class Engine:
             steps=base * LEARNERS, run_over=False,
         )  # fmt: skip
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
-        optimizers.searching = ""
+        optimizers.searching, optimizers.loaded = "", LoadedSettings()
         self.replica = SimpleNamespace(
             optimizers=optimizers, kind="local", drop_gradients=lambda: None, reset_buffers=lambda: None, parameters=[],
             buffers={}, base_buffers={}, layout=SimpleNamespace(places=(), names=()),

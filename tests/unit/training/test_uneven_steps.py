@@ -79,3 +79,12 @@ def test_after_irregular_overflows_the_last_optimizer_counts_again() -> None:
     for steps in (2, 2, 1, 2, 1, 1, 2, 2, 1, 2):
         iterations.end(steps)
     assert iterations.steps == 2
+
+
+def test_alone_the_optimizer_of_a_later_phase_continues_the_count() -> None:
+    run, (model, optimizers) = Run(None, True), parts()
+    run.prepare(model, optimizers[0])
+    later, foreign = torch.optim.SGD(model.parameters(), 0.1), parts()[1][0]
+    for optimizer in (optimizers[0], later, foreign, later):
+        optimizer.step()
+    assert run.step == 3

@@ -78,7 +78,10 @@ class Supervisor(ProcessGroup):
 
     def lasting_warnings(self) -> list[str]:
         """Return the learners' warnings that the run's summary repeats, because results are missing or wrong."""
-        marks = ("run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY)
+        marks = (
+            "run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY,
+            m.TRAINS_REST,
+        )  # fmt: skip
         found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
         return list(dict.fromkeys(map(printable_lines, found)))
 

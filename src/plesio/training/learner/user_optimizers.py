@@ -17,11 +17,11 @@ from torch.utils.hooks import RemovableHandle
 
 from plesio.errors import UserError
 from plesio.training.learner.clipping import Clipping, clip_mean
+from plesio.training.learner.loaded_settings import LoadedSettings
 from plesio.training.learner.optimizer_objects import hookable, same_random_numbers, stand_in, with_inner
 from plesio.training.learner.postponed import PostponedSteps
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.optimizers import (
-    IMPLEMENTATION,
     NEEDS_STATE,
     SETTINGS,
     MeanStep,
@@ -39,7 +39,6 @@ from plesio.training.tensors.updates import Values, gradient_values
 
 SCALING = ("grad_scale", "found_inf")  # attributes that torch's GradScaler sets on an optimizer during its step
 MOST_GRADIENTS = 2  # an optimizer that calls its closure more often in one step searches for a minimum, as LBFGS does
-SCHEDULED = ("lr", "momentum", "betas", "initial_lr")  # settings that learning-rate schedulers change
 
 
 class StepArguments(dict[str, Any]):
@@ -91,7 +90,7 @@ class UserOptimizers:
         for optimizer in optimizers:
             self._add(optimizer)
         self._needs_state = any(optimizer.state for optimizer in self.steppers)
-        self._initial = self._settings()
+        self._initial, self.loaded = self._settings(), LoadedSettings()
         self.clipping = Clipping(parameters, self._steps_on_mean, in_group=bool(layout.places))
 
     def _steps_on_mean(self) -> bool:
@@ -174,6 +173,8 @@ class UserOptimizers:
         if size != self._checked:
             self._check_parameters(optimizer)
             self._checked = size
+        if not self.skipping:
+            self.loaded.hide_rates(False)
         self.before_step()
         self._replaced = [(group, group["lr"]) for group, _ in self.rates_of_step]
         _set_rates(self.rates_of_step)
@@ -362,23 +363,11 @@ class UserOptimizers:
         return {**export_state(self.steppers, self.parameters), SETTINGS: settings, **mark}
 
     def load(self, tensors: Mapping[str, Tensor]) -> None:
-        """Load the states and settings that `export` of another learner has returned.
-
-        Load only settings that have changed since that learner joined: its script or its optimizer has changed them.
-        Leave out settings that a scheduler changes, because this script has a scheduler, too.
-        """
+        """Load the states and settings that `export` of another learner has returned."""
         load_state(tensors, self.steppers, self.parameters)
         self._state, self._early = later_states(tensors, len(self.steppers)), PostponedSteps()
-        if SETTINGS not in tensors:
-            return
-        initial, now = from_tensor(tensors[SETTINGS])
-        for optimizer, before, after in zip(self.steppers, initial, now, strict=False):
-            for group, old, new in zip(optimizer.param_groups, before, after, strict=False):
-                own = settings_of(group)
-                fixed = ("params", *IMPLEMENTATION, *(SCHEDULED if "initial_lr" in new or "initial_lr" in own else ()))
-                group.update(
-                    {k: v for k, v in new.items() if k not in fixed and own.get(k) == old.get(k) and v != old.get(k)}
-                )
+        if SETTINGS in tensors:
+            self.loaded.load(self.steppers, *from_tensor(tensors[SETTINGS]))
 
     def _settings(self) -> list[list[dict[str, Any]]]:
         return [[settings_of(group) for group in optimizer.param_groups] for optimizer in self.steppers]

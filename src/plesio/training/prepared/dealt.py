@@ -20,7 +20,7 @@ from plesio.training.prepared.bookmarks import current_epoch
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
-from plesio.training.prepared.overruns import GUARD, explain_index_error, watching_the_end
+from plesio.training.prepared.overruns import GUARD, explain_index_error, warn_of_rest, watching_the_end
 from plesio.training.prepared.rates import EpochRates
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
@@ -193,14 +193,14 @@ class DealtLoader(PreparedLoader):
         elif self._had_trial or batches > max(1, TRIAL * self._share):
             if script.learners > 1 and not script.equal_parts and batches - self._share in (0, 1):
                 self._announce_cap(batches)
+            warn_of_rest(script, self._loader, batches)
             script.use_equal_parts(LEAVES)
         else:
             self._had_trial = True
 
     def _announce_cap(self, batches: int) -> None:
         """Tell the other learners that the script has left its loop at `len(loader)`. A slow one would never notice."""
-        participant = self._script.engine.participant
-        participant.announce_cap()
+        (participant := self._script.engine.participant).announce_cap()
         if batches > self._share or any(epoch == self._epoch for epoch, _ in participant.units.waiting):
             logs.warn(GUARD)
 

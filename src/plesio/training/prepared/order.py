@@ -38,6 +38,17 @@ def is_in_order(loader: DataLoader[Any]) -> bool:
     return type(loader.batch_sampler) in (BatchSampler, type(None)) and isinstance(loader.sampler, SequentialSampler)
 
 
+def first_batches(loader: Any, batches: float) -> Any:
+    """Return a copy of a DataLoader that ends after so many batches, if it is in order. Otherwise return it unchanged."""
+    if not (isinstance(loader, DataLoader) and is_in_order(loader) and 0 < batches < len(loader)):
+        return loader
+    size = getattr(loader.batch_sampler, "batch_size", 1)
+    sampler = SequentialSampler(range(int(batches) * size))
+    own = load(loader, sampler if loader.batch_sampler is None else BatchSampler(sampler, size, loader.drop_last))
+    vars(own)["sampler"] = sampler
+    return own
+
+
 def without_repeats(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a copy with an ordinary sampler and loop, if the loader takes all its epochs from one endless iterator.
 

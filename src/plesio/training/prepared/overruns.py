@@ -7,15 +7,24 @@ import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+
+from torch.utils.data import DataLoader
 
 from plesio.processes import logs
+from plesio.training.prepared.order import is_in_order
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.protocol import NOT_TRAINED
+from plesio.training.protocol import NOT_TRAINED, TRAINS_REST
 
 GUARD = (
     "the script has left its loop after len(loader) batches, as with `if i >= len(loader): break`. So all learners "
     "take equally many steps from now on. If a learner dies, no other learner takes over its batches. "
     f"{NOT_TRAINED} then. Remove the limit, and let the DataLoader end the loop"
+)
+GOES_ON = (
+    "the script has left its loop early, and its DataLoader does not shuffle. Without plesio, its next loop "
+    f"would begin with the first batch again. Here it continues with the next one, so {TRAINS_REST}. If these batches must "
+    "not be trained, give the DataLoader a `Subset` of the data"
 )
 TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
@@ -25,6 +34,12 @@ AFTER_END = (
     "the run has reached its limit, such as --epochs, but the script begins a further epoch. Such epochs get one batch, and "
     "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
 )
+
+
+def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) -> None:
+    """Call this if the script has left a pass after so many batches. It may have meant to exclude the other ones."""
+    if not script.equal_parts and is_in_order(loader) and batches * script.learners < len(loader):
+        logs.warn(GOES_ON)
 
 
 @contextlib.contextmanager

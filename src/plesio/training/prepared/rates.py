@@ -138,7 +138,7 @@ class EpochRates:
     def begin(self, epoch: int) -> None:
         """Call this at the start of a pass, before the learner asks for a batch."""
         before, self._at_start = self._at_start, () if self._by_step else self._rates()
-        self._set |= self._at_start != self._first
+        self._set |= self._at_start != self._first and not self._script.engine.replica.optimizers.loaded.rates
         self._looks |= self._epoch == epoch > 0
         self._epoch, self._asked, self._recorded, self._found = epoch, False, False, ((), False)
         if not self._script.replaying and not (self._looks and self._at_start == before):

@@ -109,6 +109,8 @@ class Following:
         self._told = self._jumped = False
         self.settled = self.loaded = False  # see `settle`; `loaded`: whether a late learner has loaded the scheduler's state
         self.forwards = False  # see `is_forwarded`
+        self.epoch_now: Callable[[], int] | None = None  # see `set_scale`; None once an epoch has had two calls
+        self._epoch = -1  # of the last call
         self._by_run_step = False  # whether `run.step` seems to have decided the last call
 
     def settle(self, scheduler: Any) -> None:
@@ -146,6 +148,10 @@ class Following:
             self.anchor = self.script.own_steps, self.calls
             if self.used:
                 self.rhythm.add(self.script.own_steps, self.script.steps)
+        if self.epoch_now is not None and self._epoch != (epoch := self.epoch_now()):
+            self._epoch, self.done = epoch, self.done + 1
+            return 1
+        self.epoch_now = None
         times = self.due()
         self._jumped = times > 1 and self.rhythm.count > 1 and self.rhythm.gap > SLACK
         return times
@@ -256,15 +262,19 @@ def unwrap(found: Any) -> Any:
     return inner if isinstance(inner, LRScheduler) else found
 
 
-def set_scale(scheduler: Any, scale: int | None) -> None:
-    """Change how many steps of the run count as one for this scheduler. None: the scheduler does not follow the run."""
+def set_scale(scheduler: Any, scale: int | None, epoch_now: Callable[[], int] | None = None) -> None:
+    """Change how many steps of the run count as one for this scheduler. None: the scheduler does not follow the run.
+
+    `epoch_now`: returns the script's epoch. If it is given, the scheduler follows the run only from its second step in
+    one epoch on.
+    """
     if scheduler not in _following:
         return
     if scale is None:
         del _following[scheduler]
         scheduler.__class__ = _classes[type(scheduler)]
     else:
-        _following[scheduler].scale = scale
+        _following[scheduler].scale, _following[scheduler].epoch_now = scale, epoch_now
 
 
 def parameters_of(optimizer: Any) -> set[int]:
@@ -298,7 +308,7 @@ def begin_phase(optimizer: Optimizer, origin: Moment) -> None:
 
 def catch_up() -> None:
     """Move all schedules to the position of the run, which may have gone on while this learner waited."""
-    for scheduler, following in list(_following.items()):
+    for scheduler, following in [x for x in _following.items() if x[1].epoch_now is None]:
         following.check_rhythm(scheduler)
         if following.calls:
             following.settle(scheduler)

@@ -194,7 +194,8 @@ class PreparedScript:
         self.between_passes, self.kept.due, self._changes.due = False, True, True
         self.engine.meter.phase, steps, passed = "training", self.own_steps, self.passed
         try:
-            yield
+            with self._hooked.loaded.in_pass(lambda: self.replaying and self.passes == 1):
+                yield
         finally:
             self.passes -= 1
             if not self.passes:
@@ -323,8 +324,7 @@ class PreparedScript:
 
     def _after_step(self, optimizer: Optimizer, closure_loss: Any) -> None:
         """Count a step, and let the learner push and wait as the run's strategy requires."""
-        self.activity += 1
-        self.optimizer_steps += 1
+        self.activity, self.optimizer_steps = self.activity + 1, self.optimizer_steps + 1
         self._check_sources()
         if self.originals:
             if not (self.passes or self.between_passes):  # the script has not used a prepared loader yet

@@ -4,9 +4,11 @@ from collections import Counter
 from collections.abc import Collection
 
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from plesio.processes import logs
-from plesio.training.learner.optimizer_objects import hookable
+from plesio.training.learner.optimizer_objects import hookable, with_inner
+from plesio.training.prepared.schedules import parameters_of
 
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 UNEVEN = (
@@ -74,20 +76,31 @@ class LateOptimizers:
 
 
 class StepsAlone:
-    """`run.step` in a script that plesio did not start. It sees no batches, so it counts the last optimizer's steps."""
+    """`run.step` in a script that plesio did not start. It sees no batches, so it counts the last optimizer's steps.
+
+    The steps of a later optimizer with the same parameters count, too: it trains the next phase.
+    """
 
     def __init__(self, optimizers: list[Optimizer]) -> None:
         self._counts, self._warned = Counter[int](), False
         self._ids = [id(hookable(optimizer)[-1]) for optimizer in optimizers]
         for optimizer in optimizers:
             hookable(optimizer)[-1].register_step_post_hook(lambda stepped, *_: self._counts.update([id(stepped)]))
+        self._prepared = {id(found) for optimizer in optimizers for found in hookable(optimizer)}
+        self._parameters, self._later_steps = parameters_of(optimizers[-1]), 0
+        register_optimizer_step_post_hook(self._after_any_step)
+
+    def _after_any_step(self, optimizer: Optimizer, *_: object) -> None:
+        is_innermost = with_inner(optimizer)[-1] is optimizer
+        if id(optimizer) not in self._prepared and is_innermost and self._parameters & parameters_of(optimizer):
+            self._later_steps += 1
 
     def read(self) -> int:
         counts = [self._counts[key] for key in self._ids]
         if max(counts) - min(counts) > LONGEST_ITERATION and not self._warned:
             self._warned = True
             logs.warn(ALONE)
-        return counts[-1]
+        return counts[-1] + self._later_steps
 
 
 class StepReads:
