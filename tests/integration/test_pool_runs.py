@@ -165,6 +165,14 @@ def test_the_error_of_a_script_after_its_training_is_named(pool: PoolCommand, li
     assert pool.run(name)["state"] == "finished" and (pool.folder / "runs" / name / "model.safetensors").exists()
 
 
+@pytest.mark.slow
+def test_a_run_whose_only_script_fails_after_its_training_commits_that_training(pool: PoolCommand) -> None:
+    shutil.copy(SCRIPTS / "fails_after_training.py", pool.code)
+    run = pool.command("run", "--on", str(pool.folder), "--name", "only", "--learners", "1", "fails_after_training.py")
+    _, words = run.communicate(timeout=300)
+    assert run.returncode == 1 and "no/such/best" in words and units_of(pool, "only")["applied"] == 32, words
+
+
 def test_runs_can_be_listed_over_http(pool: PoolCommand) -> None:
     def ask(method: str, path: str) -> tuple[int, Any]:
         token = (pool.folder / "http-token").read_text().strip()

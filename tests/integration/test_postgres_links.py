@@ -6,16 +6,21 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from chaos.postgres import Postgres
-from plesio.errors import Fenced
+from plesio.errors import CannotSend, Fenced
 from plesio.journal.leadership import LEASE_S, Head
 from plesio.journal.lease import POLL_S, Candidate, LeaderLease, wait_to_lead
 from plesio.journal.postgres_session import PostgresSession
 from plesio.journal.store import Store
 from plesio.journal.urls import open_store
+from plesio.pool.segments import shares_in
+from plesio.pool.transfers.stored import StoredShares
+from plesio.wire.resumable import PART_BYTES
 
 pytestmark = pytest.mark.engines
 WAIT_S = 90.0
@@ -149,3 +154,32 @@ def test_a_session_connects_over_a_link_with_long_round_trips(postgres: Postgres
             assert await asyncio.gather(starting.open(), reconnecting.run("SELECT 1")) == [None, [(1,)]]
 
     asyncio.run(scenario())
+
+
+FULL_DISK = """
+CREATE FUNCTION is_full() RETURNS trigger AS $$ BEGIN RAISE disk_full; END $$ LANGUAGE plpgsql;
+CREATE TRIGGER is_full BEFORE INSERT ON plesio_notes
+FOR EACH ROW WHEN (NEW.key LIKE 'segment/%/2') EXECUTE FUNCTION is_full()
+"""
+
+
+def test_a_value_that_fills_the_databases_disk_is_refused_and_deleted(postgres: Postgres, tmp_path: Path) -> None:
+    async def main() -> None:
+        await (store := open_store(postgres.url, "full")).open()
+        journal = mock.Mock(store=store, epoch=await store.elect("a", 10 * WAIT_S))
+        shares = StoredShares(shares_in(tmp_path), journal)
+        await asyncio.to_thread(postgres.sql, FULL_DISK)
+        deleting = asyncio.create_task(shares.delete_dropped())
+        try:
+            with shares.create(4 * PART_BYTES) as (name, _):
+                pass
+            with pytest.raises(CannotSend, match="the database's disk is full"):
+                await shares.save(name, 4 * PART_BYTES)
+            while await store.note_keys("segment/"):
+                await asyncio.sleep(0.05)
+        finally:
+            deleting.cancel()
+            await asyncio.to_thread(postgres.sql, "DROP FUNCTION is_full CASCADE")
+            await store.close()
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))

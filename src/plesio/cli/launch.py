@@ -383,8 +383,8 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) 
     if summary["rounds"]:
         lines.append(f"report:   {run_dir / 'report.html'}")
     if not summary["finished"]:
-        listen = "" if options.listen == RunOptions().listen else options.listen
-        again = {"--listen": listen, "--token-file": options.token_file, "--tls": options.tls}  # a run stores none of these
+        listen, store = "" if options.listen == RunOptions().listen else options.listen, options.store and "URL"
+        again = {"--listen": listen, "--token-file": options.token_file, "--tls": options.tls, "--store": store}
         words = [word for name, value in again.items() if value for word in (name, value)]
         lines.append(f"continue: plesio resume {shlex.join(map(str, [place, *words]))}")
     return lines

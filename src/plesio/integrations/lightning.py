@@ -55,9 +55,10 @@ def _ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> Non
     connector.resume_start = skip
 
 
-def _set_global_step(trainer: Any, step: int) -> None:
-    """Set `trainer.global_step`, which has no setter."""
-    loop = trainer.fit_loop.epoch_loop
+def _set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> None:
+    """Set the step of the loggers, and `trainer.global_step`. Lightning has no public way for that."""
+    loop, step = trainer.fit_loop.epoch_loop, round(iterations * steps_per_iteration)
+    loop._batches_that_stepped = iterations
     if trainer.lightning_module.automatic_optimization:
         loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
     else:
@@ -165,10 +166,12 @@ class PlesioStrategy(SingleDeviceStrategy):
         # With `max_steps`, a schedule counts one learner's steps; otherwise it counts all learners' steps.
         scale = self.run.script.learners if trainer.max_steps > 0 else 1
         for config in self.lr_scheduler_configs:
-            if not trainer.lightning_module.automatic_optimization:  # the script steps it, and `interval` means nothing
-                set_scale(config.scheduler, scale, lambda: trainer.current_epoch)
-            else:
-                set_scale(config.scheduler, None if config.interval == "epoch" else scale)
+            if config.interval != "epoch":
+                set_scale(config.scheduler, scale)
+            elif trainer.lightning_module.automatic_optimization:
+                set_scale(config.scheduler, None)
+            else:  # the script steps it whenever it likes; a step in a validation counts as one in a new epoch
+                set_scale(config.scheduler, scale, lambda: trainer.current_epoch if trainer.training else object())
 
     @property
     def restore_checkpoint_after_setup(self) -> bool:
@@ -241,7 +244,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         trainer = self.lightning_module.trainer
         self._ignoring.close()
         if script.replaying:
-            _set_global_step(trainer, round(script.steps // script.learners * self._callbacks.steps_per_iteration()))
+            _set_counters(trainer, script.steps // script.learners, self._callbacks.steps_per_iteration())
         if not batch_idx:
             trainer.fit_loop.max_batches, self._added = trainer.num_training_batches - self._added, 0
         if (batches := self._equal_part()) == 0:  # the epoch was over before this learner joined

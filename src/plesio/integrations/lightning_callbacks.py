@@ -93,8 +93,14 @@ class SharedCallbacks:
             self.write()
 
     def steps_per_iteration(self) -> float:
-        """Return how many optimizers the first learner has stepped in an iteration, on average. Lightning counts each."""
-        return float(self._read().get("steps_per_iteration", 1.0))
+        """Return how many optimizers the first learner has stepped in an iteration, on average. Lightning counts each.
+
+        Without a record, assume that all optimizers step. But with `max_steps`, too high a count would end the training.
+        """
+        if self._trainer.lightning_module.automatic_optimization:
+            return 1.0
+        guess = 1 if self._trainer.max_steps > 0 else len(self._trainer.optimizers)
+        return float(self._read().get("steps_per_iteration") or guess)
 
     def write(self, ended: bool = False) -> None:
         """Record the callbacks' state, if this learner saves. `ended`: no further checkpoint follows."""
@@ -104,7 +110,7 @@ class SharedCallbacks:
             "checkpoints": _states(self._checkpoints, CHECKPOINT_FIELDS),
             "stopping": _states(self._trainer.early_stopping_callbacks, STOPPING_FIELDS),
             "log_versions": [logger.version for logger in self._loggers],
-            "steps_per_iteration": self._script.optimizer_steps / self._script.own_steps if self._script.own_steps else 1.0,
+            "steps_per_iteration": self._script.optimizer_steps / self._script.own_steps if self._script.own_steps else 0.0,
             "epoch": self._epoch, "ended": ended, "stopped": ended and bool(self._trainer.should_stop),
         }  # fmt: skip
         self._path.parent.mkdir(parents=True, exist_ok=True)

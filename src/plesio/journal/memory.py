@@ -64,7 +64,7 @@ class MemoryStore:
     async def get_snapshot(self) -> tuple[int, bytes] | None:
         return self._snapshot
 
-    async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
+    async def put_note(self, epoch: int, key: str, blob: bytes | None, *, waits: bool = True) -> None:
         self._head.check_leads(epoch)
         if blob is None:
             self._notes.pop(key, None)

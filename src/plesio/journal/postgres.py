@@ -163,7 +163,7 @@ class PostgresStore:
         while ttl_s > 0 and self._session.cannot_connect:
             await asyncio.sleep(PAUSE_S / 4)
         slow = ttl_s > 0 and time.monotonic() - self._session.busy_since_s > LEASE_S
-        values = {"name": self.name, "holder": self._own.holder, "epoch": epoch, "ttl_s": ttl_s}
+        values: dict[str, Any] = {"name": self.name, "holder": self._own.holder, "epoch": epoch, "ttl_s": ttl_s}
         while not await self._renewals.run(RENEW, **values, blob=PADDING if slow else b""):
             await self._check_leads(epoch)
 
@@ -193,8 +193,9 @@ class PostgresStore:
     async def get_snapshot(self) -> tuple[int, bytes] | None:
         return next(iter(await self._run(GET_SNAPSHOT)), None)
 
-    async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
-        while not await self._run(DELETE_NOTE if blob is None else PUT_NOTE, epoch=epoch, key=key, blob=blob or b""):
+    async def put_note(self, epoch: int, key: str, blob: bytes | None, *, waits: bool = True) -> None:
+        statement = DELETE_NOTE if blob is None else PUT_NOTE
+        while not await self._run(statement, waits_for_room=waits, epoch=epoch, key=key, blob=blob or b""):
             await self._check_leads(epoch)
 
     async def get_note(self, key: str) -> bytes | None:

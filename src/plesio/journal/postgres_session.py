@@ -71,10 +71,11 @@ class PostgresSession:
             advice = LIMIT_ADVICE if _is_limit(_reason(error)) else "check that its primary runs at this address"
             raise StoreError(f"{self._problem(error)}; {advice}") from None
 
-    async def run(self, statement: str, **values: Any) -> Rows:
+    async def run(self, statement: str, *, waits_for_room: bool = True, **values: Any) -> Rows:
         """Run a statement and return its rows. Repeats it until the database answers, so it must be idempotent.
 
         The statement can use the value `again`, which is true if an earlier attempt may have been committed.
+        `waits_for_room`: if it is false, a full disk raises StoreError.
         """
         limit_s = LEASE_S + len(values.get("blob", b"")) / SLOWEST_BYTES_PER_S
         async with self._turn, self._busy():
@@ -87,10 +88,14 @@ class PostgresSession:
                     rows = await self._attempt(connection, statement, values and values | {"again": again}, limit_s)
                     break
                 except psycopg.Error as error:
+                    if isinstance(error, psycopg.errors.DiskFull) and not waits_for_room:
+                        raise StoreError("the database's disk is full") from None
                     if not isinstance(error, TRANSIENT) or isinstance(error, psycopg.errors.ProgramLimitExceeded):
                         advice = "check that the user may create and change the tables plesio_*"
                         if isinstance(error, psycopg.errors.ProgramLimitExceeded):
                             advice = "the statement exceeds a limit of PostgreSQL; see the database's log"
+                        elif "prepared statement" in str(error):
+                            advice = "a connection pooler such as pgbouncer must run in session mode"
                         raise StoreError(f"{self._problem(error)}; {advice}") from None
                     self.cannot_connect = asked_s == float("inf")
                     if late := time.monotonic() - asked_s >= limit_s and error.sqlstate is None:

@@ -135,7 +135,7 @@ class SqliteStore:
             row: tuple[int, bytes] | None = self._db.execute("SELECT seq, blob FROM snapshot").fetchone()
             return row
 
-    async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
+    async def put_note(self, epoch: int, key: str, blob: bytes | None, *, waits: bool = True) -> None:
         with self._transaction() as db:
             self._head().check_leads(epoch)
             db.execute("DELETE FROM notes WHERE key = ?", (key,))

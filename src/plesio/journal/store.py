@@ -80,10 +80,11 @@ class Store(Protocol):
     async def get_snapshot(self) -> tuple[int, bytes] | None:
         """Return the (`seq`, `blob`) that the last `put_snapshot` wrote, or None. Works without being the leader."""
 
-    async def put_note(self, epoch: int, key: str, blob: bytes | None) -> None:
+    async def put_note(self, epoch: int, key: str, blob: bytes | None, *, waits: bool = True) -> None:
         """Write or replace a note: a named blob that snapshots do not delete. With `blob=None`, delete the note.
 
         Idempotent. Raises Fenced, and changes nothing, unless `epoch` is the leader's.
+        `waits`: if it is false, a database whose disk is full raises StoreError instead of waiting for room.
         """
 
     async def get_note(self, key: str) -> bytes | None:

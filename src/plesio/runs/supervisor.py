@@ -88,7 +88,8 @@ class PoolSupervisor(Supervisor):
         if self.ending or self.finished.is_set():
             return
         if len(errors) == len(ends):
-            self.give_up(UserError(f"all learners have failed: {storage.error_text(errors[0])}"))
+            self._of_script = UserError(f"all learners have failed: {storage.error_text(errors[0])}")
+            self.give_up(self._of_script)
         else:
             self.on_all_done()
 

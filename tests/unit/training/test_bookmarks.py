@@ -13,13 +13,14 @@ import numpy as np
 import pytest
 import torch
 from torch.optim.lr_scheduler import ChainedScheduler, StepLR
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler, SubsetRandomSampler
 
 from plesio.processes.logs import LOG_VARIABLE
 from plesio.training.learner import loads
 from plesio.training.prepared import schedules
 from plesio.training.prepared.checkpoints import find_loaded
 from plesio.training.prepared.objects import prepare_loaders
+from plesio.training.prepared.order import first_batches
 from plesio.training.prepared.script import PreparedScript
 from tests.unit.training.test_prepared_loader import BATCH, LEARNERS, SAMPLES, Dealer, Engine, Learner, numbers, trained
 
@@ -382,3 +383,19 @@ def test_a_break_that_may_exclude_samples_gets_a_warning(shuffle: bool, capsys: 
             if index == SAMPLES // 5:
                 break
     assert capsys.readouterr().err.count("also trained on the later batches") == (not shuffle)
+
+
+def test_a_script_without_a_loader_keeps_the_loaded_rate() -> None:
+    late = Learner(Dealer(), 1, base=BATCHES)
+    late.script.loads = False
+    (loaded := late.script.engine.replica.optimizers.loaded).hide_rates(False)
+    loaded.load([late.optimizer], [[{"lr": 0.1}]], [[{"lr": 0.05}]])
+    prepare_loaders([], late.script)
+    assert late.optimizer.param_groups[0]["lr"] == 0.05
+
+
+def test_only_a_loader_that_is_in_order_is_cut_to_its_first_batches() -> None:
+    ordered, chosen = (BatchSampler(x, 2, False) for x in (SequentialSampler(range(8)), SubsetRandomSampler(range(4, 12))))
+    for given in (DataLoader(numbers(), 2), DataLoader(numbers(), batch_sampler=ordered)):
+        assert [batch.tolist() for (batch,) in first_batches(given, 2)] == [[0, 1], [2, 3]]
+    assert first_batches(given := DataLoader(numbers(), batch_sampler=chosen), 2) is given

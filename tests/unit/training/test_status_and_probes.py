@@ -15,6 +15,7 @@ from unittest import mock
 import pytest
 
 from plesio.clock import SystemClock
+from plesio.errors import StoreError
 from plesio.journal.journal import Compaction
 from plesio.records import Version
 from plesio.training import probe
@@ -169,6 +170,17 @@ def test_the_live_number_of_faults_equals_the_summary_after_restarts(
         assert coordinator.board.faults == fold(read_events(tmp_path)).fault_count == faults
         if faults < 3:
             assert (followed := RunFolder(tmp_path).status(0.0)) is not None and followed.faults == faults
+
+
+def test_after_one_call_has_given_up_the_next_one_does_not_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    said: list[str] = []
+    remote = files.RemoteFiles(f"file://{tmp_path}/shared", said.append, patience_s=0.01)
+    monkeypatch.setattr(files, "RETRY_S", 0.0)
+    monkeypatch.setattr(files, "_put", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    for name in ("first", "second"):
+        with pytest.raises(StoreError):
+            remote.write(name, b"x")
+    assert sum("retries for" in text for text in said) == 1
 
 
 @pytest.mark.parametrize(("number", "advice"), [(errno.ENOSPC, "is full, so free some space"), (errno.EIO, "check that")])

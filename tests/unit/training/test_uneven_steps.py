@@ -84,7 +84,7 @@ def test_after_irregular_overflows_the_last_optimizer_counts_again() -> None:
 def test_alone_the_optimizer_of_a_later_phase_continues_the_count() -> None:
     run, (model, optimizers) = Run(None, True), parts()
     run.prepare(model, optimizers[0])
-    later, foreign = torch.optim.SGD(model.parameters(), 0.1), parts()[1][0]
-    for optimizer in (optimizers[0], later, foreign, later):
+    later, foreign = [torch.optim.SGD(model.parameters(), 0.1) for _ in range(2)], parts()[1][0]
+    for optimizer in [later[0], optimizers[0]] * 3 + [*later, foreign] * 4:  # 3 and 4 iterations
         optimizer.step()
-    assert run.step == 3
+    assert run.step == 7

@@ -41,7 +41,8 @@ def timetable(every_s: float | None, cron: str | None) -> tuple[Callable[[], flo
     def next_s(now_s: float) -> float:
         """An hour repeats at the end of summer time. As in cron, only a schedule with `*` as its hour runs in both."""
         found: list[float] = []
-        for start in CronSim(cron, datetime.fromtimestamp(now_s) - timedelta(hours=1)):
+        near_change = time.localtime(now_s - 3600).tm_gmtoff != time.localtime(now_s + 3600).tm_gmtoff
+        for start in CronSim(cron, datetime.fromtimestamp(now_s) - timedelta(hours=near_change)):
             first_s, repeated_s = start.timestamp(), start.replace(fold=1).timestamp()
             if first_s < repeated_s > now_s and cron.split()[-4].startswith("*"):
                 found.append(repeated_s)

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Collection, Iterator
 from typing import Any
 
-from plesio.errors import CannotSend, SegmentGone
+from plesio.errors import CannotSend, Fenced, SegmentGone, StoreError
 from plesio.journal.journal import Journal
 from plesio.values.shared_memory import Shares, memory_file
 from plesio.wire.resumable import PART_BYTES
@@ -73,12 +73,22 @@ class StoredShares(Shares):
             os.close(descriptor)
 
     async def save(self, name: str, size: int) -> None:
-        """Copy a complete upload to the store. Raises Fenced if this coordinator was displaced."""
+        """Copy a complete upload to the store. Raises Fenced if this coordinator was displaced.
+
+        Raises CannotSend if the value fills the database's disk. If that disk was full before, the call waits.
+        """
         view = self._in_memory.get(name) or self.open(name)[:size]
         try:
             for offset in range(0, size, PART_BYTES):
                 self._record(key := f"{PREFIX}{name}/{offset // PART_BYTES}")
-                await self._journal.store.put_note(self._journal.epoch, key, bytes(view[offset : offset + PART_BYTES]))
+                part = bytes(view[offset : offset + PART_BYTES])
+                await self._journal.store.put_note(self._journal.epoch, key, part, waits=not offset)
+        except Fenced:
+            raise
+        except StoreError as error:
+            self.drop([name])
+            advice = "give the database more room, or write the value to shared storage, and pass its path"
+            raise CannotSend(f"a value of {size >> 20} MiB was not stored: {error}; {advice}") from error
         finally:
             self._in_memory.pop(name, None)
 

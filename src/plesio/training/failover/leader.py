@@ -69,7 +69,7 @@ def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
         needs = f"it needs {room_bytes / 2**20:.0f} MiB; free some space"
         return f"the disk of {run_dir} is too full for this standby to take over; {needs}"
     if room_bytes and (run_dir / UNREACHABLE).exists():
-        return "this standby cannot take over: it sees no snapshot in the folder of --dir; mount that folder, or check it"
+        return "this standby cannot take over: it sees no snapshot in the folder of --dir; check that it can be reached"
     return f"this standby cannot take over: {why}" if (why := expired(tls)) else ""
 
 

@@ -76,7 +76,7 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
 
     Of the loaders that can be dealt, the first that shuffles becomes the main one, or else the first; see TurnLoader.
     """
-    script.engine.replica.optimizers.loaded.hide_rates(script.replaying and not script.passes)
+    script.engine.replica.optimizers.loaded.hide_rates(script.replaying and script.loads and not script.passes)
     made: list[Any] = []
     loaders = [_without_fabric(loader) for loader in given]
     main = None if script.dealt is not None else min(filter(_can_be_dealt, loaders), key=is_in_order, default=None)

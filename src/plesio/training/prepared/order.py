@@ -35,16 +35,18 @@ def is_endless(loader: DataLoader[Any]) -> bool:
 def is_in_order(loader: DataLoader[Any]) -> bool:
     """Return whether a loader yields its samples in the order of its data set."""
     loader = without_repeats(loader)
-    return type(loader.batch_sampler) in (BatchSampler, type(None)) and isinstance(loader.sampler, SequentialSampler)
+    sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)  # with `batch_sampler=`, `loader.sampler` is unused
+    return type(loader.batch_sampler) in (BatchSampler, type(None)) and isinstance(sampler, SequentialSampler)
 
 
 def first_batches(loader: Any, batches: float) -> Any:
     """Return a copy of a DataLoader that ends after so many batches, if it is in order. Otherwise return it unchanged."""
     if not (isinstance(loader, DataLoader) and is_in_order(loader) and 0 < batches < len(loader)):
         return loader
+    loader = without_repeats(loader)
     size = getattr(loader.batch_sampler, "batch_size", 1)
     sampler = SequentialSampler(range(int(batches) * size))
-    own = load(loader, sampler if loader.batch_sampler is None else BatchSampler(sampler, size, loader.drop_last))
+    own = load(loader, sampler if loader.batch_sampler is None else BatchSampler(sampler, size, drop_last=False))
     vars(own)["sampler"] = sampler
     return own
 

@@ -109,8 +109,8 @@ class Following:
         self._told = self._jumped = False
         self.settled = self.loaded = False  # see `settle`; `loaded`: whether a late learner has loaded the scheduler's state
         self.forwards = False  # see `is_forwarded`
-        self.epoch_now: Callable[[], int] | None = None  # see `set_scale`; None once an epoch has had two calls
-        self._epoch = -1  # of the last call
+        self.epoch_now: Callable[[], object] | None = None  # see `set_scale`; None once an epoch has had two calls
+        self._epoch: object = None  # of the last call
         self._by_run_step = False  # whether `run.step` seems to have decided the last call
 
     def settle(self, scheduler: Any) -> None:
@@ -262,7 +262,7 @@ def unwrap(found: Any) -> Any:
     return inner if isinstance(inner, LRScheduler) else found
 
 
-def set_scale(scheduler: Any, scale: int | None, epoch_now: Callable[[], int] | None = None) -> None:
+def set_scale(scheduler: Any, scale: int | None, epoch_now: Callable[[], object] | None = None) -> None:
     """Change how many steps of the run count as one for this scheduler. None: the scheduler does not follow the run.
 
     `epoch_now`: returns the script's epoch. If it is given, the scheduler follows the run only from its second step in

@@ -2,9 +2,11 @@
 
 from collections import Counter
 from collections.abc import Collection
+from typing import ClassVar
 
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
 
 from plesio.processes import logs
 from plesio.training.learner.optimizer_objects import hookable, with_inner
@@ -78,29 +80,43 @@ class LateOptimizers:
 class StepsAlone:
     """`run.step` in a script that plesio did not start. It sees no batches, so it counts the last optimizer's steps.
 
-    The steps of a later optimizer with the same parameters count, too: it trains the next phase.
+    A later optimizer with the same parameters takes over if it steps twice while the counted one does not step.
     """
+
+    _hook: ClassVar[RemovableHandle | None] = None  # of the newest object
 
     def __init__(self, optimizers: list[Optimizer]) -> None:
         self._counts, self._warned = Counter[int](), False
-        self._ids = [id(hookable(optimizer)[-1]) for optimizer in optimizers]
-        for optimizer in optimizers:
-            hookable(optimizer)[-1].register_step_post_hook(lambda stepped, *_: self._counts.update([id(stepped)]))
-        self._prepared = {id(found) for optimizer in optimizers for found in hookable(optimizer)}
-        self._parameters, self._later_steps = parameters_of(optimizers[-1]), 0
-        register_optimizer_step_post_hook(self._after_any_step)
+        self._prepared = [hookable(optimizer)[-1] for optimizer in optimizers]
+        self._counted, self._steps = self._prepared[-1], 0
+        self._others: list[Optimizer] = []  # later optimizers that have stepped since the counted one
+        for optimizer in self._prepared:
+            optimizer.register_step_post_hook(self._after_step)
+        if StepsAlone._hook is not None:
+            StepsAlone._hook.remove()
+        StepsAlone._hook = register_optimizer_step_post_hook(
+            lambda stepped, *_: None if stepped in self._prepared else self._after_step(stepped)
+        )
 
-    def _after_any_step(self, optimizer: Optimizer, *_: object) -> None:
-        is_innermost = with_inner(optimizer)[-1] is optimizer
-        if id(optimizer) not in self._prepared and is_innermost and self._parameters & parameters_of(optimizer):
-            self._later_steps += 1
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        if optimizer in self._prepared:
+            self._counts[id(optimizer)] += 1
+        if optimizer is self._counted or optimizer in self._others:
+            self._steps += 1 if optimizer is self._counted else 2
+            self._counted, self._others = optimizer, []
+        elif self._may_take_over(optimizer):
+            self._others = [*self._others[-LONGEST_ITERATION:], optimizer]
+
+    def _may_take_over(self, optimizer: Optimizer) -> bool:
+        is_wrapper, shared = with_inner(optimizer)[-1] is not optimizer, parameters_of(self._prepared[-1])
+        return optimizer not in self._prepared[:-1] and not is_wrapper and bool(shared & parameters_of(optimizer))
 
     def read(self) -> int:
-        counts = [self._counts[key] for key in self._ids]
+        counts = [self._counts[id(optimizer)] for optimizer in self._prepared]
         if max(counts) - min(counts) > LONGEST_ITERATION and not self._warned:
             self._warned = True
             logs.warn(ALONE)
-        return counts[-1] + self._later_steps
+        return self._steps
 
 
 class StepReads:

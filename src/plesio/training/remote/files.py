@@ -134,6 +134,7 @@ class RemoteFiles:
                 until_s = time.monotonic() + self.patience_s
                 self.say(f"{trouble}; the run waits, and retries for {self.patience_s:.0f} s")
             if until_s is None or time.monotonic() > until_s:
+                self.patience_s = 0.0  # the run ends now, so the calls that are queued must not wait as long again
                 raise StoreError(trouble) from error
             self.failure = error
             time.sleep(RETRY_S)
