@@ -165,8 +165,9 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._callbacks.follow()
         # With `max_steps`, a schedule counts one learner's steps; otherwise it counts all learners' steps.
         scale = self.run.script.learners if trainer.max_steps > 0 else 1
-        for config in self.lr_scheduler_configs:
-            if config.interval != "epoch":
+        following = self._callbacks.following_schedulers()
+        for index, config in enumerate(self.lr_scheduler_configs):
+            if config.interval != "epoch" or index in following:
                 set_scale(config.scheduler, scale)
             elif trainer.lightning_module.automatic_optimization:
                 set_scale(config.scheduler, None)
@@ -243,7 +244,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._set_rank()
         trainer = self.lightning_module.trainer
         self._ignoring.close()
-        if script.replaying:
+        if script.replaying and not script.late:  # a script may need to see step 0, to initialize something
             _set_counters(trainer, script.steps // script.learners, self._callbacks.steps_per_iteration())
         if not batch_idx:
             trainer.fit_loop.max_batches, self._added = trainer.num_training_batches - self._added, 0

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from plesio.processes import logs
+from plesio.training.prepared.schedules import follows_run
 from plesio.training.run import Run
 
 CHECKPOINT_FIELDS = (
@@ -92,6 +93,10 @@ class SharedCallbacks:
         elif first_of_epoch:
             self.write()
 
+    def following_schedulers(self) -> list[int]:
+        """Return the indices of the schedulers that the first learner has stepped more than once in an epoch."""
+        return [] if self._trainer.lightning_module.automatic_optimization else list(self._read().get("following", []))
+
     def steps_per_iteration(self) -> float:
         """Return how many optimizers the first learner has stepped in an iteration, on average. Lightning counts each.
 
@@ -111,6 +116,7 @@ class SharedCallbacks:
             "stopping": _states(self._trainer.early_stopping_callbacks, STOPPING_FIELDS),
             "log_versions": [logger.version for logger in self._loggers],
             "steps_per_iteration": self._script.optimizer_steps / self._script.own_steps if self._script.own_steps else 0.0,
+            "following": [i for i, x in enumerate(self._trainer.lr_scheduler_configs) if follows_run(x.scheduler)],
             "epoch": self._epoch, "ended": ended, "stopped": ended and bool(self._trainer.should_stop),
         }  # fmt: skip
         self._path.parent.mkdir(parents=True, exist_ok=True)

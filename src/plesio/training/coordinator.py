@@ -184,9 +184,9 @@ class RunCoordinator:
                 self._send("synchronizer", effect)
             else:
                 to: str = effect.to  # type: ignore[attr-defined]
-                self._send(to, effect)
                 if isinstance(effect, (e.AnswerPush, e.DonateState)):
-                    self._send("synchronizer", effect)
+                    self._send("synchronizer", effect)  # first, so that the learner's answer seldom overtakes it
+                self._send(to, effect)
                 if isinstance(effect, e.WelcomeLearner) and self.synchronizer_at is not None:
                     self._send(to, self.synchronizer_at)
 

@@ -88,3 +88,12 @@ def test_alone_the_optimizer_of_a_later_phase_continues_the_count() -> None:
     for optimizer in [later[0], optimizers[0]] * 3 + [*later, foreign] * 4:  # 3 and 4 iterations
         optimizer.step()
     assert run.step == 7
+
+
+def test_alone_a_change_of_the_optimizer_at_one_step_does_not_stop_the_count() -> None:
+    run, (model, (optimizer, _)) = Run(None, True), parts()
+    run.prepare(model, optimizer)
+    for _ in range(10):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1) if run.step == 2 else optimizer
+        optimizer.step()
+    assert run.step == 8

@@ -96,3 +96,19 @@ def test_an_upload_does_not_replace_a_snapshot_that_waits_for_the_disk(tmp_path:
         assert run.synchronizer.writer.folder.read(report.snapshot, report.digest) is not None
 
     asyncio.run(main())
+
+
+def test_a_learner_whose_upload_has_overtaken_its_order_must_connect_again(tmp_path: Path) -> None:
+    """A learner repeats its upload only on a new connection. Otherwise a stopping run would wait for it in vain."""
+
+    async def main() -> None:
+        run = Uploads(tmp_path)
+        await run.start()
+        run.synchronizer.subscribers.connected[GUEST] = mock.Mock(channel=(channel := run.channels[GUEST]))
+        run.upload(GUEST, 2.0, Version(1, 1))
+        assert not channel.abort.called
+        for _ in range(2):
+            run.order(e.DonateState(GUEST, 1, False))
+        assert channel.abort.call_count == 1
+
+    asyncio.run(main())

@@ -122,7 +122,8 @@ class SimSynchronizer(Process):
         self.versions.forget(order.name)
 
     def _ask_donor(self, connection: SimConnection, order: e.DonateState, _: Any) -> None:
-        self.versions.donors[order.to] = order.generation
+        for name in self.versions.ask_donor(order) & self.subscribers.keys():
+            self.subscribers[name].abort()
 
     def _drop_push(self, connection: SimConnection, order: e.AnswerPush, _: Any) -> None:
         self.versions.held.pop((order.to, order.generation, order.seq), None)

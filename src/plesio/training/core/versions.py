@@ -96,6 +96,7 @@ class Versions:
         self.created: dict[str, str] = {}  # new learner -> digest of the state that its script created
         self.donors: dict[str, int] = {}  # learners that may upload a state file, each with its generation
         self.uploading: set[str] = set()  # learners whose uploaded state file is not handled yet
+        self.unasked: set[str] = set()  # learners whose upload was refused, because it may have overtaken its order
         self.too_early: set[str] = set()  # learners whose pushes arrived before this process had a model
         self.snapshot: s.SnapshotWritten | None = None
         self.unusable: list[s.SnapshotUnusable] = []  # reports about snapshots that could not be loaded
@@ -157,6 +158,7 @@ class Versions:
         self.donors.pop(learner, None)
         self.created.pop(learner, None)
         self.too_early.discard(learner)
+        self.unasked.discard(learner)
 
     def start_round(self, order: e.CloseRound) -> list[HeldPush] | s.Merged | None:
         """Return the pushes to merge.
@@ -246,6 +248,13 @@ class Versions:
         self._held_by.setdefault(push.contributor, []).append(push.id)
         return s.PushArrived(self.incarnation, push)
 
+    def ask_donor(self, order: e.DonateState) -> set[str]:
+        """Allow a learner to upload. Returns its name if its upload came first. Disconnect it, so that it uploads again."""
+        self.donors[order.to] = order.generation
+        early = self.unasked & {order.to}
+        self.unasked -= early
+        return early
+
     def expects_upload(self, learner: str, generation: int, version: Version) -> tuple[bool, list[s.Stimulus]]:
         """Return (whether a learner may upload this version's state file, messages to send to the coordinator)."""
         if version < Version(self.lineage, 0):
@@ -253,6 +262,7 @@ class Versions:
         if self.snapshot is not None and self.newest is not None and version <= self.snapshot.version:
             return False, [self.snapshot]  # saved already; the message about it may have been lost
         if learner in self.uploading or self.donors.get(learner) != generation:
+            self.unasked.add(learner)
             return False, [s.refused(learner, "sent a state that it was not asked for")]
         self.uploading.add(learner)
         return True, []

@@ -36,7 +36,7 @@ def is_in_order(loader: DataLoader[Any]) -> bool:
     """Return whether a loader yields its samples in the order of its data set."""
     loader = without_repeats(loader)
     sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)  # with `batch_sampler=`, `loader.sampler` is unused
-    return type(loader.batch_sampler) in (BatchSampler, type(None)) and isinstance(sampler, SequentialSampler)
+    return type(loader.batch_sampler) in (BatchSampler, type(None)) and type(sampler) is SequentialSampler
 
 
 def first_batches(loader: Any, batches: float) -> Any:

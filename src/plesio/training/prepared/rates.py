@@ -22,7 +22,7 @@ from plesio.training.prepared.schedules import parameters_of
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 DIFFERENT = (
     "after its replay, this learner has the learning rate {}, but the run had {} in this epoch. If you have not changed the "
-    "schedule, the script has probably lowered the rate because of the replay; put that under `if not run.replaying:`"
+    "schedule, the replay has changed the rate in another way; put all changes of the rate under `if not run.replaying:`"
 )
 WENT_BACK = (
     "the run has gone back to a snapshot from an earlier epoch. So this loop of the script also gets the lost batches. "

@@ -277,6 +277,10 @@ def set_scale(scheduler: Any, scale: int | None, epoch_now: Callable[[], object]
         _following[scheduler].scale, _following[scheduler].epoch_now = scale, epoch_now
 
 
+def follows_run(scheduler: Any) -> bool:
+    return scheduler in _following and _following[scheduler].epoch_now is None
+
+
 def parameters_of(optimizer: Any) -> set[int]:
     """Return the ids of an optimizer's parameters. Two optimizers with a common id train the same model."""
     return {id(p) for group in getattr(optimizer, "param_groups", ()) for p in group["params"]}

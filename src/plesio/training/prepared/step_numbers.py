@@ -101,11 +101,12 @@ class StepsAlone:
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer in self._prepared:
             self._counts[id(optimizer)] += 1
-        if optimizer is self._counted or optimizer in self._others:
-            self._steps += 1 if optimizer is self._counted else 2
+        is_third = len(self._others) > 1 and self._may_take_over(optimizer)  # the script may make one in each iteration
+        if optimizer is self._counted or optimizer in self._others or is_third:
+            self._steps += 2 if optimizer in self._others else 1
             self._counted, self._others = optimizer, []
         elif self._may_take_over(optimizer):
-            self._others = [*self._others[-LONGEST_ITERATION:], optimizer]
+            self._others.append(optimizer)
 
     def _may_take_over(self, optimizer: Optimizer) -> bool:
         is_wrapper, shared = with_inner(optimizer)[-1] is not optimizer, parameters_of(self._prepared[-1])

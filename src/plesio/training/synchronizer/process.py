@@ -195,7 +195,7 @@ class Synchronizer:
             for part in (self.versions, self.receiver, self.subscribers):
                 part.forget(order.name)
         elif isinstance(order, e.DonateState):
-            self.versions.donors[order.to] = order.generation
+            self.subscribers.disconnect(self.versions.ask_donor(order))
         elif isinstance(order, e.AnswerPush):
             self.versions.held.pop((order.to, order.generation, order.seq), None)
         elif isinstance(order, e.EndRun):
@@ -276,8 +276,7 @@ class Synchronizer:
         return used, digests.get(used) or await self._in_thread(digest, data)
 
     def _loaded(self, version: Version, code: str) -> None:
-        for name in self.versions.loaded(version, code) & self.subscribers.connected.keys():
-            self.subscribers.connected[name].channel.abort()
+        self.subscribers.disconnect(self.versions.loaded(version, code))
 
     async def _send_state(self) -> None:
         await self.subscribers.send_state(self._offered_state, self.parameter_bytes)

@@ -145,6 +145,11 @@ class Subscribers:
         for name in [name for name, subscriber in self.connected.items() if subscriber.channel is channel]:
             self.remove(name)
 
+    def disconnect(self, names: set[str]) -> None:
+        """Break the connections of these learners. They connect again, and repeat what was not acknowledged."""
+        for name in names & self.connected.keys():
+            self.connected[name].channel.abort()
+
     def forget(self, name: str) -> None:
         """Forget a learner that has left: delete the versions that are kept to continue its transfer."""
         self._sent.pop(name, None)
