@@ -162,7 +162,6 @@ class PlesioStrategy(SingleDeviceStrategy):
         )  # fmt: skip
         trainer.callbacks.insert(0, before_others)
         self._callbacks = SharedCallbacks(self.run, trainer)
-        self._callbacks.follow()
         # With `max_steps`, a schedule counts one learner's steps; otherwise it counts all learners' steps.
         scale = self.run.script.learners if trainer.max_steps > 0 else 1
         following = self._callbacks.following_schedulers()
@@ -173,6 +172,7 @@ class PlesioStrategy(SingleDeviceStrategy):
                 set_scale(config.scheduler, None)
             else:  # the script steps it whenever it likes; a step in a validation counts as one in a new epoch
                 set_scale(config.scheduler, scale, lambda: trainer.current_epoch if trainer.training else object())
+        self._callbacks.follow()  # not earlier, because it records which schedulers follow the run
 
     @property
     def restore_checkpoint_after_setup(self) -> bool:
