@@ -249,7 +249,10 @@ class Versions:
         return s.PushArrived(self.incarnation, push)
 
     def ask_donor(self, order: e.DonateState) -> set[str]:
-        """Allow a learner to upload. Returns its name if its upload came first. Disconnect it, so that it uploads again."""
+        """Allow a learner to upload. Returns the learner's name if its upload has overtaken this order.
+
+        The caller must then disconnect that learner, so that the learner uploads again.
+        """
         self.donors[order.to] = order.generation
         early = self.unasked & {order.to}
         self.unasked -= early

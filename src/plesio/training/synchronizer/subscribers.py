@@ -146,7 +146,7 @@ class Subscribers:
             self.remove(name)
 
     def disconnect(self, names: set[str]) -> None:
-        """Break the connections of these learners. They connect again, and repeat what was not acknowledged."""
+        """Break the connections of these learners. Each learner reconnects, and repeats its open pushes and uploads."""
         for name in names & self.connected.keys():
             self.connected[name].channel.abort()
 
