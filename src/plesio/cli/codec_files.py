@@ -166,7 +166,7 @@ def open_safetensors(file: Path) -> Any:
 def write(out: Path, tensors: dict[str, Tensor], metadata: dict[str, str]) -> None:
     """Write a safetensors file. If this fails, no partial file remains. Raises UserError if `out` exists."""
     if out.exists():
-        raise UserError(f"{out} exists; choose another name with --out, or remove it")
+        raise UserError(f"{out} exists; choose another name with --out, or delete that file")
     partial = out.with_name(f".{out.name}.{os.getpid()}")
     permissions.check_way(partial)
     try:

@@ -186,7 +186,10 @@ def join(
     amounts = read_amounts(tags, "--tag")
     name = name or re.sub(r"[^A-Za-z0-9-]", "-", socket.gethostname()) + "-" + secrets.token_hex(2)
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,60}", name) or name == "here":
-        raise UserError(f"--name {name!r} is not allowed: use letters, digits, dots and dashes, but not 'here'")
+        raise UserError(
+            f"--name {name!r} is not allowed; use up to 61 ASCII letters, digits, '.', '_' or '-', and begin with a letter "
+            "or a digit. The name 'here' is reserved"
+        )
     token, files = tokens.read(token_file), load(tls) if tls else None
     use_current_folder()
     for module in modules:

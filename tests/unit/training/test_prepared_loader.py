@@ -28,6 +28,7 @@ from plesio.training.learner.loaded_settings import LoadedSettings
 from plesio.training.learner.units import LeasedUnits
 from plesio.training.prepared.checkpoints import save_whole_files
 from plesio.training.prepared.dealt import BEHIND
+from plesio.training.prepared.evaluation import evaluate
 from plesio.training.prepared.objects import prepare_loaders
 from plesio.training.prepared.script import PreparedScript
 
@@ -440,7 +441,8 @@ def test_a_script_that_makes_an_optimizer_for_each_step_is_refused() -> None:
         torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.1)  # other models do not matter
     with pytest.raises(UserError, match="make one, and change its learning rate"):
         for _ in range(100):
-            torch.optim.SGD(learner.model.parameters(), lr=0.1)
+            learner.optimizer = torch.optim.SGD(learner.model.parameters(), lr=0.1)
+            learner.train()
 
 
 def test_steps_on_a_single_batch_count() -> None:
@@ -591,3 +593,19 @@ def test_a_sampler_that_counts_its_loops_goes_on_in_each_epoch() -> None:
     for epoch in range(4):
         seen = [value for pair in itertools.zip_longest(*map(trained, both)) for value in pair if value is not None]
         assert sorted(seen) == list(range(epoch, SAMPLES, 4))
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("collate", [list, lambda x: torch.tensor([x] * 7)], ids=["no tensor", "time first"])
+def test_an_evaluation_weighs_a_batch_by_its_samples(collate: Any, shared: bool) -> None:
+    values = [0.0] * 8 + [1.0] * 2
+    asked: list[tuple[float, float]] = []
+
+    def ask_part(name: str, parts: int, done: int = -1, weight: float = 0.0, sums: Any = (0.0,)) -> Any:
+        asked.append((weight, sums[0]))
+        weight, total = map(sum, zip(*asked, strict=True))
+        return SimpleNamespace(part=done + 1 if done + 1 < parts else None, weight=weight, sums=(total,))
+
+    engine: Any = SimpleNamespace(ask_part=ask_part) if shared else None
+    loader: Any = DataLoader(values, batch_size=8, collate_fn=collate)  # type: ignore[arg-type]
+    assert evaluate(engine, loader, lambda batch: float(torch.as_tensor(batch).mean()), "1", 2) == pytest.approx(0.2)

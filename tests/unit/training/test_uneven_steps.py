@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 
+from plesio.errors import UserError
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.step_numbers import Iterations
 from plesio.training.run import Run
@@ -28,9 +29,14 @@ def parts() -> tuple[torch.nn.Module, list[Any]]:
     return model, [torch.optim.SGD([p], lr=0.1) for p in model.parameters()]
 
 
+def script_for(model: torch.nn.Module, optimizers: list[Any]) -> PreparedScript:
+    engine = Engine(Dealer(), 0)
+    engine.replica.parameters = list(model.parameters())
+    return PreparedScript(engine, [model], optimizers, 0, False)  # type: ignore[arg-type]
+
+
 def in_a_run() -> PreparedScript:
-    model, optimizers = parts()
-    return PreparedScript(Engine(Dealer(), 0), [model], optimizers, 0, False)  # type: ignore[arg-type]
+    return script_for(*parts())
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -97,3 +103,24 @@ def test_alone_a_change_of_the_optimizer_at_one_step_does_not_stop_the_count() -
         optimizer = torch.optim.SGD(model.parameters(), 0.1) if run.step == 2 else optimizer
         optimizer.step()
     assert run.step == 8
+
+
+def test_in_a_run_a_change_of_the_optimizer_at_one_step_does_not_stop_the_count() -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer: Any = torch.optim.Adam(model.parameters())
+    script = script_for(model, [optimizer])
+    for _ in range(30):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1) if script.own_steps == 2 else optimizer
+        script._after_step(optimizer, None)
+    assert script.own_steps == 30
+
+
+def test_a_script_may_make_many_optimizers_only_if_they_never_step() -> None:
+    model, optimizers = parts()
+    script = script_for(model, optimizers[:1])
+    for _ in range(40):
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        script._after_step(optimizers[0], None)
+    assert script.own_steps == 40
+    with pytest.raises(UserError, match="has made 40 optimizers"):
+        script._after_step(inner, None)

@@ -339,7 +339,7 @@ class Participant:
         return [data for seq, data in self.codec_thread.packets.items() if seq in self.push_log.in_flight]
 
     def _set_base(self, version: Version) -> None:
-        """Record the new base, and prepare the replica and the codec for the next rounds."""
+        """Record the version from which local work starts. Prepare the replica and the codec for its kind of round."""
         assert self.arrivals.spec is not None
         self.connection.identity.base, self.connection.identity.merged = version, self.push_log.merged
         kind = (strategy := self.arrivals.strategy()).kind

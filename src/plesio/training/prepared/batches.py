@@ -76,7 +76,7 @@ class FirstInputs:
 
 
 def size_of(batch: Any) -> int:
-    """Return how many samples a batch has: the length of its first tensor."""
+    """Guess how many samples a batch has: the length of its first tensor, or 1 if it has no tensor."""
     first = next(_tensors(batch), None)
     return len(first) if first is not None and first.dim() else 1
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from plesio.errors import UserError
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.batches import size_of
+from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load, read_epoch, without_repeats
 
 PARTS = 8  # the data are divided into this many parts per learner
@@ -27,8 +30,8 @@ class Sums:
         self.weight = 0.0
         self.values: list[float] = []
 
-    def add(self, batch: Any) -> None:
-        found, size = self.measure(batch), float(size_of(batch))
+    def add(self, size: int, batch: Any) -> None:
+        found = self.measure(batch)
         if isinstance(found, Mapping):
             self.names = sorted(found)
             values = [float(found[name]) for name in self.names]
@@ -52,6 +55,8 @@ def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Mea
 
     `name`: identifies this evaluation in the run. `learners`: how many learners the run has.
     """
+    if isinstance(loader, PreparedLoader) and loader.move is None:
+        loader = loader._loader
     with torch.no_grad():
         found = (
             None
@@ -61,8 +66,8 @@ def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Mea
         if found is not None:
             return found
         whole = Sums(measure)
-        for batch in loader:
-            whole.add(batch)
+        for size, batch in _with_sizes(loader):
+            whole.add(size, batch)
         return whole.means(whole.weight, tuple(whole.values))
 
 
@@ -75,11 +80,26 @@ def _share(engine: LearnerEngine, loader: DataLoader[Any], measure: Measure, nam
     answer = engine.ask_part(name, parts)
     while answer is not None and answer.part is not None:
         own = Sums(measure)
-        for batch in load(loader, batches[answer.part :: parts]):
-            own.add(batch)
+        for size, batch in _with_sizes(load(loader, batches[answer.part :: parts])):
+            own.add(size, batch)
         answer = engine.ask_part(name, parts, answer.part, own.weight, tuple(own.values))
     if answer is None:
         return None
     if not own.weight and batches:  # this learner measured no part; measure a batch to get the values' names
-        own.add(next(iter(loader)))
+        own.add(1, next(iter(loader)))
     return own.means(answer.weight, answer.sums)
+
+
+def _with_sizes(loader: Any) -> Iterator[tuple[int, Any]]:
+    """Yield each batch with its number of samples. That number is a guess unless torch's own loop collates the batch."""
+    if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__ or loader.batch_sampler is None:
+        return ((size_of(batch), batch) for batch in loader)
+    counting = copy.copy(loader)
+    vars(counting).update(collate_fn=partial(_collate_and_count, loader.collate_fn), _iterator=None)
+    return iter(counting)
+
+
+def _collate_and_count(collate: Callable[[Any], Any], samples: Any) -> tuple[int, Any]:
+    if type(samples) is not list:  # the data set's `__getitems__` has already made a batch
+        return size_of(batch := collate(samples)), batch
+    return sum(sample is not None for sample in samples), collate(samples)  # None stands for an unreadable sample

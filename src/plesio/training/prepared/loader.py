@@ -89,7 +89,7 @@ class PreparedLoader(LoaderProxy):
         self._divided: bool | None = None
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
-        self._optimizers_made = 0  # value of `PreparedScript.optimizers_made` when the newest training loop began
+        self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop began
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
         self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
@@ -137,7 +137,7 @@ class PreparedLoader(LoaderProxy):
         """
         if self._divided is False:
             return whole
-        after_pass = not self._passing and self._optimizers_made == self._script.optimizers_made
+        after_pass = not self._passing and self._optimizers_made == self._script.new_optimizers.count
         return got if got and after_pass else -(-whole // self._script.learners)
 
     def __iter__(self) -> LoaderIterator:
@@ -180,7 +180,7 @@ class PreparedLoader(LoaderProxy):
     def _divided_pass(self) -> Generator[Any, None, None]:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
-        self._optimizers_made = self._script.optimizers_made
+        self._optimizers_made = self._script.new_optimizers.count
         if self._ended_steps != self._script.optimizer_steps or self._ended_at is None:
             # Other loaders have passed over some of the missed steps, or a checkpoint has.
             self._missed = min(self._missed, self._script.missed if self._script.replaying else 0)

@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from plesio.errors import UserError
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.adversaries import Adversaries
@@ -26,10 +25,15 @@ from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
 from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.rates import EpochRates, Plateaus
 from plesio.training.prepared.restarts import StaleCopies
-from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow, parameters_of
-from plesio.training.prepared.step_numbers import LONGEST_ITERATION, Iterations, LateOptimizers, StepReads, estimate
-
-MOST_OPTIMIZERS = 16  # the largest number of optimizers that a script may create for the run's models after it has joined
+from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow
+from plesio.training.prepared.step_numbers import (
+    LONGEST_ITERATION,
+    Iterations,
+    LateOptimizers,
+    NewOptimizers,
+    StepReads,
+    estimate,
+)
 
 
 class BatchSource(Protocol):
@@ -71,9 +75,7 @@ class PreparedScript:
         self.sources: set[BatchSource] = set()  # the loaders that are in a pass, and gave a batch since the last step
         self.zips: bool | None = None  # whether another loader can end a loop over `dealt`; None: not known yet
         self.equal_parts = False  # see DealtLoader
-        self.optimizers_made = 0  # how many optimizers for the run's models the script has made since it joined
-        self._trained = {id(p) for p in engine.replica.parameters}
-        self._made: list[Optimizer] = []  # new optimizers; the next loop over training data adds them to the run
+        self.new_optimizers = NewOptimizers(optimizers, {id(p) for p in engine.replica.parameters})
         self.own_steps = self.passed = 0  # `passed`: how many batches all learners had in the epochs that this one has ended
         self._pass_began, self._used = Moment(), set[int]()  # `_used`: the ids of the optimizers that have stepped
         self.optimizer_steps = 0  # unlike `own_steps`, this counts each optimizer of an iteration
@@ -108,7 +110,7 @@ class PreparedScript:
             for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
                 parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
         follow(self, 1 if loads else self.learners)
-        call_for_new(Optimizer, self._on_new_optimizer)
+        call_for_new(Optimizer, self.new_optimizers.add)
 
     @property
     def learners(self) -> int:
@@ -181,8 +183,8 @@ class PreparedScript:
     @contextmanager
     def passing(self) -> Iterator[None]:
         """Record that the script loops over its training data within this block."""
-        while self._made:  # add new optimizers now, because other learners may already have stepped theirs
-            self._hooked.adopt(self._made.pop(0))
+        while self.new_optimizers.waiting:  # add them now, because other learners may already have stepped theirs
+            self._hooked.adopt(self.new_optimizers.waiting.pop(0))
         if not self.passes:
             self.samples, self._pass_began = 0, self.moment
             self.resumption.begin_pass()
@@ -299,18 +301,6 @@ class PreparedScript:
         self._loss = values.pop("loss", self._loss)
         self.engine.log(values)
 
-    def _on_new_optimizer(self, optimizer: Optimizer) -> None:
-        """Record that the script has made an optimizer. Ignore the optimizer if it does not train the run's models."""
-        if not parameters_of(optimizer) & self._trained:
-            return
-        self.optimizers_made += 1
-        self._made.append(optimizer)
-        if self.optimizers_made > MOST_OPTIMIZERS:
-            raise UserError(
-                f"the script has made {self.optimizers_made} optimizers for the same model, and learners keep the "
-                "state of each one; make one, and change its learning rate: `optimizer.param_groups[0]['lr'] = ...`"
-            )
-
     def _after_backward(self, _: Tensor) -> None:
         self.activity += 1
         self.engine.meter.backwards += 1
@@ -332,7 +322,8 @@ class PreparedScript:
             self.originals = []
         if len(self._stepped) >= LONGEST_ITERATION:  # the script trains on one batch many times
             self._batches_end_iterations = False
-        if not (self.passes and self._batches_end_iterations) and any(optimizer is o for o in self._stepped):
+        again = self.new_optimizers.on_step(optimizer, self._stepped) or any(optimizer is o for o in self._stepped)
+        if again and not (self.passes and self._batches_end_iterations):
             self._end_iteration()
         self._adversaries.on_step(optimizer, self._stepped if self.passes else [], self.activity, self.engine.arrivals.spec)
         if id(optimizer) not in self._used and not self._stepped and 0 < self._pass_began.own_steps == self.own_steps:

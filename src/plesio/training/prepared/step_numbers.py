@@ -8,11 +8,13 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
+from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.learner.optimizer_objects import hookable, with_inner
 from plesio.training.prepared.schedules import parameters_of
 
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
+MOST_OPTIMIZERS = 16  # see NewOptimizers
 UNEVEN = (
     "between two reads of `run.step`, the script has stepped one optimizer once, and another one several times. Without a "
     "prepared DataLoader, plesio counts each of these steps. If they are one iteration of your loop, `run.step` grows "
@@ -75,6 +77,42 @@ class LateOptimizers:
         if count > 1 and (count >= self._most or not is_recent):
             self._gap = max(self._gap, self._since) if is_recent else 0
             self._most, self._seen, self._since = count, self._seen + 1, 0
+
+
+class NewOptimizers:
+    """The optimizers that a script makes for the run's models after it has joined. `count`: their number.
+
+    `waiting`: those that the next loop over training data adds to the run. A script may make more than MOST_OPTIMIZERS
+    only if none of them steps, as in the inner loop of MAML. `trained`: the ids of the run's parameters.
+    """
+
+    def __init__(self, prepared: list[Optimizer], trained: set[int]) -> None:
+        self._prepared, self._trained = list(prepared), trained
+        self.count = 0
+        self.waiting: list[Optimizer] = []
+        self._newest: Optimizer | None = None  # made since the last step
+        self._any_stepped = False
+
+    def add(self, optimizer: Optimizer) -> None:
+        """Record that the script has made an optimizer. Ignore the optimizer if it does not train the run's models."""
+        if parameters_of(optimizer) & self._trained:
+            self.count, self._newest = self.count + 1, optimizer
+            self.waiting = [*self.waiting, optimizer] if self.count <= MOST_OPTIMIZERS else []
+            self._check()
+
+    def on_step(self, optimizer: Optimizer, stepped: Collection[Optimizer]) -> bool:
+        """Record a step. Return whether the optimizer was just made, and replaces one of `stepped`."""
+        is_new, self._newest = optimizer is self._newest, None
+        self._any_stepped |= optimizer not in self._prepared
+        self._check()
+        return is_new and any(parameters_of(optimizer) == parameters_of(earlier) for earlier in stepped)
+
+    def _check(self) -> None:
+        if self.count > MOST_OPTIMIZERS and self._any_stepped:
+            raise UserError(
+                f"the script has made {self.count} optimizers for the same model, and learners keep the state of each "
+                "one; make one, and change its learning rate: `optimizer.param_groups[0]['lr'] = ...`"
+            )
 
 
 class StepsAlone:
