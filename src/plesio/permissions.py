@@ -11,6 +11,7 @@ import contextlib
 import functools
 import os
 import pwd
+import re
 import stat
 import sys
 from collections.abc import Sequence
@@ -175,7 +176,7 @@ def _check_owner(path: Path) -> None:
     uid = path.lstat().st_uid
     if uid in (0, os.geteuid()) or not (parent := path.parent.stat()).st_mode & stat.S_IWOTH:
         return
-    if uid == parent.st_uid != UNMAPPED or os.path.ismount(path):  # the same owner as before, or a container's volume
+    if uid == parent.st_uid != UNMAPPED or _is_mount_point(path):  # the same owner as before, or a container's volume
         return
     name = str(uid)
     with contextlib.suppress(KeyError):
@@ -185,6 +186,18 @@ def _check_owner(path: Path) -> None:
             f"{path} belongs to the user {name} and lies in a folder that all users can write to, so that user could make "
             f"plesio run code as you; choose another folder, or set {VARIABLE}={name} if you trust that user"
         )
+
+
+def _is_mount_point(path: Path) -> bool:
+    """`os.path.ismount` is not enough: it also accepts a subvolume of btrfs, and every user can create one."""
+    if not os.path.ismount(path):
+        return False
+    if sys.platform != "linux":
+        return True
+    name = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], os.fsencode(path.resolve()))
+    with contextlib.suppress(OSError):
+        return any(line.split(b" ")[4] == name for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n") if line)
+    return False
 
 
 def _owner_of_new_files(folder: Path) -> int:

@@ -23,7 +23,7 @@ from plesio.errors import UserError
 from plesio.journal.urls import url_of
 from plesio.pool import address
 from plesio.pool.client import embedded
-from plesio.training.followers.shared import try_lock
+from plesio.training.followers.shared import private_root, try_lock
 from plesio.training.launch import run_lock
 from plesio.training.remote import commands
 from plesio.training.reports.files import replace
@@ -261,3 +261,18 @@ def test_no_model_is_downloaded_where_a_stranger_could_create_a_folder_of_its_na
     offline = os.environ | {"HF_HUB_OFFLINE": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=offline, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 2 and "could create the folder acme/tiny" in done.stderr
+
+
+@as_root
+def test_a_subvolume_does_not_pass_for_a_mount_point(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os.path, "ismount", lambda path: True)  # so it is for each subvolume of btrfs
+    with pytest.raises(UserError, match="planted belongs to the user"):
+        permissions.check(public / "planted")
+    assert permissions._is_mount_point(Path("/proc"))
+
+
+@as_root
+def test_followers_do_not_share_weights_below_a_planted_folder(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PLESIO_FOLLOW_DIR", str(public / "planted"))
+    with pytest.raises(UserError, match="planted belongs to the user"):
+        private_root()

@@ -19,6 +19,7 @@ from plesio.batch.inputs import Input, Position
 from plesio.batch.output import Header, Output
 from plesio.batch.pace import Pace
 from plesio.batch.spans import cut
+from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, TaskFailed, UserError
 from plesio.pool.client import Client, connect
 from plesio.pool.client.functions import from_anywhere, name_of
@@ -152,7 +153,7 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
     if problem:
         raise UserError(problem)
     if warning:
-        print(f"plesio: {warning}", file=sys.stderr)
+        print(f"plesio: {printable_lines(warning)}", file=sys.stderr)
     return dict(versions)
 
 

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from plesio.core.refusals import printable_lines
 from plesio.data import stage
 from plesio.data.source import Source
 from plesio.errors import PlesioError
@@ -119,7 +120,7 @@ class Feed:
         error = future.exception()
         if error is not None and not self.warned:
             self.warned = True
-            reason = str(getattr(error, "message", error)).strip().rpartition("\n")[2]
+            reason = printable_lines(str(getattr(error, "message", error)).strip().rpartition("\n")[2])
             print(f"plesio: the pool could not prepare a batch ({reason}), so this learner prepares it", file=sys.stderr)
         return error is None
 

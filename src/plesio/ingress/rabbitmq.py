@@ -61,6 +61,7 @@ class RabbitIngress:
         log.addHandler(logging.lastResort)
         broker = f"the broker at {self.parameters.host}:{self.parameters.port}"
         while not self.stopping:
+            is_first = not self._was_connected  # later, a stranger on the broker's port must not end the ingress
             try:
                 self._declare_queues()
                 self._was_connected = True
@@ -73,10 +74,12 @@ class RabbitIngress:
             reason = str(error) or "no connection"
             if BAD_CERTIFICATE in repr(error):
                 reason = "its certificate is not trusted; check the URL's host name, and the CA that signed the certificate"
-                if not self._was_connected:  # later, a stranger on the broker's port must not end the ingress
+                if not self._was_connected:
                     raise AccessRefused(f"{broker} cannot be used: {reason}")
             elif REFUSED.search(repr(error)):
-                raise AccessRefused(f"{broker} cannot be used: {reason}; check the URL and the user's permissions")
+                reason += "; check the URL and the user's permissions"
+                if is_first:
+                    raise AccessRefused(f"{broker} cannot be used: {reason}")
             if not self.stopping:
                 self._note(type(error).__name__, f"waiting for {broker}: {reason}")
                 time.sleep(RECONNECT_S)

@@ -21,6 +21,7 @@ from plesio.errors import AccessRefused, TokenRefused, UserError, WireError
 from plesio.ingress import rabbitmq
 from plesio.journal.postgres_session import PostgresSession
 from plesio.pool.client import dial
+from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.host import PoolHost
 from plesio.pool.worker.concurrent import ConcurrentTasks
 from plesio.processes import logs
@@ -195,13 +196,27 @@ def test_a_pool_cuts_the_logs_that_strangers_can_fill(tmp_path: Path, name: str)
     assert log.stat().st_size == 0 < Path(f"{log}.1").stat().st_size
 
 
-def test_a_strangers_certificate_ends_an_ingress_only_before_its_first_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    refusal, said = ssl.SSLError("CERTIFICATE_VERIFY_FAILED"), list[str]()
+@pytest.mark.parametrize(
+    ("refusal", "reason"),
+    [(ssl.SSLError("CERTIFICATE_VERIFY_FAILED"), "certificate is not trusted"), (OSError("ACCESS_REFUSED"), "permissions")],
+)
+def test_a_stranger_ends_an_ingress_only_before_its_first_connection(
+    refusal: Exception, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said = list[str]()
     ingress = rabbitmq.RabbitIngress(mock.Mock(window=1), mock.Mock(), said.append)
     monkeypatch.setattr(ingress, "_declare_queues", mock.Mock(side_effect=[refusal, None, refusal, UserError("enough")]))
     monkeypatch.setattr(rabbitmq, "AmqpConsumer", lambda *_: mock.Mock(run=lambda _: OSError()))
     monkeypatch.setattr(rabbitmq, "RECONNECT_S", 0.0)
-    for message in ("certificate is not trusted", "enough"):
+    monkeypatch.setattr(rabbitmq, "NOTE_S", 0.0)
+    for message in (reason, "enough"):
         with pytest.raises((AccessRefused, UserError), match=message):
             ingress.run(mock.Mock())
-    assert "certificate is not trusted" in said[-1]
+    assert reason in said[-1]
+
+
+def test_a_failed_task_sends_no_control_characters_to_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    failures = UnreadFailures()
+    failures.add(1, failures, "jobs:work", "raised", "ValueError: \x1b[2J")
+    failures.report()
+    assert "ValueError: ?[2J" in capsys.readouterr().err

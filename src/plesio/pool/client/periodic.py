@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from plesio.errors import LeaseLost, PlesioError, TaskFailed, UserError
-from plesio.pool.client import forks
+from plesio.pool.client import forks, notices
 from plesio.pool.client.arguments import check_keywords, refuse_key, seconds_of, with_references
 from plesio.pool.client.functions import name_of, recipe_of
 from plesio.pool.client.future import Future
@@ -113,7 +113,7 @@ class PeriodicTask:
 
     def _print_problem(self, check: Future) -> None:
         if check.exception() is None and check.result():
-            print(f"plesio: the periodic task {self._name} will fail: {check.result()}", file=sys.stderr)
+            notices.say(f"the periodic task {self._name} will fail: {check.result()}")
 
     def end_with_client(self) -> None:
         # Stops the schedule, and tells the user if the program has probably forgotten `wait`.
@@ -170,7 +170,7 @@ class PeriodicTask:
                 self.latest, self._slow_s = self._submit(), time.monotonic() + SLOW_S
             except PlesioError as error:
                 if not self._stopped.is_set():
-                    print(f"plesio: a periodic task was not submitted: {error}", file=sys.stderr)
+                    notices.say(f"a periodic task was not submitted: {error}")
             else:
                 self.latest.add_done_callback(_print_failure)
         elif time.monotonic() >= self._slow_s:
@@ -184,4 +184,4 @@ class PeriodicTask:
 def _print_failure(future: Future) -> None:
     error = future.exception()
     if isinstance(error, TaskFailed) and not future.cancelled():
-        print(f"plesio: periodic task {future.name} failed ({error.kind}): {error.message}", file=sys.stderr)
+        notices.say(f"periodic task {future.name} failed ({error.kind}): {error.message}")

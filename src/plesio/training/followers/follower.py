@@ -18,6 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from plesio import torch_modules
+from plesio.core.refusals import printable_lines
 from plesio.errors import AccessRefused, UserError, WireError
 from plesio.records import Version
 from plesio.training.followers import loading
@@ -247,7 +248,7 @@ def _stop(downloader: Downloader, pid: int) -> None:
 
 
 def _say(text: str) -> None:
-    print(f"plesio: {text}", file=sys.stderr, flush=True)
+    print(f"plesio: {printable_lines(text)}", file=sys.stderr, flush=True)
 
 
 def _wait_until(done: Callable[[], object], timeout_s: float | None, reason: Callable[[], str]) -> None:

@@ -69,7 +69,9 @@ def private_root() -> Path:
     roomy = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).total >= MEMORY_BYTES
     parent = Path(os.environ.get(VARIABLE) or (MEMORY if roomy else tempfile.gettempdir()))
     root = parent.absolute() / f"plesio-follow-{os.getuid()}"
+    permissions.check_way(parent)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    permissions.check_way(parent)  # another user may have been faster
     found = root.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
         raise UserError(
