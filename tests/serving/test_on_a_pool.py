@@ -109,3 +109,19 @@ def test_the_command_says_what_a_replacement_waits_for(monkeypatch: pytest.Monke
         await asyncio.wait_for(service.ModelService(ReplicaSettings(model="m"), 1, placement, say).run(stop, None), WAIT_S)
 
     asyncio.run(run())
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize("on_a_worker", [False, True])
+def test_a_replica_finds_the_router_in_a_pool_with_standbys(tmp_path: Path, postgres: Any, on_a_worker: bool) -> None:
+    address, absent = f"127.0.0.1:{free_port()}", f"[::1]:{free_port()}"
+    (tmp_path / "model.py").write_text("def double(record): return 2 * record\n")
+    up = f"up --workers {int(not on_a_worker)} --listen {address} --token-file token"
+    store = f"{postgres.url}?journal=serve{int(on_a_worker)}"
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(background.plesio(tmp_path, up, "leads the pool", PLESIO_STORE=store))
+        if on_a_worker:
+            worker = f"worker --join {address},{absent} --token-file token --slots 1"
+            stack.enter_context(background.plesio(tmp_path, worker, "joined the pool"))
+        served = stack.enter_context(serve(tmp_path, f"model.py:double --on {address} --token-file token"))
+        assert served.ask("/predict", 21)[1]["result"] == 42

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import secrets
 import socket
@@ -20,12 +21,13 @@ from plesio.pool.address import reachable_host, running_pool
 from plesio.pool.client import Client, Future
 from plesio.pool.standby import derived
 from plesio.pool.worker import context
+from plesio.pool.worker.settings import SlotSettings
 from plesio.processes.launcher import ProcessSpec
 from plesio.processes.local import LocalLauncher
 from plesio.processes.restarts import describe_exit
 from plesio.training.launch import gpus
 from plesio.wire import tls as tls_files
-from plesio.wire.addresses import split
+from plesio.wire.addresses import LeaderFile, split
 
 TARGET = "plesio.serving.replica:main"
 TOKEN_VARIABLE = "PLESIO_REPLICA_TOKEN"
@@ -110,7 +112,7 @@ class PoolReplicas:
         self._tasks: dict[str, list[Future]] = {}  # by replica: its tasks that may not have ended, the newest last
         self._asking = asyncio.Lock()  # a pool that does not answer blocks only one thread
         self._purpose = f"serve {secrets.token_hex(8)}"
-        self._own_host = _own_host(*split(*address)[0])
+        self._own_host = next(filter(None, itertools.starmap(_own_host, split(*address))), "")
         self.host, self.token = "::" if ":" in self._own_host else "0.0.0.0", derived(pool_token, self._purpose)
 
     async def run(self, index: int, name: str, port: int) -> str:
@@ -160,9 +162,8 @@ def replica_task(host: str, port: int, name: str, purpose: str) -> str:
     When the process has ended, the task reports that as its progress, and keeps the slot for the replacement.
     """
     slot, tls = context.slot(), context.tls()
-    local = running_pool(Path(slot.pool)) if slot.pool else None  # then `slot.host` may be the path of a Unix socket
     replicas = LocalReplicas(Path(slot.logs), 1, (), tls.text if tls is not None else "")
-    replicas.host = host or (local.host if local is not None else reachable_host(slot.host))
+    replicas.host = host or _host_of_pool(slot, port)
     replicas.token, number = derived(slot.token, purpose), slot.slot.rpartition(".")[2]
 
     async def run() -> str:
@@ -181,6 +182,15 @@ def replica_task(host: str, port: int, name: str, purpose: str) -> str:
         evicted = "the pool gave its slot to a task or run of a higher priority; raise --priority to prevent that"
         return end or (evicted if context.asked_to_stop() else f"its worker {slot.node} was stopped")
     return end
+
+
+def _host_of_pool(slot: SlotSettings, port: int) -> str:
+    """Return the host under which a slot reaches this port on the pool's machine. It may be a list; see addresses.py."""
+    if slot.pool and (local := running_pool(Path(slot.pool))) is not None:  # `slot.host` may be the path of a Unix socket
+        return local.host
+    if slot.host.startswith("@/"):
+        return LeaderFile(Path(slot.host[1:])).find()[0]
+    return f":{port},".join(dict.fromkeys(reachable_host(host) for host, _ in split(slot.host, slot.port)))
 
 
 def _own_host(pool_host: str, port: int) -> str:

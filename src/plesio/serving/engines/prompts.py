@@ -96,7 +96,7 @@ class Vocabulary:
         limit = len(prompt) + (request.sampling.max_tokens or max(1, self.context - len(prompt)))
         if limit > self.context:
             raise InvalidRequest(
-                f"the prompt has {len(prompt)} tokens, and the answer may have {limit - len(prompt)}, but the model's "
+                f"the prompt has {len(prompt)} tokens, and the answer may have {limit - len(prompt)}, but this server's "
                 f"context has {self.context}; shorten the prompt, or lower max_tokens"
             )
         text = TextStream(self._decode, prompt if request.kind == "complete" else [], request.sampling.stop)
