@@ -192,6 +192,13 @@ def test_lightning_keeps_a_limit_of_ordered_batches_and_its_counters_follow_the_
 
 
 @pytest.mark.slow
+def test_a_restarted_lightning_script_skips_the_warm_up_and_the_run_gets_all_steps(tmp_path: Path) -> None:
+    for output in train(tmp_path, "warming_lightning.py", strategy="localsgd(every=1)"):
+        assert "rate: 1.0" in output
+    assert json.loads((tmp_path / "runs/run/summary.json").read_text())["tokens"] >= 2 * 39
+
+
+@pytest.mark.slow
 def test_lightning_validates_with_several_loaders_and_a_restarted_learner_skips_past_epochs(tmp_path: Path) -> None:
     first, second = train(tmp_path, "counted_lightning.py", "dict", "kill", strategy="localsgd(every=1)")
     assert "steps [6, 6, 6, 6], validations 4" in first and re.search(r"steps \[0, 0, \d, [1-6]\]", second)

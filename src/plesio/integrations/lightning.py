@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
-from plesio.integrations.lightning_callbacks import SharedCallbacks, keep_csv_rows
+from plesio.integrations.lightning_callbacks import SharedCallbacks, keep_csv_rows, keep_rates, set_counters
 from plesio.processes import logs
 from plesio.training.followers.shared import try_lock
 from plesio.training.prepared import seeds
@@ -53,16 +53,6 @@ def _ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> Non
             print(f"plesio: this learner continues where the run is, and not from the checkpoint {path}", file=sys.stderr)
 
     connector.resume_start = skip
-
-
-def _set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> None:
-    """Set the step of the loggers, and `trainer.global_step`. Lightning has no public way for that."""
-    loop, step = trainer.fit_loop.epoch_loop, round(iterations * steps_per_iteration)
-    loop._batches_that_stepped = iterations
-    if trainer.lightning_module.automatic_optimization:
-        loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
-    else:
-        loop.manual_optimization.optim_step_progress.total.completed = step
 
 
 def _package() -> str:
@@ -158,7 +148,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(
             on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),
-            on_train_epoch_end=lambda *_: self._complete_epoch(),
+            on_train_epoch_end=lambda *_: self._complete_epoch(), on_train_batch_start=lambda *_: self._catch_up(trainer),
         )  # fmt: skip
         trainer.callbacks.insert(0, before_others)
         self._callbacks = SharedCallbacks(self.run, trainer)
@@ -244,8 +234,6 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._set_rank()
         trainer = self.lightning_module.trainer
         self._ignoring.close()
-        if script.replaying and not script.late:  # a script may need to see step 0, to initialize something
-            _set_counters(trainer, script.steps // script.learners, self._callbacks.steps_per_iteration())
         if not batch_idx:
             trainer.fit_loop.max_batches, self._added = trainer.num_training_batches - self._added, 0
         if (batches := self._equal_part()) == 0:  # the epoch was over before this learner joined
@@ -262,6 +250,23 @@ class PlesioStrategy(SingleDeviceStrategy):
             trainer.val_check_batch = math.inf  # this learner's epochs may never reach the interval
         if self.run.finished or 0 < trainer.max_steps <= self.run.step:
             trainer.should_stop = True
+
+    def _catch_up(self, trainer: Any) -> None:
+        """Move a late learner's counters to the run's. Not in its first step: a script may initialize something there.
+
+        The counters then include steps of other learners. So they must not reach `max_steps` before the run does.
+        """
+        script = self.run.script
+        if script is None or self._callbacks is None or self._trained or not script.engine.participant.came_late:
+            return
+        if script.late:
+            keep_rates(trainer)
+        elif script.replaying or 0 < trainer.max_steps <= trainer.global_step + len(trainer.optimizers):
+            reached, each = script.steps // script.learners, self._callbacks.steps_per_iteration()
+            if script.replaying:
+                set_counters(trainer, reached, each)
+            if (reached + 1) * each < trainer.max_steps <= trainer.global_step + math.ceil(each):
+                set_counters(trainer, int((trainer.max_steps - 1 - math.ceil(each)) / each), each)
 
     def _add_batch(self, loop: Any) -> None:
         """Let the epoch go on beyond len(loader). A learner that is alone must repeat what a roll-back has lost."""
@@ -297,6 +302,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._ignoring.close()
         self._complete_epoch()
         script.engine.settle()
+        script.ends_alone = self.run.step < trainer.max_steps <= trainer.global_step
         self._trained = True
         if _averagers(trainer):
             self._loaded = True

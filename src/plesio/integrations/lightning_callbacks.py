@@ -54,6 +54,34 @@ def keep_csv_rows(writer_class: Any) -> None:
     writer_class._check_log_dir_exists = continue_file
 
 
+def set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> None:
+    """Set the step of the loggers, and `trainer.global_step`. Lightning has no public way for that."""
+    loop, step = trainer.fit_loop.epoch_loop, round(iterations * steps_per_iteration)
+    loop._batches_that_stepped = iterations
+    if trainer.lightning_module.automatic_optimization:
+        loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
+    else:
+        loop.manual_optimization.optim_step_progress.total.completed = step
+
+
+def keep_rates(trainer: Any) -> None:
+    """Undo the learning rates that the script sets in this batch. A warm-up would otherwise remain at its first step.
+
+    This happens before Lightning steps the schedulers. With manual optimization, groups with a scheduler are left alone.
+    """
+    loop, automatic = trainer.fit_loop.epoch_loop, trainer.lightning_module.automatic_optimization
+    groups = [x for o in trainer.optimizers for x in o.param_groups if automatic or "initial_lr" not in x]
+    before = [(group, group["lr"]) for group in groups if "lr" in group]
+
+    def undo(*args: Any, **kwargs: Any) -> None:
+        del loop.update_lr_schedulers
+        for group, rate in before:
+            group["lr"] = rate
+        loop.update_lr_schedulers(*args, **kwargs)
+
+    loop.update_lr_schedulers = undo
+
+
 class SharedCallbacks:
     """The ModelCheckpoint and EarlyStopping callbacks of one learner during `trainer.fit`. Owned by the main thread.
 

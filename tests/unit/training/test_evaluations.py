@@ -36,3 +36,11 @@ def test_the_rates_of_many_epochs_displace_no_other_result() -> None:
     for name in ("first inputs", *(f"rates {epoch}" for epoch in range(2 * KEPT))):
         answer(evaluations, AskPart("a", 1, name, 1, 0, 1.0, (0.1,)))
     assert {"first inputs", f"rates {2 * KEPT - 1}"} <= evaluations.keys() and len(evaluations) == KEPT
+
+
+def test_only_a_newest_value_replaces_the_earlier_one() -> None:
+    evaluations: dict[str, Evaluation] = {}
+    for name, kept in (("rates", 1.0), ("newest rates", 2.0)):
+        for value in (1.0, 2.0):
+            answer(evaluations, AskPart("learner-0", 1, name, 1, 0, 1.0, (value,)))
+        assert answer(evaluations, AskPart("learner-1", 1, name, 1)).sums == (kept,)

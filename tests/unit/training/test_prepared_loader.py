@@ -93,7 +93,8 @@ class Engine:
         pass
 
     def share(self, name: str, values: tuple[float, ...]) -> None:
-        self.dealer.shared.setdefault(name, values)
+        if name.startswith("newest ") or name not in self.dealer.shared:
+            self.dealer.shared[name] = values
 
     def ask_part(self, name: str, parts: int) -> Any:
         return SimpleNamespace(sums=self.dealer.shared[name]) if name in self.dealer.shared else None

@@ -14,6 +14,7 @@ from plesio.training.core import stimuli as s
 
 KEPT = 64  # how many evaluations the coordinator remembers, for learners that come back or are late
 RATES, KEPT_RATES = "rates ", 4  # the names of shared learning rates begin like this; so many of them are enough
+NEWEST = "newest "  # a shared value whose name begins like this replaces the earlier one
 MAX_PARTS = 4096
 
 
@@ -39,6 +40,8 @@ class Evaluation(msgspec.Struct):
 
 def answer(evaluations: dict[str, Evaluation], asked: s.AskPart) -> e.EvaluatePart:
     """Record the part that a learner has measured, and answer with its next part or with the result."""
+    if asked.done is not None and asked.evaluation.startswith(NEWEST):
+        evaluations.pop(asked.evaluation, None)
     found = evaluations.get(asked.evaluation)
     if found is None and asked.parts == 1 and asked.done is None:  # a mere question must not displace results
         return e.EvaluatePart(asked.name, asked.generation, asked.evaluation, 0)

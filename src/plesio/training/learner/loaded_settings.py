@@ -60,4 +60,12 @@ class LoadedSettings:
         try:
             yield
         finally:
-            self.hide_rates(hides_afterwards())
+            if hides := hides_afterwards():
+                self._take_back_changes()
+            self.hide_rates(hides)
+
+    def _take_back_changes(self) -> None:
+        """Restore the loaded rates after a replayed loop, because they contain what the script has done in that loop."""
+        for place, (optimizer, index, _, loaded) in enumerate(self.rates):
+            if index < len(groups := optimizer.param_groups) and groups[index]["lr"] != loaded:
+                self.rates[place], groups[index]["lr"] = (optimizer, index, groups[index]["lr"], loaded), loaded

@@ -20,7 +20,7 @@ from plesio.training.prepared.bookmarks import current_epoch
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
-from plesio.training.prepared.overruns import GUARD, explain_index_error, warn_of_rest, watching_the_end
+from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_rest, watching_the_end
 from plesio.training.prepared.rates import EpochRates
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
@@ -117,12 +117,12 @@ class DealtLoader(PreparedLoader):
     def at_exit(self) -> None:
         """If the script has ended by itself, tell the engine how far it has trained, or warn that it has only replayed."""
         script, engine = self._script, self._script.engine
-        if not succeeded.is_set() and script.learners > 1 and self._left_after > self._share:
-            explain_index_error()
+        if not succeeded.is_set():
+            explain_error(overran=script.learners > 1 and self._left_after > self._share, replays=self._replays)
         if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
         self.accumulation.warn_of_left_over()
-        if not script.replaying and not script.equal_parts:
+        if not (script.replaying or script.equal_parts or script.ends_alone):
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
             engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
         fewest = 2 if script.counts_steps else 1  # `run.step` can end a script in its first pass, and rightly so

@@ -30,6 +30,10 @@ TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
     "reads a table at `epoch * len(loader) + i`, read it at `min(run.step, len(table) - 1)` instead"
 )
+IN_REPLAY = (
+    "This learner was replaying a finished epoch, and such an epoch has only about one batch. If the line needs a whole "
+    "epoch, put it under `if not run.replaying:`"
+)
 AFTER_END = (
     "the run has reached its limit, such as --epochs, but the script begins a further epoch. Such epochs get one batch, and "
     "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
@@ -55,11 +59,14 @@ def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
         logs.warn(AFTER_END)
 
 
-def explain_index_error() -> None:
-    """If this process has recorded an IndexError as the reason of its end, add TABLE to the record."""
+def explain_error(*, overran: bool, replays: bool) -> None:
+    """Add a hint to the error that this process has recorded as the reason of its end.
+
+    `overran`: whether the pass had more batches than `len(loader)`. `replays`: whether its last epoch was a replay.
+    """
     if log := os.environ.get(logs.LOG_VARIABLE):
         path = Path(f"{log}.error")
         with contextlib.suppress(OSError, ValueError):
             error = json.loads(path.read_text())
-            if error["type"] == "IndexError":
-                path.write_text(json.dumps({**error, "hint": TABLE}) + "\n")
+            if hint := TABLE if overran and error["type"] == "IndexError" else IN_REPLAY * replays:
+                path.write_text(json.dumps({**error, "hint": hint}) + "\n")

@@ -13,11 +13,11 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from plesio.processes import logs
-from plesio.training.core.evaluations import RATES
+from plesio.training.core.evaluations import NEWEST, RATES
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
-from plesio.training.prepared.schedules import parameters_of
+from plesio.training.prepared.schedules import any_followed, parameters_of
 
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 DIFFERENT = (
@@ -33,6 +33,19 @@ UNKNOWN = (
     "scheduler begins anew. The learning rate does, too, unless this learner has said that it continues with the run's. "
     "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
 )
+UNFINISHED = (
+    "the script reads `run.step`, and sets the learning rate itself. The rate has ended at {:.0%} of its highest value. "
+    "`run.step` has reached only {}, because it counts the steps of one of the {} learners. If the schedule should have "
+    "ended, compute its length from `len(loader)` after run.prepare(...), not before"
+)
+DEVIATES = (
+    "this learner was restarted or joined late. Its learning rate is {:.3g}, but the run's was {:.3g} at about this step. "
+    "That is right only if your schedule changes here, or if you have edited it. Otherwise the rate depends on steps that "
+    "this learner has not taken. Then compute it from `run.step` in every step, or use one scheduler, such as SequentialLR"
+)
+CHANGE, TOLERANCE, TINY = 1.1, 1.3, 0.03  # see RateCheck; rates below TINY times the highest one are not compared
+NEAR = 16  # steps of one learner
+HIGH = 0.3  # a schedule that ends above this share of its highest rate has probably not ended
 KEPT_CHANGES = 20_000  # of the learning rates
 GroupKey = tuple[int, int]  # the ids of a parameter group's optimizer, and of its first parameter
 
@@ -206,6 +219,7 @@ class PastRates:
         # (from this unit on, the rate of each group); a script may add optimizers, and add or replace groups
         self._changes: deque[tuple[UnitId, dict[GroupKey, float]]] = deque(maxlen=KEPT_CHANGES)
         self._epoch = -1  # of the newest call
+        self._highest = 0.0  # of the sums of all groups' rates
 
     def on_batch(self, unit: UnitId, epoch: int) -> None:
         """Call this before the script gets a batch of this unit. `epoch`: the epoch of the script's loop."""
@@ -220,8 +234,89 @@ class PastRates:
             now = {key: float(group["lr"]) for key, group in groups.items()}
             if not self._changes or self._changes[-1][1] != now:
                 self._changes.append((unit if self._epoch == epoch else (epoch, 0), now))
-            self._epoch = epoch
+            self._epoch, self._highest = epoch, max(self._highest, sum(now.values()))
         self._script.engine.replica.optimizers.rates_of_step = [(groups[x], rates[x]) for x in groups if x in rates]
+
+    def warn_of_unfinished(self, step: int, learners: int) -> None:
+        """Call this after the last epoch of a script that reads `run.step`. Warn if its own schedule has not ended."""
+        participant, changes = self._script.engine.participant, self._changes
+        changes_by_step = len(changes) > 2 and changes[-3][0][0] == self._epoch
+        knows_all = participant.first.held and not participant.came_late
+        last = sum(changes[-1][1].values()) if changes_by_step and knows_all else 0.0
+        if learners > 1 and last > HIGH * self._highest > 0 and not any_followed():
+            logs.warn(UNFINISHED.format(last / self._highest, step, learners))
+
+
+class RateCheck:
+    """Warns once if the learning rate of a late learner is not the run's, whatever the cause. Owned by the main thread.
+
+    The first learner records an optimizer's rate whenever it has changed by the factor CHANGE. A late learner compares
+    after 2, 8, 32 and so on steps. It warns if its rate is off by the factor TOLERANCE twice, a few steps apart.
+    `run`: identifies the run.
+    """
+
+    def __init__(self, script: RatedScript, run: str, learners: int) -> None:
+        self._script, self._run, self._near = script, run, NEAR * learners
+        self._own: Counter[int] = Counter()  # by the optimizer's index: how many steps it has taken outside of a replay
+        self._points: dict[int, list[tuple[int, float]]] = {}  # likewise: the last changes, as (the run's steps, rate)
+        self._highest: dict[int, float] = {}
+        self._due: dict[int, int] = {}  # likewise: the step after which it is compared next; 0: never
+        self._suspects: set[int] = set()  # the optimizers whose last comparison has failed
+
+    def after_step(self, optimizer: Optimizer, steps: int) -> None:
+        """Call this after a step that counts. It may handle messages. `steps`: those of all learners."""
+        engine, optimizers = self._script.engine, self._script.optimizers
+        rates = [float(group["lr"]) for group in optimizer.param_groups if isinstance(group.get("lr"), Real)]
+        if not rates or engine.replica.layout.places or optimizer not in optimizers:
+            return
+        index, is_first = optimizers.index(optimizer), engine.participant.first.held
+        self._own[index] += 1
+        own = self._own[index]
+        if own == self._due.setdefault(index, 2 if engine.participant.came_late else 0):
+            self._compare(index, steps, max(rates))
+        elif is_first and index not in self._suspects and (own > 2 or not engine.participant.came_late):
+            self._record(index, steps, max(rates))
+
+    def _record(self, index: int, steps: int, rate: float) -> None:
+        points = self._points.setdefault(index, [])
+        self._due[index], self._highest[index] = 0, max(rate, self._highest.get(index, 0.0))
+        if changed := not points or not points[-1][1] / CHANGE <= rate <= points[-1][1] * CHANGE:
+            points[:] = [*points[-7:], (steps, rate)]
+            notes.add("changes", (self._run, index), (steps, rate))
+        if changed or not self._own[index] % NEAR:
+            values = (self._highest[index], *(float(x) for point in (*points, (steps, rate)) for x in point))
+            self._script.engine.share(f"{NEWEST}rates {index}", values)
+
+    def _compare(self, index: int, steps: int, rate: float) -> None:
+        known, own = self._deviation(index, steps, rate), self._own[index]
+        if known is None:
+            self._suspects.discard(index)
+            self._due[index] = 4 * own
+        elif index in self._suspects:
+            self._suspects.discard(index)
+            logs.warn(DEVIATES.format(rate, known))
+        else:
+            self._suspects.add(index)
+            self._due[index] = own + 4
+
+    def _deviation(self, index: int, steps: int, rate: float) -> float | None:
+        """Return the run's rate near these steps if it is known, and clearly differs from `rate`."""
+        answer, warming = self._script.engine.ask_part(f"{NEWEST}rates {index}", 1), 1.0
+        if answer is not None and len(answer.sums) > 2:
+            highest, points = answer.sums[0], list(zip(answer.sums[1::2], answer.sums[2::2], strict=False))
+            if not points[-1][0] >= steps - 2 * self._near:  # the first learner pauses, or is dead
+                return None
+            warming = max(1.0, steps / max(1.0, points[-1][0]))  # a warm-up may have continued
+        elif self._own[index] < 8:  # the run was resumed
+            points = sorted((x, y) for x, y in notes.find("changes", (self._run, index)))
+            highest = max((y for _, y in points), default=0.0)
+        else:
+            return None
+        near = [y for x, y in points if x < steps - self._near][-1:] + [y for x, y in points if abs(x - steps) <= self._near]
+        if not near or min(near) / TOLERANCE <= rate <= max(near) * TOLERANCE * warming:
+            return None
+        known = min(near, key=lambda y: abs(y - rate))
+        return known if max(known, rate) >= TINY * highest else None
 
 
 def _rated_groups(script: RatedScript) -> dict[GroupKey, dict[str, Any]]:

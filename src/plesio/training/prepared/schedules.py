@@ -281,6 +281,11 @@ def follows_run(scheduler: Any) -> bool:
     return scheduler in _following and _following[scheduler].epoch_now is None
 
 
+def any_followed() -> bool:
+    """Return whether the script steps a scheduler of torch within its epochs."""
+    return any(following.calls for following in _following.values())
+
+
 def parameters_of(optimizer: Any) -> set[int]:
     """Return the ids of an optimizer's parameters. Two optimizers with a common id train the same model."""
     return {id(p) for group in getattr(optimizer, "param_groups", ()) for p in group["params"]}

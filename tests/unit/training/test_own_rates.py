@@ -1,0 +1,101 @@
+"""plesio warns if a learning rate that the script computes is not what it would be without plesio."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from plesio.processes.logs import LOG_VARIABLE
+from plesio.training.prepared import dealt, schedules, script
+from tests.unit.training.test_bookmarks import BATCHES, loader
+from tests.unit.training.test_prepared_loader import Dealer, Learner, trained
+
+Schedule = Callable[[int], float]
+SCHEDULES: dict[str, Schedule] = {
+    "constant": lambda step: 0.1, "warm-up": lambda step: (step + 1) / 1000, "decay": lambda step: 0.995**step,
+    "drops": lambda step: 0.5 ** (step // 60), "to zero": lambda step: max(0.0, 1 - step / 150),
+}  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def own_log(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner.log"))
+    monkeypatch.setattr(schedules, "_following", type(schedules._following)())
+
+
+def joined(dealer: Dealer, index: int, step: int) -> Learner:
+    learner = Learner(dealer, index, base=step)
+    learner.script.engine.participant.first = SimpleNamespace(held=index == 0)
+    return learner
+
+
+def take(learner: Learner, step: int, rate: float) -> None:
+    learner.script.engine.arrivals.steps = step * learner.script.learners
+    learner.optimizer.param_groups[0]["lr"] = rate
+    learner.train()
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+@pytest.mark.parametrize("factor", [1.0, 0.5, 2.0])
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_late_learner_warns_once_if_its_rate_is_not_the_runs(
+    name: str, factor: float, resumed: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rate, first = SCHEDULES[name], joined(dealer := Dealer(), 0, 0)
+    for step in range(90):
+        take(first, step, rate(step))
+    if resumed:
+        dealer.shared.clear()
+    late = joined(dealer, int(not resumed), 90)
+    for step in range(90, 300):
+        if not resumed:
+            take(first, step, rate(step))
+        take(late, step, factor * rate(step))
+    assert capsys.readouterr().err.count("but the run's was") == (factor != 1)
+
+
+@pytest.mark.parametrize(("epochs", "warnings"), [(2, 0), (4, 1)])
+def test_a_schedule_that_ends_halfway_gets_a_warning(
+    epochs: int, warnings: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """One of two learners trains all batches of four epochs, so `run.step` reaches the length of two epochs."""
+    learner, succeeded = Learner(Dealer(), 0, loader()), Event()
+    engine: Any = learner.script.engine
+    engine.exit_requested = False
+    for _ in range(4):
+        for _ in learner.loaders[0]:
+            learner.train()
+            engine.arrivals.steps += 1
+            learner.optimizer.param_groups[0]["lr"] = 1 - learner.script.step / (epochs * BATCHES + 1)
+    succeeded.set()
+    for module in (dealt, script):
+        monkeypatch.setattr(module, "succeeded", succeeded)
+    learner.script.at_exit()
+    assert capsys.readouterr().err.count("after run.prepare(...), not before") == warnings
+
+
+def test_a_replayed_batch_does_not_lower_a_loaded_rate_again() -> None:
+    first = Learner(dealer := Dealer(), 0, loader())
+    for _ in range(2):
+        list(trained(first))
+    dealer.shared.clear()
+    late = Learner(dealer, 1, loader(), base=BATCHES)
+    late.script.engine.replica.optimizers.loaded.load([late.optimizer], [[{"lr": 0.1}]], [[{"lr": 0.05}]])
+    for epoch in range(3):
+        for index, _ in enumerate(trained(late)):
+            late.optimizer.param_groups[0]["lr"] /= 2 if (epoch, index) == (1, 0) else 1
+    assert not late.script.replaying and late.optimizer.param_groups[0]["lr"] == 0.05
+
+
+def test_an_error_after_a_replayed_epoch_gets_a_hint(tmp_path: Path) -> None:
+    list(trained(Learner(dealer := Dealer(), 0, loader())))
+    list(trained(late := Learner(dealer, 1, loader(), base=BATCHES)))
+    (path := tmp_path / "learner.log.error").write_text('{"type": "ZeroDivisionError"}')
+    late.script.at_exit()
+    assert "only about one batch" in json.loads(path.read_text())["hint"]
