@@ -25,10 +25,10 @@ class Model(lightning.LightningModule):
         self.weight = torch.nn.Parameter(torch.zeros(1))
 
     def training_step(self, batch, index):
-        if run.index == 1 and self.global_step == 3 and not restarted:
+        if run.index == 1 and self.global_step >= 3 and not restarted:
             Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        if run.index == 0 and self.global_step == 30:
+        if run.index == 0 and self.global_step >= 30:
             Path("far").touch()
             wait_for("back")
         if restarted and self.global_step:

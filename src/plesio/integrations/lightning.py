@@ -260,7 +260,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         if script is None or self._callbacks is None or self._trained or not script.engine.participant.came_late:
             return
         if script.late:
-            keep_rates(trainer)
+            keep_rates(trainer, lambda: None if script.late else self._catch_up(trainer))
         elif script.replaying or 0 < trainer.max_steps <= trainer.global_step + len(trainer.optimizers):
             reached, each = script.steps // script.learners, self._callbacks.steps_per_iteration()
             if script.replaying:

@@ -12,6 +12,7 @@ import io
 import os
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -64,10 +65,11 @@ def set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> N
         loop.manual_optimization.optim_step_progress.total.completed = step
 
 
-def keep_rates(trainer: Any) -> None:
+def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
     """Undo the learning rates that the script sets in this batch. A warm-up would otherwise remain at its first step.
 
-    This happens before Lightning steps the schedulers. With manual optimization, groups with a scheduler are left alone.
+    This happens before Lightning steps the schedulers, and `then` is called next. With manual optimization, groups with a
+    scheduler are left alone.
     """
     loop, automatic = trainer.fit_loop.epoch_loop, trainer.lightning_module.automatic_optimization
     groups = [x for o in trainer.optimizers for x in o.param_groups if automatic or "initial_lr" not in x]
@@ -77,6 +79,7 @@ def keep_rates(trainer: Any) -> None:
         del loop.update_lr_schedulers
         for group, rate in before:
             group["lr"] = rate
+        then()
         loop.update_lr_schedulers(*args, **kwargs)
 
     loop.update_lr_schedulers = undo

@@ -106,13 +106,20 @@ def keep_warning(text: str) -> None:
             file.write(text + "\n")
 
 
+def read_warnings(log: Path) -> list[str]:
+    """Return what the process with this log has passed to `warn`."""
+    with contextlib.suppress(OSError):
+        lines = Path(f"{log}.warnings").read_text(errors="replace").split("\n")[:-1]  # the last one may be incomplete
+        return list(dict.fromkeys(lines))  # forked processes can repeat a warning
+    return []
+
+
 def take_warnings(log: Path) -> list[str]:
     """Return and delete what the process with this log has passed to `warn`."""
-    path, lines = Path(f"{log}.warnings"), []
+    lines = read_warnings(log)
     with contextlib.suppress(OSError):
-        lines = path.read_text(errors="replace").splitlines()
-        path.unlink()
-    return list(dict.fromkeys(lines))  # forked processes can repeat a warning
+        Path(f"{log}.warnings").unlink()
+    return lines
 
 
 def last_line(log: Path) -> str:

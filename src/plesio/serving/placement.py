@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import os
 import secrets
 import socket
@@ -27,7 +26,7 @@ from plesio.processes.local import LocalLauncher
 from plesio.processes.restarts import describe_exit
 from plesio.training.launch import gpus
 from plesio.wire import tls as tls_files
-from plesio.wire.addresses import LeaderFile, split
+from plesio.wire.addresses import HostPort, LeaderFile, split
 
 TARGET = "plesio.serving.replica:main"
 TOKEN_VARIABLE = "PLESIO_REPLICA_TOKEN"
@@ -112,7 +111,7 @@ class PoolReplicas:
         self._tasks: dict[str, list[Future]] = {}  # by replica: its tasks that may not have ended, the newest last
         self._asking = asyncio.Lock()  # a pool that does not answer blocks only one thread
         self._purpose = f"serve {secrets.token_hex(8)}"
-        self._own_host = next(filter(None, itertools.starmap(_own_host, split(*address))), "")
+        self._own_host = _own_host(split(*address))
         self.host, self.token = "::" if ":" in self._own_host else "0.0.0.0", derived(pool_token, self._purpose)
 
     async def run(self, index: int, name: str, port: int) -> str:
@@ -193,10 +192,13 @@ def _host_of_pool(slot: SlotSettings, port: int) -> str:
     return f":{port},".join(dict.fromkeys(reachable_host(host) for host, _ in split(slot.host, slot.port)))
 
 
-def _own_host(pool_host: str, port: int) -> str:
-    """Return this machine's address on the pool's network; '' if this is the pool's machine."""
-    family, kind, _, _, address = socket.getaddrinfo(pool_host, port, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind) as route:
-        route.connect(address)  # this sends nothing
-        host = str(route.getsockname()[0])
-    return "" if ip_address(host).is_loopback else host
+def _own_host(pool: list[HostPort]) -> str:
+    """Return this machine's address on the pool's network; '' if it reaches only the pool's host on this machine."""
+    for pool_host, port in pool:
+        with contextlib.suppress(OSError):  # a standby may be gone
+            family, kind, _, _, address = socket.getaddrinfo(pool_host, port, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, kind) as route:
+                route.connect(address)  # this sends nothing
+                if not ip_address(host := str(route.getsockname()[0])).is_loopback:
+                    return host
+    return ""

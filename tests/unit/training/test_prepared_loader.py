@@ -93,7 +93,9 @@ class Engine:
         pass
 
     def share(self, name: str, values: tuple[float, ...]) -> None:
-        if name.startswith("newest ") or name not in self.dealer.shared:
+        if not values:
+            self.participant.evaluation = SimpleNamespace(evaluation=name, sums=self.dealer.shared.get(name, ()))
+        elif name.startswith("newest ") or name not in self.dealer.shared:
             self.dealer.shared[name] = values
 
     def ask_part(self, name: str, parts: int) -> Any:
@@ -610,3 +612,8 @@ def test_an_evaluation_weighs_a_batch_by_its_samples(collate: Any, shared: bool)
     engine: Any = SimpleNamespace(ask_part=ask_part) if shared else None
     loader: Any = DataLoader(values, batch_size=8, collate_fn=collate)  # type: ignore[arg-type]
     assert evaluate(engine, loader, lambda batch: float(torch.as_tensor(batch).mean()), "1", 2) == pytest.approx(0.2)
+
+
+def test_an_evaluation_weighs_ready_made_batches_by_their_length() -> None:
+    loader: Any = DataLoader([torch.zeros(8), torch.ones(2)], collate_fn=lambda x: x[0])  # type: ignore[arg-type]
+    assert evaluate(None, loader, lambda batch: float(batch.mean()), "1", 2) == pytest.approx(0.2)

@@ -313,3 +313,23 @@ def test_a_replacement_that_is_submitted_while_the_run_stops_is_cancelled(
 
     asyncio.run(scenario())
     assert client.cancel.call_args_list == [mock.call([running.name]), mock.call([new.name])]
+
+
+def test_a_warning_is_shown_once_and_while_its_learner_runs(tmp_path: Path) -> None:
+    said: list[str] = []
+    group = ProcessGroup(tmp_path, ["learner-0", "learner-1"], "token", said.append)
+    group.status = msgspec.structs.replace(STATUS, first="learner-0")
+    (tmp_path / "logs").mkdir(exist_ok=True)
+    for child, text in zip(group.learners, ("both\n", "both\nown\nincompl"), strict=True):
+        child.id = child.name
+        (tmp_path / f"logs/{child.name}.log.warnings").write_text(text)
+
+    async def sleep(_: float) -> None:
+        group.ending = True
+
+    with mock.patch("asyncio.sleep", sleep):
+        asyncio.run(group.report_waits())
+    assert [line for line in said if "warning" in line] == ["warning from learner-1: own"]
+    for child in group.learners:
+        group._on_exit(child, mock.Mock(Exit, code=0))
+    assert [line for line in said if "warning" in line][1:] == ["warning from learner-0: both"]

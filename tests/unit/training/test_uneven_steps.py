@@ -124,3 +124,13 @@ def test_a_script_may_make_many_optimizers_only_if_they_never_step() -> None:
     assert script.own_steps == 40
     with pytest.raises(UserError, match="has made 40 optimizers"):
         script._after_step(inner, None)
+
+
+def test_in_a_run_two_optimizers_can_be_replaced_at_one_step() -> None:
+    model, optimizers = parts()
+    script = script_for(model, optimizers)
+    for _ in range(30):
+        optimizers = [torch.optim.Adam([p]) for p in model.parameters()] if script.own_steps == 2 else optimizers
+        for optimizer in optimizers:
+            script._after_step(optimizer, None)
+    assert script.own_steps == 30

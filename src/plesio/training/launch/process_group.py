@@ -36,7 +36,7 @@ from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.groups.messages import RESTART
 from plesio.training.launch import gpus
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
-from plesio.training.launch.recorded_errors import ended_late, has_recorded_error, recorded_error, unrecorded_error
+from plesio.training.launch.recorded_errors import ShownWarnings, ended_late, error_of
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
 from plesio.wire.reconnect import keep_connected
@@ -110,7 +110,7 @@ class ProcessGroup:
         self.ranks = LocalRanks()
         self.name_secret = ""  # the proofs of the learners' names are derived from it
         self.watch = m.WatchStatus()
-        self.journal_watch = JournalWatch(run_dir)
+        self.journal_watch, self._warnings = JournalWatch(run_dir), ShownWarnings(lambda line: self.say(line))
 
     def add_regional(self, listener: socket.socket) -> None:
         """Also run a synchronizer for `region`, which listens on this socket."""
@@ -286,6 +286,7 @@ class ProcessGroup:
             for line in set(take_waits(self.run_dir / "logs")) - said:
                 said.add(line)
                 self.say(printable_lines(line))
+            self._warnings.show_early(self.run_dir / "logs", running, self.status.first if self.status else "")
             await asyncio.sleep(WAITS_S)
 
     async def watch_exits(self) -> None:
@@ -309,9 +310,7 @@ class ProcessGroup:
             took_part = self.status is not None and any(x.name == child.name for x in self.status.learners)
             if ended.code and took_part and self.finished.is_set() and not self.ending:
                 child.warnings.append(ended_late(child.name, ended.code, log))
-            for text in child.warnings:
-                if not any(text in other.warnings for other in self.learners if other is not child):
-                    self.say(f"warning from {child.name}: {printable_lines(text)}")
+            self._warnings.show(child.name, child.warnings)
             if all(c.done for c in self.learners):
                 self.on_all_done()
             return
@@ -344,9 +343,7 @@ class ProcessGroup:
         log = self.run_dir / "logs" / f"{child.name}.log"
         if self.journal_watch.is_lost() or not self.run_dir.is_dir():
             return self._deleted()
-        if not has_recorded_error(log):
-            return unrecorded_error(child.name, child.learner, log, self.run_dir, self.how_to_continue())
-        return recorded_error(child.name, child.learner, log)
+        return error_of(child.name, child.learner, log, self.run_dir, self.how_to_continue())
 
     # -- the coordinator
 

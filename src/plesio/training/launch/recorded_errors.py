@@ -1,9 +1,10 @@
-"""Turns the error that a process has recorded before it ended into the error of its command."""
+"""Turns the error and the warnings that a process has recorded into the messages of its command."""
 
 from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from plesio.core.refusals import printable_lines
@@ -13,6 +14,25 @@ from plesio.processes.restarts import describe_exit
 
 USER_ERRORS = ("UserError", "ModelMismatch", "TokenRefused", "TlsRefused", "ProtocolRefused", "UnknownName")
 FULL_BYTES = 1 << 16  # a disk with fewer free bytes counts as full
+
+
+class ShownWarnings:
+    """Prints each warning of a command's learners once."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        self._say, self._shown = say, set[str]()
+
+    def show(self, name: str, warnings: list[str]) -> None:
+        for text in warnings:
+            if text not in self._shown:
+                self._shown.add(text)
+                self._say(f"warning from {name}: {printable_lines(text)}")
+
+    def show_early(self, folder: Path, running: list[str], first: str) -> None:
+        """Print the warnings of running learners. Those of the first learner wait, because its output is shown anyway."""
+        seen = logs.read_warnings(folder / f"{first}.log") if first in running else []
+        for name in running:
+            self.show(name, [text for text in logs.read_warnings(folder / f"{name}.log") if text not in seen])
 
 
 def has_recorded_error(log: Path) -> bool:
@@ -31,8 +51,10 @@ def ended_late(name: str, exit_code: int, log: Path) -> str:
     )
 
 
-def unrecorded_error(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_continue: str) -> PlesioError:
-    """Return the error of a process whose `<log>.error` is missing or incomplete, for example because the disk is full."""
+def error_of(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_continue: str) -> PlesioError:
+    """Return the error of a process. `<log>.error` can be missing or incomplete, for example because the disk is full."""
+    if has_recorded_error(log):
+        return recorded_error(name, is_learner, log)
     tail = printable_lines(logs.last_line(log))
     last = f" ({tail})" if tail else ""
     if shutil.disk_usage(run_dir).free < FULL_BYTES:

@@ -212,8 +212,12 @@ class LearnerEngine:
         return answer
 
     def share(self, name: str, values: tuple[float, ...]) -> None:
-        """Leave numbers with the coordinator, unless it has some under this name. `ask_part(name, 1)` returns them."""
-        self.participant.connection.send(s.AskPart(self.settings.name, self.push_log.generation, name, 1, 0, 1.0, values))
+        """Leave numbers with the coordinator; see `evaluations.answer`. `ask_part(name, 1)` returns them.
+
+        Without `values`, only ask for them. The answer then arrives as `participant.evaluation`.
+        """
+        asked = s.AskPart(self.settings.name, self.push_log.generation, name, 1, 0 if values else None, 1.0, values)
+        self.participant.connection.send(asked)
 
     def end_unit(self) -> None:
         """Record that the user's loop has finished its current unit."""

@@ -100,6 +100,8 @@ def _with_sizes(loader: Any) -> Iterator[tuple[int, Any]]:
 
 
 def _collate_and_count(collate: Callable[[Any], Any], samples: Any) -> tuple[int, Any]:
-    if type(samples) is not list:  # the data set's `__getitems__` has already made a batch
-        return size_of(batch := collate(samples)), batch
-    return sum(sample is not None for sample in samples), collate(samples)  # None stands for an unreadable sample
+    listed = list(samples) if type(samples) is list else []
+    batch = collate(samples)
+    if not listed or batch is listed[0]:  # the data set has already made a batch
+        return size_of(batch), batch
+    return sum(sample is not None for sample in listed), batch  # None stands for an unreadable sample

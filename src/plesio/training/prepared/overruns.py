@@ -34,6 +34,7 @@ IN_REPLAY = (
     "This learner was replaying a finished epoch, and such an epoch has only about one batch. If the line needs a whole "
     "epoch, put it under `if not run.replaying:`"
 )
+TOO_FEW = ("ZeroDivisionError", "IndexError", "KeyError", "ValueError", "NameError", "UnboundLocalError")  # see IN_REPLAY
 AFTER_END = (
     "the run has reached its limit, such as --epochs, but the script begins a further epoch. Such epochs get one batch, and "
     "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
@@ -68,5 +69,6 @@ def explain_error(*, overran: bool, replays: bool) -> None:
         path = Path(f"{log}.error")
         with contextlib.suppress(OSError, ValueError):
             error = json.loads(path.read_text())
-            if hint := TABLE if overran and error["type"] == "IndexError" else IN_REPLAY * replays:
+            of_replay = IN_REPLAY if replays and error["type"] in TOO_FEW else ""
+            if hint := TABLE if overran and error["type"] == "IndexError" else of_replay:
                 path.write_text(json.dumps({**error, "hint": hint}) + "\n")

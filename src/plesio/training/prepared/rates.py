@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import time
 import weakref
@@ -17,7 +18,7 @@ from plesio.training.core.evaluations import NEWEST, RATES
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
-from plesio.training.prepared.schedules import any_followed, parameters_of
+from plesio.training.prepared.schedules import parameters_of
 
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 DIFFERENT = (
@@ -219,7 +220,7 @@ class PastRates:
         # (from this unit on, the rate of each group); a script may add optimizers, and add or replace groups
         self._changes: deque[tuple[UnitId, dict[GroupKey, float]]] = deque(maxlen=KEPT_CHANGES)
         self._epoch = -1  # of the newest call
-        self._highest = 0.0  # of the sums of all groups' rates
+        self._highest: dict[GroupKey, float] = {}
 
     def on_batch(self, unit: UnitId, epoch: int) -> None:
         """Call this before the script gets a batch of this unit. `epoch`: the epoch of the script's loop."""
@@ -234,89 +235,100 @@ class PastRates:
             now = {key: float(group["lr"]) for key, group in groups.items()}
             if not self._changes or self._changes[-1][1] != now:
                 self._changes.append((unit if self._epoch == epoch else (epoch, 0), now))
-            self._epoch, self._highest = epoch, max(self._highest, sum(now.values()))
+                self._highest = {key: max(rate, self._highest.get(key, 0.0)) for key, rate in now.items()}
+            self._epoch = epoch
         self._script.engine.replica.optimizers.rates_of_step = [(groups[x], rates[x]) for x in groups if x in rates]
 
     def warn_of_unfinished(self, step: int, learners: int) -> None:
         """Call this after the last epoch of a script that reads `run.step`. Warn if its own schedule has not ended."""
         participant, changes = self._script.engine.participant, self._changes
         changes_by_step = len(changes) > 2 and changes[-3][0][0] == self._epoch
-        knows_all = participant.first.held and not participant.came_late
-        last = sum(changes[-1][1].values()) if changes_by_step and knows_all else 0.0
-        if learners > 1 and last > HIGH * self._highest > 0 and not any_followed():
-            logs.warn(UNFINISHED.format(last / self._highest, step, learners))
+        if changes_by_step and learners > 1 and participant.first.held and not participant.came_late:
+            last, before = changes[-1][1], changes[-2][1]
+            shares = [x / self._highest[key] for key, x in last.items() if x != before.get(key, x) and self._highest[key]]
+            if shares and min(shares) > HIGH:
+                logs.warn(UNFINISHED.format(min(shares), step, learners))
 
 
 class RateCheck:
     """Warns once if the learning rate of a late learner is not the run's, whatever the cause. Owned by the main thread.
 
     The first learner records an optimizer's rate whenever it has changed by the factor CHANGE. A late learner compares
-    after 2, 8, 32 and so on steps. It warns if its rate is off by the factor TOLERANCE twice, a few steps apart.
-    `run`: identifies the run.
+    after about 2, 8, 32 and so on steps. It warns if its rate is off by the factor TOLERANCE twice, a few steps apart.
+    It never waits for the coordinator. `key`: the run, and the optimizer's index.
     """
 
-    def __init__(self, script: RatedScript, run: str, learners: int) -> None:
-        self._script, self._run, self._near = script, run, NEAR * learners
-        self._own: Counter[int] = Counter()  # by the optimizer's index: how many steps it has taken outside of a replay
-        self._points: dict[int, list[tuple[int, float]]] = {}  # likewise: the last changes, as (the run's steps, rate)
-        self._highest: dict[int, float] = {}
-        self._due: dict[int, int] = {}  # likewise: the step after which it is compared next; 0: never
-        self._suspects: set[int] = set()  # the optimizers whose last comparison has failed
+    def __init__(self, engine: LearnerEngine, key: tuple[str, int], learners: int) -> None:
+        self._engine, self._key, self._name, self._near = engine, key, f"{NEWEST}rates {key[1]}", NEAR * learners
+        self._own, self._highest = 0, 0.0  # `_own`: how many steps the optimizer has taken outside of a replay
+        self._points: deque[tuple[int, float]] = deque(maxlen=8)  # the last changes, as (the run's steps, rate)
+        self._due = 2 if engine.participant.came_late else 0  # the step after which it asks next; 0: never
+        self._asked: tuple[int, float] | None = None  # the run's steps and the rate when it asked
+        self._settled = not self._due  # whether a comparison has passed, or has led to the warning
+        self._suspect = False  # whether the last comparison has failed
 
     def after_step(self, optimizer: Optimizer, steps: int) -> None:
-        """Call this after a step that counts. It may handle messages. `steps`: those of all learners."""
-        engine, optimizers = self._script.engine, self._script.optimizers
+        """Call this after a step that counts. `steps`: those of all learners."""
+        participant = self._engine.participant
         rates = [float(group["lr"]) for group in optimizer.param_groups if isinstance(group.get("lr"), Real)]
-        if not rates or engine.replica.layout.places or optimizer not in optimizers:
+        if not rates or self._engine.replica.layout.places:
             return
-        index, is_first = optimizers.index(optimizer), engine.participant.first.held
-        self._own[index] += 1
-        own = self._own[index]
-        if own == self._due.setdefault(index, 2 if engine.participant.came_late else 0):
-            self._compare(index, steps, max(rates))
-        elif is_first and index not in self._suspects and (own > 2 or not engine.participant.came_late):
-            self._record(index, steps, max(rates))
+        self._own += 1
+        if self._settled and participant.first.held:
+            self._due, self._asked = 0, None
+            self._record(steps, max(rates))
+        elif self._asked and (answer := participant.evaluation) is not None and answer.evaluation == self._name:
+            self._compare(answer.sums, *self._asked)
+        elif 0 < self._due <= self._own:
+            self._asked, self._due, participant.evaluation = (steps, max(rates)), self._own + NEAR, None
+            self._engine.share(self._name, ())
 
-    def _record(self, index: int, steps: int, rate: float) -> None:
-        points = self._points.setdefault(index, [])
-        self._due[index], self._highest[index] = 0, max(rate, self._highest.get(index, 0.0))
+    def _record(self, steps: int, rate: float) -> None:
+        points, self._highest = self._points, max(rate, self._highest)
         if changed := not points or not points[-1][1] / CHANGE <= rate <= points[-1][1] * CHANGE:
-            points[:] = [*points[-7:], (steps, rate)]
-            notes.add("changes", (self._run, index), (steps, rate))
-        if changed or not self._own[index] % NEAR:
-            values = (self._highest[index], *(float(x) for point in (*points, (steps, rate)) for x in point))
-            self._script.engine.share(f"{NEWEST}rates {index}", values)
+            points.append((steps, rate))
+            notes.add("changes", self._key, (steps, rate))
+        if changed or not self._own % NEAR:
+            self._engine.share(self._name, (self._highest, *(float(x) for point in (*points, (steps, rate)) for x in point)))
 
-    def _compare(self, index: int, steps: int, rate: float) -> None:
-        known, own = self._deviation(index, steps, rate), self._own[index]
+    def _compare(self, shared: tuple[float, ...], steps: int, rate: float) -> None:
+        known, self._asked = self._deviation(shared, steps, rate), None
         if known is None:
-            self._suspects.discard(index)
-            self._due[index] = 4 * own
-        elif index in self._suspects:
-            self._suspects.discard(index)
+            self._settled, self._suspect, self._due = True, False, 4 * self._own
+        elif self._suspect:
+            self._settled, self._due = True, 0
             logs.warn(DEVIATES.format(rate, known))
         else:
-            self._suspects.add(index)
-            self._due[index] = own + 4
+            self._suspect, self._due = True, self._own + 3
 
-    def _deviation(self, index: int, steps: int, rate: float) -> float | None:
+    def _deviation(self, shared: tuple[float, ...], steps: int, rate: float) -> float | None:
         """Return the run's rate near these steps if it is known, and clearly differs from `rate`."""
-        answer, warming = self._script.engine.ask_part(f"{NEWEST}rates {index}", 1), 1.0
-        if answer is not None and len(answer.sums) > 2:
-            highest, points = answer.sums[0], list(zip(answer.sums[1::2], answer.sums[2::2], strict=False))
+        warming = 1.0
+        if len(shared) > 2:
+            highest, points = shared[0], list(zip(shared[1::2], shared[2::2], strict=False))
             if not points[-1][0] >= steps - 2 * self._near:  # the first learner pauses, or is dead
                 return None
             warming = max(1.0, steps / max(1.0, points[-1][0]))  # a warm-up may have continued
-        elif self._own[index] < 8:  # the run was resumed
-            points = sorted((x, y) for x, y in notes.find("changes", (self._run, index)))
+        else:  # the run was resumed
+            points = [] if self._settled else sorted((x, y) for x, y in notes.find("changes", self._key))
             highest = max((y for _, y in points), default=0.0)
-        else:
-            return None
         near = [y for x, y in points if x < steps - self._near][-1:] + [y for x, y in points if abs(x - steps) <= self._near]
         if not near or min(near) / TOLERANCE <= rate <= max(near) * TOLERANCE * warming:
             return None
         known = min(near, key=lambda y: abs(y - rate))
         return known if max(known, rate) >= TINY * highest else None
+
+
+class RateChecks:
+    """One RateCheck for each optimizer. `run`: identifies the run."""
+
+    def __init__(self, script: RatedScript, run: str, learners: int) -> None:
+        self._optimizers = script.optimizers
+        self._check = functools.cache(lambda index: RateCheck(script.engine, (run, index), learners))
+
+    def after_step(self, optimizer: Optimizer, steps: int) -> None:
+        if optimizer in self._optimizers:
+            self._check(self._optimizers.index(optimizer)).after_step(optimizer, steps)
 
 
 def _rated_groups(script: RatedScript) -> dict[GroupKey, dict[str, Any]]:

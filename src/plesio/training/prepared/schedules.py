@@ -44,6 +44,7 @@ class RunProgress(Protocol):
     late: bool
     replaying: bool
     loads: bool
+    steps_scheduler: bool
     activity: int
     resumption: Resumption
 
@@ -141,7 +142,7 @@ class Following:
         if self.script.between_passes:
             return 1  # the script steps its schedule once an epoch
         self.calls, self.used = self.calls + 1, not self.script.replaying
-        self._by_run_step = self.script.follows_steps
+        self._by_run_step, self.script.steps_scheduler = self.script.follows_steps, True
         if self.script.own_steps == 0:
             self.early = 1
         if self.anchor[0] != self.script.own_steps:
@@ -279,11 +280,6 @@ def set_scale(scheduler: Any, scale: int | None, epoch_now: Callable[[], object]
 
 def follows_run(scheduler: Any) -> bool:
     return scheduler in _following and _following[scheduler].epoch_now is None
-
-
-def any_followed() -> bool:
-    """Return whether the script steps a scheduler of torch within its epochs."""
-    return any(following.calls for following in _following.values())
 
 
 def parameters_of(optimizer: Any) -> set[int]:

@@ -24,7 +24,7 @@ from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, Replaye
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
 from plesio.training.prepared.queues import warn_of_queues
-from plesio.training.prepared.rates import EpochRates, Plateaus, RateCheck
+from plesio.training.prepared.rates import EpochRates, Plateaus, RateChecks
 from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow
 from plesio.training.prepared.step_numbers import (
@@ -83,6 +83,7 @@ class PreparedScript:
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = self._ignoring = False
         self.handles_end = False  # whether the script itself checks that the run is over
+        self.steps_scheduler = False  # whether the script steps a scheduler of torch within its epochs
         self.ends_alone = False  # whether its own steps have ended the script, so that a slower learner must go on
         self._holds_ignored = 0  # how many steps must still be ignored, because the script holds batches of an ended loop
         self._first_step = engine.arrivals.steps  # how many steps all learners had taken when this learner joined
@@ -103,7 +104,7 @@ class PreparedScript:
         self.loaded_weights, self.replayed_edits = LoadedWeights(engine, models, optimizers), ReplayedEdits(engine)
         self.first_inputs = FirstInputs(engine, index, self.learners, self.resumption.run)
         self._copies, self._losses = StaleCopies(models if self.late else []), LossCopier()
-        self._rate_check = RateCheck(self, self.resumption.run, self.learners)
+        self._rate_check = RateChecks(self, self.resumption.run, self.learners)
         self._hooked = engine.replica.optimizers
         self._hooked.before_step, self._hooked.after_step = self._before_step, self._after_step
         self._hooked.skipping = self.late
@@ -239,7 +240,7 @@ class PreparedScript:
         if self.dealt is not None:
             self.dealt.at_exit()
             by_epochs = succeeded.is_set() and self.dealt.exact_epoch() >= 0 and not self.engine.exit_requested
-            if by_epochs and 2 * self.step_reads.count > self.own_steps:
+            if by_epochs and 2 * self.step_reads.count > self.own_steps and not self.steps_scheduler:
                 self.dealt.rates.past.warn_of_unfinished(self.steps // self.learners, self.learners)
 
     def count(self, samples: int) -> None:
@@ -380,8 +381,7 @@ class PreparedScript:
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True, early=early)
             for watch in (self._early, self._epoch_edits, self.first_inputs):
                 watch.compare()
-            if not early:
-                self._rate_check.after_step(optimizer, self.steps)
+            self._rate_check.after_step(optimizer, self.steps)
         elif self.engine.replica.kind != "local" or (owed and not early):
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:

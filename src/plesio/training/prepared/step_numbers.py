@@ -1,5 +1,6 @@
 """The step numbers that a script sees, although its learner does not know the newest steps of the others."""
 
+import weakref
 from collections import Counter
 from collections.abc import Collection
 from typing import ClassVar
@@ -90,22 +91,24 @@ class NewOptimizers:
         self._prepared, self._trained = list(prepared), trained
         self.count = 0
         self.waiting: list[Optimizer] = []
-        self._newest: Optimizer | None = None  # made since the last step
+        self._unused: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._any_stepped = False
 
     def add(self, optimizer: Optimizer) -> None:
         """Record that the script has made an optimizer. Ignore the optimizer if it does not train the run's models."""
         if parameters_of(optimizer) & self._trained:
-            self.count, self._newest = self.count + 1, optimizer
+            self.count += 1
+            self._unused.add(optimizer)
             self.waiting = [*self.waiting, optimizer] if self.count <= MOST_OPTIMIZERS else []
             self._check()
 
     def on_step(self, optimizer: Optimizer, stepped: Collection[Optimizer]) -> bool:
-        """Record a step. Return whether the optimizer was just made, and replaces one of `stepped`."""
-        is_new, self._newest = optimizer is self._newest, None
+        """Record a step. Return whether it is the first one of a new optimizer that replaces one of `stepped`."""
+        is_new = optimizer in self._unused
+        self._unused.discard(optimizer)
         self._any_stepped |= optimizer not in self._prepared
         self._check()
-        return is_new and any(parameters_of(optimizer) == parameters_of(earlier) for earlier in stepped)
+        return is_new and any(parameters_of(optimizer) & parameters_of(earlier) for earlier in stepped)
 
     def _check(self) -> None:
         if self.count > MOST_OPTIMIZERS and self._any_stepped:

@@ -139,8 +139,8 @@ def export_state(optimizers: Sequence[torch.optim.Optimizer], parameters: Sequen
 
 
 def without_state(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors without the optimizers' states, but with their settings. If NEEDS_STATE is there, return all."""
-    return {name: value for name, value in tensors.items() if NEEDS_STATE in tensors or not _is_state(name)}
+    """Return the tensors without the optimizers' states and settings. If NEEDS_STATE is there, return all."""
+    return {name: x for name, x in tensors.items() if NEEDS_STATE in tensors or not (_is_state(name) or name == SETTINGS)}
 
 
 def later_states(tensors: Mapping[str, Tensor], first: int) -> dict[str, Tensor]:
