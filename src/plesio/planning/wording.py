@@ -39,7 +39,10 @@ def _stated_error(serves_whole_models: bool) -> str:
     if serves_whole_models:
         return "For a parameter server without a codec, such predictions were up to 68% too high."
     errors = f"{planner.MEDIAN_ERROR:.1%} in the median, and {planner.HIGH_ERROR:.0%} at the 95th percentile"
-    return f"Real runs differed from such predictions by {errors}. They had three learners, probed inputs, and no faults."
+    return (
+        f"Real runs differed from such predictions by {errors}. They had three learners with steps of a fixed length, "
+        "no start rounds, and no faults. Short runs, and learners that share a machine, can differ much more."
+    )
 
 
 def describe_simulation(scenario: ClusterScenario, result: SimulationResult) -> str:
