@@ -61,6 +61,30 @@ def test_a_late_learner_warns_once_if_its_rate_is_not_the_runs(
     assert capsys.readouterr().err.count("but the run's was") == (factor != 1)
 
 
+@pytest.mark.parametrize("period", [3, 40, 1000])
+def test_a_slow_first_learner_causes_no_warning(period: int, capsys: pytest.CaptureFixture[str]) -> None:
+    first, late = joined(dealer := Dealer(), 0, 0), joined(dealer, 1, 90)
+    for step in range(600):
+        rate = 1.05 - step % 120 / 120
+        if step < 90 or not step % period:
+            take(first, step, rate)
+        if step >= 90:
+            take(late, step, rate)
+    assert "but the run's was" not in capsys.readouterr().err
+
+
+def test_a_resume_between_two_epochs_may_change_the_rate(capsys: pytest.CaptureFixture[str]) -> None:
+    dealer = Dealer()
+    for base, epochs in ((0, 2), (BATCHES, 4)):
+        learner = Learner(dealer, 0, loader(), base=base)
+        learner.optimizer.param_groups[0]["initial_lr"] = 0.1
+        for epoch in range(epochs):
+            learner.optimizer.param_groups[0]["lr"] = 0.5**epoch
+            list(trained(learner))
+        dealer.shared.clear()
+    assert "but the run's was" not in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(("epochs", "warnings"), [(2, 0), (4, 1)])
 def test_a_schedule_that_ends_halfway_gets_a_warning(
     epochs: int, warnings: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

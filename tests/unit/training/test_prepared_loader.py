@@ -60,6 +60,7 @@ class Engine:
         self.meter = SimpleNamespace(phase="", backwards=0, steps=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
         self.participant.edits = SimpleNamespace(held=None, resume=lambda: None, checksums=dict)
+        self.participant.answers = SimpleNamespace(newest={})
         self.participant.came_late, self.ignore_step = base > 0, lambda: None
         self.participant.units.seed, self.participant.announce_cap = 5, lambda: None
         self.push_log = SimpleNamespace(
@@ -94,7 +95,7 @@ class Engine:
 
     def share(self, name: str, values: tuple[float, ...]) -> None:
         if not values:
-            self.participant.evaluation = SimpleNamespace(evaluation=name, sums=self.dealer.shared.get(name, ()))
+            self.participant.answers.newest[name] = self.dealer.shared.get(name, ())
         elif name.startswith("newest ") or name not in self.dealer.shared:
             self.dealer.shared[name] = values
 
@@ -612,6 +613,22 @@ def test_an_evaluation_weighs_a_batch_by_its_samples(collate: Any, shared: bool)
     engine: Any = SimpleNamespace(ask_part=ask_part) if shared else None
     loader: Any = DataLoader(values, batch_size=8, collate_fn=collate)  # type: ignore[arg-type]
     assert evaluate(engine, loader, lambda batch: float(torch.as_tensor(batch).mean()), "1", 2) == pytest.approx(0.2)
+
+
+def test_an_evaluation_does_not_count_samples_that_the_collate_function_drops() -> None:
+    values = [0.0] * 8 + [1.0] * 2 + [-1.0] * 6
+    loader: Any = DataLoader(values, 8, collate_fn=lambda x: torch.tensor([v for v in x if v >= 0]))  # type: ignore
+    assert evaluate(None, loader, lambda batch: float(batch.mean()), "1", 2) == pytest.approx(0.2)
+
+
+def test_learners_measure_each_sample_of_a_shuffled_evaluation_once() -> None:
+    seen: list[int] = []
+    for index in range(2):
+        torch.manual_seed(index)
+        answers = iter([*range(index, 10, 2), None])
+        engine: Any = SimpleNamespace(ask_part=lambda *_, own=answers: SimpleNamespace(part=next(own), weight=1, sums=(0,)))
+        evaluate(engine, DataLoader(numbers(), BATCH, shuffle=True), lambda x: seen.extend(x[0].tolist()) or 0, "1", 2)
+    assert sorted(seen) == list(range(SAMPLES))
 
 
 def test_an_evaluation_weighs_ready_made_batches_by_their_length() -> None:

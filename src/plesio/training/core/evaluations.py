@@ -38,6 +38,19 @@ class Evaluation(msgspec.Struct):
                 return part
 
 
+class PartAnswers:
+    """The answers that a learner has got: the last one, and the values of each name that begins with NEWEST."""
+
+    def __init__(self) -> None:
+        self.last: e.EvaluatePart | None = None
+        self.newest: dict[str, tuple[float, ...]] = {}
+
+    def add(self, message: e.EvaluatePart) -> None:
+        self.last = message
+        if message.evaluation.startswith(NEWEST):
+            self.newest[message.evaluation] = message.sums
+
+
 def answer(evaluations: dict[str, Evaluation], asked: s.AskPart) -> e.EvaluatePart:
     """Record the part that a learner has measured, and answer with its next part or with the result."""
     if asked.done is not None and asked.evaluation.startswith(NEWEST):

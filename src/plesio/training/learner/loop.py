@@ -198,9 +198,9 @@ class LearnerEngine:
         """
         participant, name = self.participant, self.settings.name
         self.meter.enter()
-        participant.evaluation = None
+        participant.answers.last = None
         asked_s = -math.inf
-        while (answer := participant.evaluation) is None or answer.evaluation != evaluation:
+        while (answer := participant.answers.last) is None or answer.evaluation != evaluation:
             if self.arrivals.run_over:
                 return None
             if time.monotonic() - asked_s >= ASK_AGAIN_S:
@@ -214,7 +214,7 @@ class LearnerEngine:
     def share(self, name: str, values: tuple[float, ...]) -> None:
         """Leave numbers with the coordinator; see `evaluations.answer`. `ask_part(name, 1)` returns them.
 
-        Without `values`, only ask for them. The answer then arrives as `participant.evaluation`.
+        Without `values`, only ask for them. If the name begins with NEWEST, the answer arrives in `participant.answers`.
         """
         asked = s.AskPart(self.settings.name, self.push_log.generation, name, 1, 0 if values else None, 1.0, values)
         self.participant.connection.send(asked)

@@ -19,6 +19,7 @@ from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.arrivals import Advance, Arrivals, DropPushes, LoadVersion, RejoinRun
+from plesio.training.core.evaluations import PartAnswers
 from plesio.training.core.push_log import PushLog
 from plesio.training.core.versions import Offer
 from plesio.training.learner import held_out
@@ -51,9 +52,8 @@ class Participant:
         self.events: queue.SimpleQueue[tuple[Any, Any]] = events or queue.SimpleQueue()
         self.push_log = PushLog(run="", name=settings.name)
         self.arrivals = Arrivals(self.push_log)
-        self.units, self.edits = LeasedUnits(), WeightEdits(replica)
+        self.units, self.edits, self.answers = LeasedUnits(), WeightEdits(replica), PartAnswers()
         self.final_version: Version | None = None  # the run's last version, once the run is over
-        self.evaluation: e.EvaluatePart | None = None  # the newest answer to a request for a part of an evaluation
         self.first = FirstRole(settings.name, lambda: self.meter.steps)
         self.came_late = False  # whether the run had begun before this learner joined
         self.leaving = False
@@ -221,7 +221,7 @@ class Participant:
             self.first.on_handled(message, self.came_late)
 
     def _part_dealt(self, message: e.EvaluatePart, _: Any) -> None:
-        self.evaluation = message
+        self.answers.add(message)
 
     def _state_wanted(self, message: e.DonateState, _: Any) -> None:
         version = self.arrivals.version_to_upload(message)

@@ -81,6 +81,16 @@ def size_of(batch: Any) -> int:
     return len(first) if first is not None and first.dim() else 1
 
 
+def kept_samples(batch: Any, given: int) -> int:
+    """Return how many of `given` samples are in their batch. A `collate_fn` may drop unreadable ones."""
+    shapes = [tensor.shape for tensor in _tensors(batch) if tensor.dim()]
+    parts = [*batch.values()] if isinstance(batch, Mapping) else [batch, *batch] if isinstance(batch, (list, tuple)) else []
+    is_listed = any(isinstance(part, (list, tuple)) and len(part) == given for part in parts)
+    if is_listed or len({shape[0] for shape in shapes}) != 1 or all(shape[1:2] == (given,) for shape in shapes):
+        return given  # the last case: time is the first dimension
+    return min(given, shapes[0][0])
+
+
 def tokens_in(batch: Any) -> int:
     """Return how many tokens a batch of texts has, and 0 for other data. Texts are 2-D tensors of integers."""
     for tensor in _tensors(batch):

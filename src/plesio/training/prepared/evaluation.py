@@ -6,15 +6,16 @@ import copy
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
+from zlib import crc32
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.errors import UserError
 from plesio.training.learner.loop import LearnerEngine
-from plesio.training.prepared.batches import size_of
+from plesio.training.prepared.batches import kept_samples, size_of
 from plesio.training.prepared.loader import PreparedLoader
-from plesio.training.prepared.order import load, read_epoch, without_repeats
+from plesio.training.prepared.order import BatchOrder, load, without_repeats
 
 PARTS = 8  # the data are divided into this many parts per learner
 
@@ -74,7 +75,7 @@ def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Mea
 def _share(engine: LearnerEngine, loader: DataLoader[Any], measure: Measure, name: str, learners: int) -> Any:
     """Measure parts of the data until all learners together have measured all. Returns None if the run ends before."""
     loader = without_repeats(loader)
-    batches = read_epoch(loader, loader.batch_sampler if loader.batch_sampler is not None else loader.sampler)
+    batches = BatchOrder(loader).batches(crc32(name.encode()), 0)  # all learners must shuffle alike
     parts = max(1, min(len(batches), PARTS * learners))
     own = Sums(measure)
     answer = engine.ask_part(name, parts)
@@ -104,4 +105,4 @@ def _collate_and_count(collate: Callable[[Any], Any], samples: Any) -> tuple[int
     batch = collate(samples)
     if not listed or batch is listed[0]:  # the data set has already made a batch
         return size_of(batch), batch
-    return sum(sample is not None for sample in listed), batch  # None stands for an unreadable sample
+    return kept_samples(batch, sum(sample is not None for sample in listed)), batch

@@ -101,8 +101,10 @@ class PreparedLoader(LoaderProxy):
         self.move: Callable[[Any], Any] | None = None  # moves a batch to the device, for a loader of Lightning's Fabric
 
     def __len__(self) -> int:
-        if engine_in(sys._getframe(1)) is not None:  # see `as_epoch`
+        if engine_in(caller := sys._getframe(1)) is not None:  # see `as_epoch`
             return self._share
+        if not is_library(caller):
+            self._script.step_reads.on_length((caller.f_code, caller.f_lineno), self._script.own_steps)
         before_loop = not self._passing and self._ended_at is not None and self._ended_at.is_ahead()
         return self._length(len(self._loader), 0 if self._script.equal_parts or before_loop else self._got[0])
 

@@ -8,7 +8,7 @@ import time
 import weakref
 from collections import Counter, deque
 from numbers import Real
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -241,94 +241,103 @@ class PastRates:
 
     def warn_of_unfinished(self, step: int, learners: int) -> None:
         """Call this after the last epoch of a script that reads `run.step`. Warn if its own schedule has not ended."""
-        participant, changes = self._script.engine.participant, self._changes
+        changes = self._changes
         changes_by_step = len(changes) > 2 and changes[-3][0][0] == self._epoch
-        if changes_by_step and learners > 1 and participant.first.held and not participant.came_late:
+        if changes_by_step and learners > 1 and not self._script.engine.participant.came_late:
             last, before = changes[-1][1], changes[-2][1]
             shares = [x / self._highest[key] for key, x in last.items() if x != before.get(key, x) and self._highest[key]]
             if shares and min(shares) > HIGH:
                 logs.warn(UNFINISHED.format(min(shares), step, learners))
 
 
-class RateCheck:
-    """Warns once if the learning rate of a late learner is not the run's, whatever the cause. Owned by the main thread.
+class RatePoint(NamedTuple):
+    """A learning rate, and where the run was. `steps`: those of all learners. `epoch`: -1 if it is unknown."""
 
-    The first learner records an optimizer's rate whenever it has changed by the factor CHANGE. A late learner compares
-    after about 2, 8, 32 and so on steps. It warns if its rate is off by the factor TOLERANCE twice, a few steps apart.
-    It never waits for the coordinator. `key`: the run, and the optimizer's index.
+    steps: float
+    rate: float
+    epoch: int = -1
+
+
+class RateCheck:
+    """Warns once if a learning rate of a late learner is not the run's, whatever the cause. Owned by the main thread.
+
+    The first learner shares its recent rates. A late learner compares its own with them, less and less often. It warns if
+    its rate is off by the factor TOLERANCE twice in a row. It never waits for the coordinator. After a resume, it compares
+    with the former first learner's notes. `name`: identifies the rate in the run.
     """
 
-    def __init__(self, engine: LearnerEngine, key: tuple[str, int], learners: int) -> None:
-        self._engine, self._key, self._name, self._near = engine, key, f"{NEWEST}rates {key[1]}", NEAR * learners
+    def __init__(self, engine: LearnerEngine, run: str, name: str, learners: int) -> None:
+        self._engine, self._key, self._name, self._near = engine, (run, name), f"{NEWEST}{name}", NEAR * learners
         self._own, self._highest = 0, 0.0  # `_own`: how many steps the optimizer has taken outside of a replay
-        self._points: deque[tuple[int, float]] = deque(maxlen=8)  # the last changes, as (the run's steps, rate)
+        self._points: deque[RatePoint] = deque(maxlen=16)
+        self._noted: RatePoint | None = None
         self._due = 2 if engine.participant.came_late else 0  # the step after which it asks next; 0: never
-        self._asked: tuple[int, float] | None = None  # the run's steps and the rate when it asked
+        self._asked: RatePoint | None = None  # the own rate that waits for its comparison
         self._settled = not self._due  # whether a comparison has passed, or has led to the warning
         self._suspect = False  # whether the last comparison has failed
 
-    def after_step(self, optimizer: Optimizer, steps: int) -> None:
-        """Call this after a step that counts. `steps`: those of all learners."""
+    def after_step(self, now: RatePoint) -> None:
         participant = self._engine.participant
-        rates = [float(group["lr"]) for group in optimizer.param_groups if isinstance(group.get("lr"), Real)]
-        if not rates or self._engine.replica.layout.places:
-            return
         self._own += 1
         if self._settled and participant.first.held:
             self._due, self._asked = 0, None
-            self._record(steps, max(rates))
-        elif self._asked and (answer := participant.evaluation) is not None and answer.evaluation == self._name:
-            self._compare(answer.sums, *self._asked)
+            self._record(now)
+        elif self._asked and (shared := participant.answers.newest.pop(self._name, None)) is not None:
+            self._compare(self._asked, () if participant.first.held else shared, now.steps)
         elif 0 < self._due <= self._own:
-            self._asked, self._due, participant.evaluation = (steps, max(rates)), self._own + NEAR, None
+            self._asked, self._due = self._asked or now, self._own + NEAR
             self._engine.share(self._name, ())
 
-    def _record(self, steps: int, rate: float) -> None:
-        points, self._highest = self._points, max(rate, self._highest)
-        if changed := not points or not points[-1][1] / CHANGE <= rate <= points[-1][1] * CHANGE:
-            points.append((steps, rate))
-            notes.add("changes", self._key, (steps, rate))
-        if changed or not self._own % NEAR:
-            self._engine.share(self._name, (self._highest, *(float(x) for point in (*points, (steps, rate)) for x in point)))
+    def _record(self, now: RatePoint) -> None:
+        points, last, self._highest = self._points, self._noted, max(now.rate, self._highest)
+        if changed := last is None or last.epoch != now.epoch or not last.rate / CHANGE <= now.rate <= last.rate * CHANGE:
+            self._noted = now
+            notes.add("changes", self._key, now)
+        if changed or now.steps - points[-1].steps >= self._near:
+            points.append(now)
+            self._engine.share(self._name, (self._highest, *(float(x) for point in points for x in point[:2])))
 
-    def _compare(self, shared: tuple[float, ...], steps: int, rate: float) -> None:
-        known, self._asked = self._deviation(shared, steps, rate), None
-        if known is None:
-            self._settled, self._suspect, self._due = True, False, 4 * self._own
+    def _compare(self, own: RatePoint, shared: tuple[float, ...], steps: float) -> None:
+        """`shared`: see `_record`. `steps`: the run's steps now."""
+        if len(shared) > 2:
+            highest, points = shared[0], list(map(RatePoint, shared[1::2], shared[2::2]))
+            if points[-1].steps < own.steps and steps - own.steps < 4 * self._near:
+                return  # ask again later, when the first learner has got here
+            before = [x for x in points if 0 <= own.steps - x.steps <= 2 * self._near]
+            after = [x for x in points if 0 <= x.steps - own.steps <= 2 * self._near]
+            near = [x for x in points if abs(x.steps - own.steps) <= self._near / 2]
+            near = [before[-1], *near, after[0]] if before and after else []  # else the first learner has paused
+        else:
+            points = [] if self._settled else sorted(RatePoint(*x) for x in notes.find("changes", self._key))
+            highest, points = max((x.rate for x in points), default=0.0), [x for x in points if x.epoch == own.epoch]
+            near = [x for x in points if x.steps < own.steps - self._near][-1:]
+            near += [x for x in points if abs(x.steps - own.steps) <= self._near]
+        rates, self._asked = [x.rate for x in near] or [own.rate], None
+        known = min(rates, key=lambda rate: abs(rate - own.rate))
+        if min(rates) / TOLERANCE <= own.rate <= max(rates) * TOLERANCE or max(known, own.rate) < TINY * highest:
+            self._settled, self._suspect, self._due = True, False, 2 * self._own + NEAR
         elif self._suspect:
             self._settled, self._due = True, 0
-            logs.warn(DEVIATES.format(rate, known))
+            logs.warn(DEVIATES.format(own.rate, known))
         else:
             self._suspect, self._due = True, self._own + 3
 
-    def _deviation(self, shared: tuple[float, ...], steps: int, rate: float) -> float | None:
-        """Return the run's rate near these steps if it is known, and clearly differs from `rate`."""
-        warming = 1.0
-        if len(shared) > 2:
-            highest, points = shared[0], list(zip(shared[1::2], shared[2::2], strict=False))
-            if not points[-1][0] >= steps - 2 * self._near:  # the first learner pauses, or is dead
-                return None
-            warming = max(1.0, steps / max(1.0, points[-1][0]))  # a warm-up may have continued
-        else:  # the run was resumed
-            points = [] if self._settled else sorted((x, y) for x, y in notes.find("changes", self._key))
-            highest = max((y for _, y in points), default=0.0)
-        near = [y for x, y in points if x < steps - self._near][-1:] + [y for x, y in points if abs(x - steps) <= self._near]
-        if not near or min(near) / TOLERANCE <= rate <= max(near) * TOLERANCE * warming:
-            return None
-        known = min(near, key=lambda y: abs(y - rate))
-        return known if max(known, rate) >= TINY * highest else None
-
 
 class RateChecks:
-    """One RateCheck for each optimizer. `run`: identifies the run."""
+    """A RateCheck for the highest and the lowest rate of each optimizer. `run`: identifies the run."""
 
     def __init__(self, script: RatedScript, run: str, learners: int) -> None:
-        self._optimizers = script.optimizers
-        self._check = functools.cache(lambda index: RateCheck(script.engine, (run, index), learners))
+        self._script = script
+        self._check = functools.cache(lambda name: RateCheck(script.engine, run, name, learners))
 
-    def after_step(self, optimizer: Optimizer, steps: int) -> None:
-        if optimizer in self._optimizers:
-            self._check(self._optimizers.index(optimizer)).after_step(optimizer, steps)
+    def after_step(self, optimizer: Optimizer, steps: int, epoch: int) -> None:
+        """Call this after each step outside of a replay. See RatePoint for the arguments."""
+        optimizers = self._script.optimizers
+        rates = [float(group["lr"]) for group in optimizer.param_groups if isinstance(group.get("lr"), Real)]
+        if optimizer in optimizers and not self._script.engine.replica.layout.places:
+            for kind in (max, min)[: len(rates)]:
+                check = self._check(f"{kind.__name__} rate {optimizers.index(optimizer)}")
+                check.after_step(RatePoint(steps, kind(rates), epoch))
 
 
 def _rated_groups(script: RatedScript) -> dict[GroupKey, dict[str, Any]]:

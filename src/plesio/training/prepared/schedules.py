@@ -142,7 +142,7 @@ class Following:
         if self.script.between_passes:
             return 1  # the script steps its schedule once an epoch
         self.calls, self.used = self.calls + 1, not self.script.replaying
-        self._by_run_step, self.script.steps_scheduler = self.script.follows_steps, True
+        self._by_run_step = self.script.follows_steps
         if self.script.own_steps == 0:
             self.early = 1
         if self.anchor[0] != self.script.own_steps:
@@ -201,7 +201,8 @@ class Following:
         script, (before, own_before, batches) = self.script, self.origin
         if before is None:  # assume that each batch took equally many steps; the share is final when the replay has ended
             now = script.moment
-            before = script.steps * batches // max(1, now.batches)
+            is_each = abs(script.steps - now.batches) < 0.2 * now.batches  # the newest batches have no known steps yet
+            before = batches if is_each else script.steps * batches // max(1, now.batches)
             self.origin = self.origin if now.steps is None else self.origin._replace(steps=before)
         calls = self.anchor[1]  # further calls within one iteration must not be multiplied by the run's steps
         if self.rhythm.is_sparse:
@@ -354,6 +355,8 @@ def _class_of(kind: type) -> type:
 
     def step(self: Any, *args: Any, **kwargs: Any) -> None:
         inner = _stepping or self not in _following  # another scheduler steps this one
+        if not inner and not (script := _following[self].script).between_passes:
+            script.steps_scheduler = True
         if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
             return
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position

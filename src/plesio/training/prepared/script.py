@@ -240,7 +240,7 @@ class PreparedScript:
         if self.dealt is not None:
             self.dealt.at_exit()
             by_epochs = succeeded.is_set() and self.dealt.exact_epoch() >= 0 and not self.engine.exit_requested
-            if by_epochs and 2 * self.step_reads.count > self.own_steps and not self.steps_scheduler:
+            if by_epochs and self.step_reads.is_unscaled(self.own_steps) and not (self.steps_scheduler or self.index):
                 self.dealt.rates.past.warn_of_unfinished(self.steps // self.learners, self.learners)
 
     def count(self, samples: int) -> None:
@@ -368,6 +368,7 @@ class PreparedScript:
             self.dealt.check_step()
         self.replaying = False
         self.plateaus.check()
+        self._rate_check.after_step(optimizer, self.steps, -1 if self.dealt is None else self.dealt.exact_epoch())
         if counts:  # not earlier: the next optimizer's backward pass may need the old values
             self._changes.check()
             if self.own_steps == 1 and self.learners > 1:
@@ -381,7 +382,6 @@ class PreparedScript:
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True, early=early)
             for watch in (self._early, self._epoch_edits, self.first_inputs):
                 watch.compare()
-            self._rate_check.after_step(optimizer, self.steps)
         elif self.engine.replica.kind != "local" or (owed and not early):
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:

@@ -169,6 +169,15 @@ class StepReads:
         self.own_steps = -1  # of the learner, at the last read
         self.stepped: Counter[int] = Counter()  # how often each optimizer has stepped since then, outside of a loader's pass
         self._uneven = 0
+        self._lengths: set[object] = set()  # the lines that have read `len(loader)` before the first step, and never since
+
+    def on_length(self, line: object, own_steps: int) -> None:
+        """Record that this line of the script reads the length of a prepared loader."""
+        (self._lengths.discard if own_steps else self._lengths.add)(line)
+
+    def is_unscaled(self, own_steps: int) -> bool:
+        """Return whether the script reads `run.step` in most steps, but has not computed a length after run.prepare."""
+        return 2 * self.count > own_steps and not self._lengths
 
     def read(self, reached: int, own_steps: int) -> None:
         """Update `shown`, because the learner has stepped. `reached`: the learners' mean number of steps."""
