@@ -209,4 +209,4 @@ def test_a_late_learner_does_not_download_the_optimizer_state_of_the_synchronous
     merge(server.outer, [first], 1)
     late.start(state := server._packed_state())
     assert len(state) < with_state / 2 and not late.optimizer.state and torch.equal(late.base, first.base)
-    assert late.optimizer.param_groups[0]["lr"] == 0.005
+    assert late.optimizer.param_groups[0]["lr"] == 0.01, "the saved rate is outdated, too: it may be that of a warm-up"

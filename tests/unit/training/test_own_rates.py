@@ -13,7 +13,6 @@ import pytest
 
 from plesio.processes.logs import LOG_VARIABLE
 from plesio.training.prepared import dealt, schedules, script
-from plesio.training.tensors.optimizers import SETTINGS, to_tensor, without_state
 from tests.unit.training.test_bookmarks import BATCHES, loader
 from tests.unit.training.test_prepared_loader import Dealer, Learner, trained
 
@@ -124,7 +123,3 @@ def test_an_error_after_a_replayed_epoch_gets_a_hint(tmp_path: Path) -> None:
     (path := tmp_path / "learner.log.error").write_text('{"type": "ZeroDivisionError"}')
     late.script.at_exit()
     assert "only about one batch" in json.loads(path.read_text())["hint"]
-
-
-def test_after_the_synchronous_rounds_no_learner_loads_their_rate() -> None:
-    assert without_state({SETTINGS: to_tensor([[[{"lr": 1.0}]], [[{"lr": 0.1}]]])}) == {}
