@@ -79,7 +79,7 @@ def test_only_the_first_square_result_costs_a_further_call() -> None:
 @pytest.mark.parametrize("width", [1, 3])
 def test_squeeze_is_named_when_it_fails_a_lone_record(answers: Any, width: int) -> None:
     [(ok, message)] = answers(lambda xs: torch.ones(len(xs), width).squeeze(), [1])
-    assert not ok and "squeeze() also removes the dimension of the records" in message
+    assert not ok and "name the dimension, as in squeeze(-1)" in message
 
 
 def test_a_stream_is_not_made_of_characters_or_keys() -> None:

@@ -92,8 +92,9 @@ def map_records(
     `retry_failed`: when all records are handled, call the functions once more for the dead ones, and put the new results
     into the output in the input's order. If you have edited a function, only these records get the new code.
     """
-    if batch < 1 or part_records < 1:
-        raise UserError(f"batch ({batch}) and part_records ({part_records}) must be at least 1")
+    for name, value in (("batch", batch), ("part_records", part_records)):
+        if value < 1:
+            raise UserError(f"{name} must be at least 1, not {value}")
     deferred.check_will_run("the progress function", progress)
     began_s = time.monotonic()
     source, output = inputs.find(str(input), format), Output(Path(out), part_records)

@@ -10,7 +10,7 @@ ONE_EACH = "it must return one for each record"
 
 def split(values: Any, count: int) -> list[Any]:
     """Return the results of a batched function for `count` records. Raises TypeError or ValueError."""
-    squeezed = "; for a batch of one record, squeeze() also removes the dimension of the records" if count == 1 else ""
+    squeezed = "; if it calls squeeze(), name the dimension, as in squeeze(-1)" if count == 1 else ""
     if isinstance(values, tuple):  # `return labels, scores` has the right length whenever a batch has two records
         raise TypeError(
             "a batched function must return a list, not a tuple; instead of `return labels, scores`, write "

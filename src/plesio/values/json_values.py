@@ -132,4 +132,4 @@ def _array(fields: Any) -> Any:
         return np.frombuffer(bytearray(_bytes(fields["data"])), dtype).reshape(shape)
     except (TypeError, ValueError, LookupError, OverflowError, SyntaxError) as error:
         problem = f"the key {error} is missing" if isinstance(error, KeyError) else error
-        raise UserError(f"{ARRAY} needs dtype, shape, and data as base64: {problem}") from error
+        raise UserError(f"cannot read this {ARRAY}: {problem}; it needs dtype, shape and data (base64)") from error

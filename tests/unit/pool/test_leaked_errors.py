@@ -100,7 +100,7 @@ def test_a_failed_import_gets_advice(code: str, advice: str, tmp_path: Path, mon
 
 
 @pytest.mark.parametrize(
-    ("name", "advice"), [("max_retries", "mean 'retries'"), ("countdown", "delay_s to submit"), ("bind", "one of queue")]
+    ("name", "advice"), [("max_retries", "mean 'retries'"), ("countdown", r"submit.+delay_s="), ("bind", "one of queue")]
 )
 def test_an_unknown_option_of_the_decorator_gets_the_right_name(name: str, advice: str) -> None:
     with pytest.raises(UserError, match=advice):

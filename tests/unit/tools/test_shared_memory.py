@@ -81,7 +81,7 @@ def test_large_buffers_go_to_one_segment_and_the_message_is_small(shares: Shares
     back = decode(data, shares)
     assert all(np.array_equal(a, b) for a, b in zip(back["a"], value["a"], strict=True))
     assert back["t"].equal(value["t"]) and back["f"].flags.f_contiguous and np.array_equal(back["f"], value["f"])
-    with pytest.raises(ValueRefused, match="only the clients of its pool can read it"):
+    with pytest.raises(ValueRefused, match="use a client of that pool"):
         decode(data)
 
 

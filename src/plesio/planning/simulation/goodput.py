@@ -20,8 +20,9 @@ def goodput(
     include it. The other learners wait as long as plesio's quorum and grace period require. The network is assumed to be
     fast, and the work of the missing chips is neglected. Raises UserError for wrong arguments.
     """
-    if not (chips > 0 and chip_mtbf_s > 0):
-        raise UserError(f"chips={chips} and chip_mtbf_s={chip_mtbf_s} must be above 0")
+    for name, value in (("chips", chips), ("chip_mtbf_s", chip_mtbf_s)):
+        if not value > 0:
+            raise UserError(f"{name} must be above 0, not {value}")
     between_s = chip_mtbf_s / chips  # in the whole cluster
     scenario = {
         "parameters": 1, "strategy": STRATEGY, "start_rounds": 0, "learners": [{"count": learners, "step_s": step_s}],

@@ -103,7 +103,7 @@ def refuse_task_option(name: str) -> NoReturn:
     similar = difflib.get_close_matches(meant, known, 1)
     advice = f"did you mean {similar[0]!r}?" if similar else f"use one of {', '.join(known)}"
     if meant in ("key", "delay_s"):
-        advice = f"pass {meant} to submit"
+        advice = f"write client.submit(..., {meant}=...)"
     raise UserError(f"{name!r} is not an option of plesio.task; {advice}")
 
 

@@ -128,7 +128,7 @@ class Future(concurrent.futures.Future[Any]):
         get = property(_refuse_get, doc="Does not exist; use `result`.")
 
     def exception(self, timeout: float | None = None) -> PlesioError | None:
-        """Wait for the task's end and return its error, or None if it succeeded. Raises TimeoutError."""
+        """Wait for the task's end and return its error, or None if it succeeded. Raises TimeoutError or WouldDeadlock."""
         check_timeout(timeout)
         if self._state == "PENDING":
             self._owner.wait(self, timeout)

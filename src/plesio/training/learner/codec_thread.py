@@ -72,7 +72,10 @@ class CodecThread:
         self._thread.start()
 
     def set_codec(self, text: str, deltas: bool) -> None:
-        """Use this codec for all later pushes. See Encoder for the arguments. Raises UserError for a wrong `text`."""
+        """Use the codec `text`, such as 'int8', for all later pushes. Raises UserError if `text` is no codec.
+
+        `deltas`: true for deltas, false for gradients.
+        """
         if (text, deltas) != self._codec:
             self._codec = text, deltas
             self._thread.call(setattr, self, "encoder", UpdateEncoder(text, deltas, self.layout))

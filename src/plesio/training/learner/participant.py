@@ -97,7 +97,7 @@ class Participant:
         self.connection.cap_request()  # without an open request, the next one comes before that push
 
     def push_gradient(self, weight: float = 0.0) -> None:
-        """Push the gradient of the last step. `weight`: see Contribution."""
+        """Push the gradient of the last step. `weight`: its weight in the mean of all gradients; 0: use its tokens."""
         phases = self.arrivals.spec.schedule.phases if self.arrivals.spec is not None else ()
         if self.push_log.seq < FIRST_PUSHES and any(phase.strategy.kind != "replicated" for phase in phases):
             self.replica.check_frozen()  # report now what would fail in a later phase, maybe hours later

@@ -83,7 +83,8 @@ def _headline(summary: dict[str, Any], warnings: Sequence[str]) -> str:
     out = f'<p class="lead">{escape(f"{work} {_progress(summary)} {end}")}</p>'
     out += page.note(
         "A learner is a process that runs the training script on its own part of the data. plesio merges the work of all "
-        "learners into one model. Data is counted in tokens: those of a text, or one for each sample of other data."
+        "learners into one model. Data is counted in tokens: one for each sample, or one for each entry if a batch "
+        "is a table of integers, as a text is."
     )
     if text := prediction_text(summary):
         out += page.note(f"With `--strategy auto`, {text}.")

@@ -58,7 +58,7 @@ class StatusBoard:
         return m.SynchronizerStatus(shown.phase, shown.steps, shown.pid)
 
     def add_facts(self, facts: list[Fact], unix_s: float) -> None:
-        """Update the figures that come from facts: losses, faults, participants and times of pushes."""
+        """Update the held-out losses, the number of faults, the last round's size, and each learner's last push."""
         for fact in facts:
             if isinstance(fact, f.RoundClosed):
                 self.effective = fact.contributors

@@ -13,7 +13,7 @@ def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[i
     """Return one factor for each push. The merged value is the sum of factor * decoded push.
 
     For deltas, `training.core.rounds._factors` scales these factors down afterwards: if only some learners have pushed, and
-    in the first round of a run without synchronous rounds.
+    in the first round of a run with an adaptive outer optimizer and without synchronous rounds.
 
     The rule gives each learner a weight. 'mean': 1. 'tokens': the learner's tokens. 'token-weighted' and 'radial':
     tokens^2 / steps (arXiv 2604.21428). Then the weights are scaled, so that their sum is 1. If a learner sent several
