@@ -162,3 +162,34 @@ def test_a_folder_that_a_full_disk_has_left_without_a_run_gets_no_advice_to_resu
     (tmp_path / "runs/r").mkdir(parents=True)
     said = typed_in(tmp_path, "run", "--name", "r", "train.py", code=2)
     assert "remove this folder" in said and "resume" not in said
+
+
+PAUSES_AT_ITS_END = """
+import os, time, torch, plesio
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+loader = torch.utils.data.DataLoader(torch.randn(80, 1), batch_size=4)
+model, optimizer, loader = plesio.join().prepare(model, optimizer, loader)
+for batch in loader:
+    model(batch).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+open("trained", "w").close()
+while os.path.exists("hold"):
+    time.sleep(0.05)
+"""
+
+
+def test_a_run_does_not_finish_if_a_crash_undoes_the_work_of_ended_scripts(machine: Machine) -> None:
+    (machine.folder / "train.py").write_text(PAUSES_AT_ITS_END)
+    (machine.folder / "hold").touch()
+    command = machine.command("run", "--name", "r", "--learners", "1", "--strategy", "sync", "train.py")
+    wait_for((machine.folder / "trained").exists, "the end of the loop", WAIT_S)
+    os.kill(command.wait_for_process("synchronizer"), signal.SIGKILL)
+    wait_for(lambda: machine.events.of("RolledBack"), "the roll-back", WAIT_S)
+    (machine.folder / "hold").unlink()
+    if command.end(WAIT_S):  # else a snapshot had saved all work
+        assert "a fault has undone their last work; `plesio resume" in command.errors.read_text()
+        assert machine.command("resume", "runs/r").end(WAIT_S) == 0
+    summary = json.loads((machine.run_dir / "summary.json").read_text())
+    assert summary["finished"] and summary["tokens"] == 80

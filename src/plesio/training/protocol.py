@@ -197,6 +197,7 @@ class Status(WireMessage, frozen=True):
     failed: bool = False  # whether an error is the reason for `stopping`
     journal_wait_s: float = 0.0  # for how long the coordinator has been waiting for its journal, and handled nothing
     first: str = ""  # the learner for which `run.first` is true
+    undone: bool = False  # whether a fault has undone merged work, and no round has been merged since
 
 
 class SubscribeVersions(WireMessage, frozen=True):

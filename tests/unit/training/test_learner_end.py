@@ -220,3 +220,24 @@ def test_logging_in_a_forked_process_warns(learner: Learner, tmp_path: Path, mon
             learner.engine.log({"loss": 1.0})
     (warning,) = logs.take_warnings(log)
     assert "DataLoader's worker, so its values are lost" in warning
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+def test_a_learner_stays_while_the_coordinator_asks_for_its_model(
+    learner: Learner, stopped: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A slow link or a full disk delays the last snapshot. In synchronous rounds, only the learners have this model."""
+    participant, now_s = learner.engine.participant, [0.0]
+    answers = [e.Goodbye("a", 1), *[e.DonateState("a", 1, False)] * 9]
+
+    def upload(_: object) -> None:
+        now_s[0] += LEAVE_S / 2
+        participant.events.put((answers.pop(), None))
+
+    monkeypatch.setattr(time, "monotonic", lambda: now_s[0])
+    monkeypatch.setattr(participant, "_upload", upload)
+    monkeypatch.setattr(participant.connection, "leave", upload)
+    learner.engine.push_log.in_flight.clear()
+    learner.engine.exit_requested = stopped
+    learner.engine.leave()
+    assert participant.may_exit != stopped

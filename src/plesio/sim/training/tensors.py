@@ -27,8 +27,8 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.arrivals import Advance, LoadVersion
 from plesio.training.core.units import UnitId
 from plesio.training.learner.feedback import UpdateEncoder
-from plesio.training.learner.loop import units_ahead
 from plesio.training.learner.replica import Replica
+from plesio.training.learner.units import units_ahead
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors.flat import unpack_state

@@ -90,6 +90,7 @@ class Arrivals(msgspec.Struct):
     roll_back: e.RollBack | None = None  # an announced roll-back whose state file has not arrived yet
     stashed: Stashed = []  # versions that follow a roll-back, but arrived before its announcement
     created: str = ""  # digest of the state that the script has created; '' once the learner has loaded a version
+    uploads: int = 0  # how often the coordinator has asked this learner for a state file
 
     @property
     def steps(self) -> int:
@@ -144,6 +145,7 @@ class Arrivals(msgspec.Struct):
         """Return the version that this learner must upload as a state file; None if the request names another generation."""
         if message.generation != self.push_log.generation:
             return None
+        self.uploads += 1
         return Version(self.lineage, 0) if message.initial and self.push_log.base is None else self.push_log.base
 
     def on_push_refused(self, message: e.AnswerPush) -> Ignore | DropPushes | RejoinRun:

@@ -17,27 +17,19 @@ from plesio.processes import logs
 from plesio.records import Dataset
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
-from plesio.training.core.push_log import PATIENCE
 from plesio.training.core.units import UnitId
 from plesio.training.learner.meter import to_number
 from plesio.training.learner.momentum import SEARCHES, spoils_searches
 from plesio.training.learner.participant import Participant, Settings
 from plesio.training.learner.replica import Replica
+from plesio.training.learner.units import units_ahead
 from plesio.training.regions.messages import ShareWork
-from plesio.training.strategies.base import Strategy
 from plesio.training.tracing import Kind
 
-MIN_UNITS = 8  # fewest units in one request
 ASK_AGAIN_S = 2.0  # seconds until a learner repeats a request for a part of an evaluation
 ANSWER_S = 1.0  # seconds that a learner waits for a unit that it wants in advance
 LEAVE_S = 20.0  # seconds that a leaving learner waits for the coordinator's permission
 FINAL_S = 30.0  # seconds that a learner waits for the run's final version
-
-
-def units_ahead(strategy: Strategy, steps: int) -> int:
-    """Return how many units a learner requests at once: enough for two pushes. `steps`: optimizer steps in one unit."""
-    every = strategy.every * (PATIENCE if strategy.self_paced else 1)
-    return max(MIN_UNITS, -(-2 * every // steps))
 
 
 class LearnerEngine:
@@ -85,7 +77,10 @@ class LearnerEngine:
         self.participant.events.put((SystemExit(0), None))
 
     def leave(self) -> None:
-        """Push the unsent work, wait up to LEAVE_S until the coordinator allows the exit, and stop all threads."""
+        """Push the unsent work, wait until the coordinator allows the exit, and stop all threads.
+
+        The wait ends after LEAVE_S, unless the coordinator keeps asking for the model: it may be the only copy.
+        """
         participant = self.participant
         participant.leaving = True
         participant.edits.resume()
@@ -96,7 +91,12 @@ class LearnerEngine:
                 participant.push_residual()
             participant.handle_until(lambda: not self.push_log.in_flight or participant.may_exit, until_s - LEAVE_S / 2)
             participant.connection.leave(s.Leave(self.settings.name, self.push_log.generation, self.epochs_trained))
-            participant.handle_until(lambda: participant.may_exit, until_s)
+            asked = -1
+            while asked != (asked := self.arrivals.uploads):
+                participant.handle_until(lambda: participant.may_exit, until_s)
+                if participant.decide("asked to exit", self.exit_requested):
+                    break
+                until_s = time.monotonic() + LEAVE_S
         participant.stop()
 
     def next_unit(

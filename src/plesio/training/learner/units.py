@@ -7,7 +7,17 @@ from collections import Counter, deque
 from plesio.records import Dataset, Version
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
+from plesio.training.core.push_log import PATIENCE
 from plesio.training.core.units import UnitId, ids_in
+from plesio.training.strategies.base import Strategy
+
+MIN_UNITS = 8  # fewest units in one request
+
+
+def units_ahead(strategy: Strategy, steps: int) -> int:
+    """Return how many units a learner requests at once: enough for two pushes. `steps`: optimizer steps in one unit."""
+    every = strategy.every * (PATIENCE if strategy.self_paced else 1)
+    return max(MIN_UNITS, -(-2 * every // steps))
 
 
 class LeasedUnits:
