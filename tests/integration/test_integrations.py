@@ -192,6 +192,13 @@ def test_lightning_keeps_a_limit_of_ordered_batches_and_its_counters_follow_the_
 
 
 @pytest.mark.slow
+def test_a_scheduler_that_a_lightning_module_keeps_reaches_its_end(tmp_path: Path) -> None:
+    output = "".join(train(tmp_path, "own_scheduler_lightning.py", strategy="sync"))
+    by_step, by_epoch = zip(*(map(int, x) for x in re.findall(r"result: (\d+) (\d+)", output)), strict=True)
+    assert 140 < max(by_step) < 170 and set(by_epoch) == {4}, output  # 160 batches in all
+
+
+@pytest.mark.slow
 def test_a_restarted_lightning_script_skips_the_warm_up_and_the_run_gets_all_steps(tmp_path: Path) -> None:
     for output in train(tmp_path, "warming_lightning.py", strategy="localsgd(every=1)"):
         assert "rate: 1.0" in output

@@ -23,7 +23,7 @@ from plesio.training.followers.shared import try_lock
 from plesio.training.prepared import seeds
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.order import first_batches
-from plesio.training.prepared.schedules import set_scale
+from plesio.training.prepared.schedules import followers, set_scale
 from plesio.training.run import Run, join
 
 if TYPE_CHECKING:
@@ -155,13 +155,19 @@ class PlesioStrategy(SingleDeviceStrategy):
         # With `max_steps`, a schedule counts one learner's steps; otherwise it counts all learners' steps.
         scale = self.run.script.learners if trainer.max_steps > 0 else 1
         following = self._callbacks.following_schedulers()
+
+        def epoch_now() -> object:  # a step in a validation counts as one in a new epoch
+            return trainer.current_epoch if trainer.training else object()
+
+        for scheduler in followers() if trainer.max_steps <= 0 else ():  # the module may keep and step one itself
+            set_scale(scheduler, scale, epoch_now)
         for index, config in enumerate(self.lr_scheduler_configs):
             if config.interval != "epoch" or index in following:
                 set_scale(config.scheduler, scale)
             elif trainer.lightning_module.automatic_optimization:
                 set_scale(config.scheduler, None)
-            else:  # the script steps it whenever it likes; a step in a validation counts as one in a new epoch
-                set_scale(config.scheduler, scale, lambda: trainer.current_epoch if trainer.training else object())
+            else:  # the script steps it whenever it likes
+                set_scale(config.scheduler, scale, epoch_now)
         self._callbacks.follow()  # not earlier, because it records which schedulers follow the run
 
     @property

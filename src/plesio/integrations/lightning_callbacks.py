@@ -68,11 +68,12 @@ def set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> N
 def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
     """Undo the learning rates that the script sets in this batch. A warm-up would otherwise remain at its first step.
 
-    This happens before Lightning steps the schedulers, and `then` is called next. With manual optimization, groups with a
-    scheduler are left alone.
+    This happens before Lightning steps the schedulers, and `then` is called next. If the script steps a group's scheduler
+    itself, that group is left alone.
     """
     loop, automatic = trainer.fit_loop.epoch_loop, trainer.lightning_module.automatic_optimization
-    groups = [x for o in trainer.optimizers for x in o.param_groups if automatic or "initial_lr" not in x]
+    stepped_later = [config.scheduler.optimizer for config in trainer.lr_scheduler_configs if automatic]
+    groups = [x for o in trainer.optimizers for x in o.param_groups if o in stepped_later or "initial_lr" not in x]
     before = [(group, group["lr"]) for group in groups if "lr" in group]
 
     def undo(*args: Any, **kwargs: Any) -> None:

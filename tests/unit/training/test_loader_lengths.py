@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 import json
+import pickle
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,7 +20,7 @@ from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.prepared.evaluation import evaluate
 from plesio.training.prepared.objects import sort
 from plesio.training.protocol import NOT_TRAINED
-from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Learner, learners, numbers, trained, values
+from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
 
 
 class Repeated:
@@ -119,3 +121,55 @@ def test_an_index_error_after_more_batches_than_the_length_is_explained(
 def test_a_class_of_another_library_with_the_name_of_torchs_is_refused_with_its_module() -> None:
     with pytest.raises(UserError, match=r"fastai\.data\.DataLoader, because it is no subclass of torch's"):
         sort([type("DataLoader", (), {"__module__": "fastai.data"})()], first=True)
+
+
+def test_a_loss_gets_the_size_of_the_whole_data_set_and_a_progress_line_gets_the_share() -> None:
+    learner = learners(lambda: [DataLoader(numbers(), BATCH)])[0]
+    for _ in (loader := learner.loaders[0]):
+        assert len(loader.dataset) == SAMPLES
+        learner.train()
+        assert len(loader.dataset) == SAMPLES // 2
+
+
+def test_an_inner_optimizer_leaves_the_length_after_the_loop_unchanged() -> None:
+    learner = learners(lambda: [DataLoader(numbers(), BATCH)])[0]
+    for _ in learner.loaders[0]:
+        learner.script.new_optimizers.count += 1
+        learner.train()
+    assert len(learner.loaders[0]) == SAMPLES // BATCH
+
+
+class Buckets:
+    """The BucketingSampler of deepspeech.pytorch."""
+
+    def __init__(self) -> None:
+        self.bins = [list(range(start, start + BATCH)) for start in range(0, SAMPLES, BATCH)]
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return iter(self.bins)
+
+    def __len__(self) -> int:
+        return len(self.bins)
+
+    def shuffle(self) -> None:
+        random.shuffle(self.bins)
+
+
+@pytest.mark.parametrize("shuffled", ["by its method", "by the script", "the data"])
+def test_a_shuffle_between_epochs_loses_no_samples_or_causes_a_warning(
+    shuffled: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr(logs, "warn", warnings.append)
+    random.seed(0)
+    data: Any = [[(n,) for n in range(SAMPLES)] for _ in range(2)]
+    samplers, dealer, orders = [Buckets(), Buckets()], Dealer(), set()
+    both = [Learner(dealer, index, DataLoader(data[index], batch_sampler=samplers[index])) for index in range(2)]
+    for _ in range(3):
+        seen = [value for pair in zip(*map(trained, both), strict=True) for value in pair]
+        assert sorted(seen) == list(range(SAMPLES)) or shuffled != "by its method"
+        orders.add(tuple(seen))
+        for sampler, own in zip(samplers, data, strict=True):
+            sampler.shuffle() if shuffled == "by its method" else random.shuffle(own if "data" in shuffled else sampler.bins)
+    assert len(orders) == 3 and pickle.loads(pickle.dumps(samplers[0])).bins == samplers[0].bins
+    assert sum("other batches" in text for text in warnings) == (shuffled != "by its method")

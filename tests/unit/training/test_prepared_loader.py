@@ -634,3 +634,15 @@ def test_learners_measure_each_sample_of_a_shuffled_evaluation_once() -> None:
 def test_an_evaluation_weighs_ready_made_batches_by_their_length() -> None:
     loader: Any = DataLoader([torch.zeros(8), torch.ones(2)], collate_fn=lambda x: x[0])  # type: ignore[arg-type]
     assert evaluate(None, loader, lambda batch: float(batch.mean()), "1", 2) == pytest.approx(0.2)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_an_evaluation_counts_the_rows_that_the_collate_function_joins(size: int) -> None:
+    recordings: Any = [torch.full((frames, 5), float(frames)) for frames in range(1, 8)]
+    loader = DataLoader(recordings, size, collate_fn=lambda x: (torch.cat(x), torch.cat(x)[:, 0]))
+    assert evaluate(None, loader, lambda batch: float(batch[1].mean()), "1", 2) == pytest.approx(5)
+
+
+def test_an_evaluation_takes_a_list_of_batches() -> None:
+    batches: Any = [torch.zeros(8), torch.ones(2)]
+    assert evaluate(Engine(Dealer(), 0), batches, lambda x: float(x.mean()), "1", 2) == pytest.approx(0.2)  # type: ignore

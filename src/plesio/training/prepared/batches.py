@@ -82,13 +82,15 @@ def size_of(batch: Any) -> int:
 
 
 def kept_samples(batch: Any, given: int) -> int:
-    """Return how many of `given` samples are in their batch. A `collate_fn` may drop unreadable ones."""
+    """Return how many of `given` samples are in their batch. A `collate_fn` may drop some, or join their rows."""
     shapes = [tensor.shape for tensor in _tensors(batch) if tensor.dim()]
-    parts = [*batch.values()] if isinstance(batch, Mapping) else [batch, *batch] if isinstance(batch, (list, tuple)) else []
+    parts = [*batch.values()] if isinstance(batch, Mapping) else [*batch] if isinstance(batch, (list, tuple)) else []
+    if len({(type(part), getattr(part, "ndim", 0)) for part in parts}) == 1:  # the parts may be samples, and not columns
+        parts.append(batch)
     is_listed = any(isinstance(part, (list, tuple)) and len(part) == given for part in parts)
     if is_listed or len({shape[0] for shape in shapes}) != 1 or all(shape[1:2] == (given,) for shape in shapes):
         return given  # the last case: time is the first dimension
-    return min(given, shapes[0][0])
+    return shapes[0][0]
 
 
 def tokens_in(batch: Any) -> int:

@@ -17,7 +17,7 @@ from plesio.records import Dataset
 from plesio.training.core.units import UnitId
 from plesio.training.prepared.accumulation import Accumulation
 from plesio.training.prepared.bookmarks import current_epoch
-from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of
+from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of, count_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
 from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_rest, watching_the_end
@@ -218,6 +218,8 @@ class DealtLoader(PreparedLoader):
             yield from self._deal(seen, lambda: script.activity == before and not self.trains)
             if script.activity != before or (self.trains and self._epoch_batches):
                 self.rates.end()
+                if self._counted and script.learners > 1 and not script.equal_parts:
+                    self._order.compare(script.engine, self._epoch)
                 self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
                 script.missed = min(script.missed, self._missed - self._share)
                 return
@@ -278,7 +280,7 @@ class DealtLoader(PreparedLoader):
                     self.rates.past.on_batch(drawn.unit, self._epoch)
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))
-                    self._count(_size(drawn.samples), batch)
+                    self._count(count_of(drawn.samples), batch)
                     yield batch
                     if self._has_share() or (len(seen) >= UNUSED and unused()):
                         return
@@ -293,7 +295,7 @@ class DealtLoader(PreparedLoader):
         """Yield batches for `Accumulation.fill`. They count for `len`, because the script adds up their losses."""
         order = list(islice(cycle(self._batches(self._epoch)), count))
         for index, batch in enumerate(load(self._loader, [self._own_part(samples) for samples in order])):
-            self._got = self._got[0] + 1, self._got[1] + _size(order[index])
+            self._got = self._got[0] + 1, self._got[1] + count_of(order[index])
             self._script.begin_batch()
             yield batch
 
@@ -374,7 +376,7 @@ class DealtLoader(PreparedLoader):
         with self._script.ignoring_steps():
             for index, samples in enumerate(order[:batches]):
                 seen.add(index)
-                self._got = self._got[0] + 1, self._got[1] + _size(samples)
+                self._got = self._got[0] + 1, self._got[1] + count_of(samples)
                 self._script.begin_untrained_batch()
                 yield from load(self._loader, [samples])
                 if not self._script.late:
@@ -394,7 +396,3 @@ class DealtLoader(PreparedLoader):
 
     def _batches(self, epoch: int) -> list[Any]:
         return self._order.batches(self._script.engine.participant.units.seed, epoch)
-
-
-def _size(samples: Any) -> int:
-    return len(samples) if isinstance(samples, (list, tuple)) or getattr(samples, "ndim", 0) > 0 else 1

@@ -18,6 +18,11 @@ def batches_of(unit: UnitId, units: int, batches: int) -> range:
     return range(unit[1] * batches // units, (unit[1] + 1) * batches // units)
 
 
+def count_of(samples: Any) -> int:
+    """Return how many samples a sampler has chosen for a batch."""
+    return len(samples) if isinstance(samples, (list, tuple)) or getattr(samples, "ndim", 0) > 0 else 1
+
+
 class DrawnBatch(NamedTuple):
     unit: UnitId
     of_unit: range  # the numbers of all batches of the unit

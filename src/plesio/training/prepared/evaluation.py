@@ -61,7 +61,7 @@ def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Mea
     with torch.no_grad():
         found = (
             None
-            if engine is None or isinstance(loader.dataset, IterableDataset)
+            if engine is None or not hasattr(loader, "dataset") or isinstance(loader.dataset, IterableDataset)
             else _share(engine, loader, measure, name, learners)
         )
         if found is not None:

@@ -89,7 +89,8 @@ class PreparedLoader(LoaderProxy):
         self._divided: bool | None = None
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
-        self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop began
+        self._activity_at_batch = -1  # the script's activity when it got its newest batch
+        self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop ended
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
         self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
@@ -124,9 +125,9 @@ class PreparedLoader(LoaderProxy):
 
     @property
     def dataset(self) -> Any:
-        """The data, but with the length of this learner's part."""
-        data = self._loader.dataset
-        if self._divided is False or self._script.learners == 1 or not hasattr(data, "__len__"):
+        """The data, but with the length of this learner's part. A loss, such as an ELBO, gets the whole length."""
+        data, in_loss = self._loader.dataset, self._passing and self._script.activity == self._activity_at_batch
+        if in_loss or self._divided is False or self._script.learners == 1 or not hasattr(data, "__len__"):
             return data
         return PartOf(data, self._length(len(data), self._got[1]))
 
@@ -182,7 +183,6 @@ class PreparedLoader(LoaderProxy):
     def _divided_pass(self) -> Generator[Any, None, None]:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
-        self._optimizers_made = self._script.new_optimizers.count
         if self._ended_steps != self._script.optimizer_steps or self._ended_at is None:
             # Other loaders have passed over some of the missed steps, or a checkpoint has.
             self._missed = min(self._missed, self._script.missed if self._script.replaying else 0)
@@ -190,9 +190,11 @@ class PreparedLoader(LoaderProxy):
             try:
                 for batch in part:
                     self._script.sources.add(self)
+                    self._activity_at_batch = self._script.activity
                     yield batch
             finally:
                 self._script.sources.discard(self)
+                self._optimizers_made = self._script.new_optimizers.count
                 self._passing, self._ended_at, self._ended_steps = False, ScriptPlace(), self._script.optimizer_steps
                 if self._script.activity == before:
                     self._divided, self._got = former

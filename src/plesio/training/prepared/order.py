@@ -16,11 +16,19 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
+from plesio.processes import logs
+from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.seeds import mix, reseed, shared
 
 MANY_SAMPLES = 10_000_000
 COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch
 SPARE_BATCHES = 10_000  # a sampler may always yield this many batches more than its loader's length
+COMPARED = 32  # how many batches of an epoch the learners compare
+OTHER_ORDER = (
+    "this learner's DataLoader has had other batches than another learner's in the same epoch. So some samples were trained "
+    "twice, and others not at all. Each learner has its own random numbers. If the script shuffles or draws its data "
+    "between epochs, use a generator that depends only on the epoch, such as `random.Random(epoch)`, or use `shuffle=True`"
+)
 
 
 def is_endless(loader: DataLoader[Any]) -> bool:
@@ -37,6 +45,12 @@ def is_in_order(loader: DataLoader[Any]) -> bool:
     loader = without_repeats(loader)
     sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)  # with `batch_sampler=`, `loader.sampler` is unused
     return type(loader.batch_sampler) in (BatchSampler, type(None)) and type(sampler) is SequentialSampler
+
+
+def samplers_of(loader: DataLoader[Any]) -> list[Any]:
+    """Return the objects that choose a loader's samples, except for its data set."""
+    parts = loader.batch_sampler, loader.sampler, getattr(loader.batch_sampler, "sampler", None)
+    return list({id(part): part for part in parts if part is not None and part is not loader.dataset}.values())
 
 
 def first_batches(loader: Any, batches: float) -> Any:
@@ -103,6 +117,7 @@ class BatchOrder:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
+        self._warned = False
         self._repeatable = True  # false if the sampler cannot be copied, so that each use changes it
         self._counters: dict[tuple[int, str], int] | None = None  # the first values of `_integers` that each loop increases
 
@@ -152,6 +167,26 @@ class BatchOrder:
             for part, epoch in epochs:
                 part.epoch = epoch
                 self.forget()
+        return self._samples_checksum(batches)
+
+    def compare(self, engine: LearnerEngine, epoch: int) -> None:
+        """Warn once if another learner has had other batches in the epoch that has just ended.
+
+        This waits for the coordinator. So it happens only in the run's second, third, fifth, ninth epoch, and so on.
+        """
+        repeats = any(getattr(sampler, "replacement", False) for sampler in samplers_of(self._loader))
+        if self._warned or epoch.bit_count() != 1 or repeats or engine.replica.layout.places:
+            return
+        batches, name = self.batches(engine.participant.units.seed, epoch), f"order {epoch}"
+        order = crc32(_describe(batches[:: len(batches) // COMPARED + 1]).encode())
+        own = float(order), float(self._samples_checksum(batches) if epoch == 1 else 0)
+        engine.share(name, own)
+        first = engine.ask_part(name, 1)
+        if first is not None and any(a and b and a != b for a, b in zip(own, first.sums, strict=False)):
+            self._warned = True
+            logs.warn(OTHER_ORDER)
+
+    def _samples_checksum(self, batches: list[Any]) -> int:
         keys = [batch[0] if isinstance(batch, (list, tuple)) else batch for batch in (*batches[:1], *batches[-1:])]
         found = set()
         for _ in range(2):

@@ -246,8 +246,15 @@ class PastRates:
         if changes_by_step and learners > 1 and not self._script.engine.participant.came_late:
             last, before = changes[-1][1], changes[-2][1]
             shares = [x / self._highest[key] for key, x in last.items() if x != before.get(key, x) and self._highest[key]]
-            if shares and min(shares) > HIGH:
+            if shares and min(shares) > HIGH and not _flattens([sum(rates.values()) for _, rates in changes]):
                 logs.warn(UNFINISHED.format(min(shares), step, learners))
+
+
+def _flattens(rates: list[float]) -> bool:
+    """Return whether rates fall ever more slowly after their peak. Such a schedule, as 1 / sqrt(step), has no end."""
+    peak = rates.index(max(rates))
+    middle = rates[(peak + len(rates)) // 2]
+    return middle - rates[-1] < 0.7 * (rates[peak] - middle)
 
 
 class RatePoint(NamedTuple):

@@ -279,6 +279,11 @@ def set_scale(scheduler: Any, scale: int | None, epoch_now: Callable[[], object]
         _following[scheduler].scale, _following[scheduler].epoch_now = scale, epoch_now
 
 
+def followers() -> list[LRScheduler]:
+    """Return all schedulers that follow the run."""
+    return list(_following)
+
+
 def follows_run(scheduler: Any) -> bool:
     return scheduler in _following and _following[scheduler].epoch_now is None
 

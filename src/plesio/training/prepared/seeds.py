@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
+import itertools
 import os
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,6 +15,8 @@ import numpy as np
 import torch
 
 from plesio.processes.launcher import SEED_VARIABLE
+
+_shared: list[int] = []  # the seeds of the open `shared` blocks
 
 
 def mix(*numbers: int) -> int:
@@ -71,7 +76,33 @@ def shared(seed: int) -> Iterator[None]:
         torch.default_generator.manual_seed(seed)
         np.random.seed(seed)
         random.seed(seed)
-        yield
+        _shared.append(seed)
+        try:
+            yield
+        finally:
+            _shared.pop()
+
+
+def share_in_methods(sampler: Any, seed: Callable[[], int]) -> None:
+    """Let the n-th call of each public method of a sampler, such as `shuffle`, draw the same numbers on all learners."""
+
+    def sharing(method: Callable[..., Any]) -> Callable[..., Any]:
+        calls = itertools.count()
+
+        @functools.wraps(method)
+        def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+            if self is not sampler or _shared:
+                return method(self, *args, **kwargs)
+            with shared(mix(seed(), next(calls))):
+                return method(self, *args, **kwargs)
+
+        return call
+
+    for kind in type(sampler).__mro__:  # the class is changed, so that the sampler can still be copied and pickled
+        for name, method in list(vars(kind).items()):
+            is_own = inspect.isfunction(method) and not kind.__module__.startswith(("torch.", "collections", "typing"))
+            if is_own and not name.startswith("_"):
+                setattr(kind, name, sharing(method))
 
 
 @contextmanager
