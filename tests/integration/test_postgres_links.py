@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from chaos.postgres import Postgres
-from plesio.errors import CannotSend, Fenced
+from plesio.errors import CannotSend, Fenced, StoreError
 from plesio.journal.leadership import LEASE_S, Head
 from plesio.journal.lease import POLL_S, Candidate, LeaderLease, wait_to_lead
 from plesio.journal.postgres_session import PostgresSession
@@ -183,3 +183,21 @@ def test_a_value_that_fills_the_databases_disk_is_refused_and_deleted(postgres: 
             await store.close()
 
     asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+@pytest.mark.parametrize("answer", [b"\x1b[2J", b"E\0\0\0\x18SFATAL\0M\x1b]0;title\x07\0\0"], ids=["garbage", "error"])
+def test_a_stranger_on_the_databases_port_is_an_outage_and_cannot_control_the_terminal(answer: bytes) -> None:
+    async def stranger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1000)
+        writer.write(answer)
+        writer.close()
+
+    async def main() -> None:
+        async with await asyncio.start_server(stranger, "127.0.0.1", 0) as server:
+            mode = "disable" if answer.startswith(b"E") else "require"
+            session = PostgresSession(f"postgresql://u@127.0.0.1:{server.sockets[0].getsockname()[1]}/d?sslmode={mode}")
+            with pytest.raises(StoreError, match="its primary runs") as raised:
+                await asyncio.wait_for(session.open(), 60)
+            assert str(raised.value).isprintable()
+
+    asyncio.run(main())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import socket
 import sys
 import time
@@ -14,6 +15,7 @@ from typing import Any
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from plesio.core.refusals import printable
 from plesio.errors import StoreError, UserError
 from plesio.journal.handshakes import cut_if_blocked
 from plesio.journal.leadership import LEASE_S
@@ -34,8 +36,9 @@ SELECT set_config('lock_timeout', '{LEASE_S:g}s', false), set_config('client_min
   set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '1', false),
   set_config('synchronous_commit', regexp_replace(current_setting('synchronous_commit'), '^(off|local)$', 'on'), false)
 """
-REFUSALS = ("authentication failed", "does not exist", "no password supplied", "pg_hba.conf", "invalid ")
-LIMITS = ("too many clients", "too many connections", "remaining connection slots")
+# An "invalid response" is no refusal: any program that listens on the port of a dead database can send one.
+REFUSALS = re.compile("authentication failed|does not exist|no password supplied|pg_hba.conf|(?<!received )invalid ")
+LIMITS = re.compile("too many clients|too many connections|remaining connection slots")
 READ_ONLY = "session is read-only"
 LIMIT_ADVICE = "close other connections to it, or raise max_connections or the CONNECTION LIMIT of its user or database"
 TRANSIENT = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
@@ -66,9 +69,9 @@ class PostgresSession:
         except psycopg.ProgrammingError:  # its message may contain the password
             raise UserError("the URL of --store is malformed; write postgresql://USER@HOST:5432/DATABASE") from None
         except psycopg.Error as error:
-            if any(part in str(error) for part in REFUSALS):
+            if REFUSALS.search(str(error)):
                 raise UserError(f"{self._problem(error)}; check the user, password and database of --store") from None
-            advice = LIMIT_ADVICE if _is_limit(_reason(error)) else "check that its primary runs at this address"
+            advice = _advice(_reason(error), "check that its primary runs at this address")
             raise StoreError(f"{self._problem(error)}; {advice}") from None
 
     async def run(self, statement: str, *, waits_for_room: bool = True, **values: Any) -> Rows:
@@ -104,11 +107,7 @@ class PostgresSession:
                         said = True
                         hangs = late or isinstance(error, psycopg.errors.LockNotAvailable)
                         reason = "a statement does not finish" if hangs else _reason(error)
-                        advice = "check its primary, its disk and its synchronous standby"
-                        if any(part in reason for part in REFUSALS):
-                            advice = "check that the user and the password of --store are still valid"
-                        elif _is_limit(reason):
-                            advice = LIMIT_ADVICE
+                        advice = _advice(reason, "check its primary, its disk and its synchronous standby")
                         print(f"{WAITING} {redact(self._url)}: {reason}; {advice}", file=sys.stderr, flush=True)
                 again = True
                 await asyncio.sleep(PAUSE_S)
@@ -171,15 +170,19 @@ class PostgresSession:
 def _reason(error: psycopg.Error) -> str:
     """Return the most telling line. An error has a line for each server, and a standby's says nothing of the primary."""
     lines = str(error).splitlines() or [type(error).__name__]
-    telling = (line for parts in (REFUSALS, LIMITS, ("FATAL:",)) for line in lines if any(part in line for part in parts))
+    telling = (line for pattern in (REFUSALS, LIMITS, "FATAL:") for line in lines if re.search(pattern, line))
     reason = next(telling, lines[0]).rpartition("failed: ")[2]
     if READ_ONLY in str(error) and READ_ONLY not in reason and lines[0].endswith(reason):
         reason += "; another server answers, but it is a standby or read-only"
-    return reason.replace(READ_ONLY, "only a standby or a read-only server answers")
+    return printable(reason.replace(READ_ONLY, "only a standby or a read-only server answers"), 1000)
 
 
-def _is_limit(reason: str) -> bool:
-    return any(part in reason for part in LIMITS)
+def _advice(reason: str, otherwise: str) -> str:
+    if REFUSALS.search(reason):
+        return "check that the user and the password of --store are still valid"
+    if "certificate" in reason:
+        return "check the database's certificate, and sslrootcert in the URL of --store"
+    return LIMIT_ADVICE if LIMITS.search(reason) else otherwise
 
 
 def _break(connection: psycopg.AsyncConnection[Any]) -> None:
