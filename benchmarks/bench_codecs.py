@@ -28,11 +28,15 @@ NO_SPINNING = {"GOMP_SPINCOUNT": "0"}  # otherwise torch's threads use their cor
 # The peers allocate their results. With these settings, glibc reuses memory; otherwise page faults take most of their time.
 REUSE_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 34)}
 RIVALS = {  # codec -> the peers' codecs that do the same
-    "int8": ("torch: plain int8", "torch: quantize_per_channel", "bitsandbytes: blockwise 8 bit", "hivemind: uniform 8 bit"),
+    "int8": (
+        "torch: fused 8 bit", "torch: plain int8", "torch: quantize_per_channel", "bitsandbytes: blockwise 8 bit",
+        "hivemind: uniform 8 bit",
+    ),
+    "int4": ("torch: fused 4 bit",),
     "nf4": ("bitsandbytes: nf4",),
     "topk(1/64)": ("torch: topk 1/64",),
     "codebook(16)": ("hivemind: quantile 8 bit",),
-}
+}  # fmt: skip
 
 
 def bench_codecs(*words: str) -> dict[str, Any]:

@@ -49,7 +49,13 @@ def torch_codecs() -> dict[str, PeerCodec]:
         scales = rows.abs().amax(1, keepdim=True) / 127
         return (rows / scales).round_().to(torch.int8), scales
 
+    def fused(kind: str, block: int) -> PeerCodec:
+        pack, unpack = (getattr(torch.ops.quantized, f"embedding_bag_{kind}_{way}") for way in ("prepack", "unpack"))
+        return lambda x: pack(x.view(-1, block)), unpack, torch.numel
+
     return {
+        "fused 8 bit": fused("byte", 256),
+        "fused 4 bit": fused("4bit", 128),
         "quantize_per_channel": (encode, lambda q: q.dequantize().view(-1), lambda q: q.numel() + 4 * q.shape[0]),
         "plain int8": (rounded, lambda found: found[0].float().mul_(found[1]), lambda x: x[0].numel() + 4 * len(x[1])),
         "topk 1/64": (largest, spread, lambda found: 12 * found[1].numel()),

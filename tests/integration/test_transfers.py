@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from chaos.waiting import wait_for
@@ -20,6 +21,7 @@ from plesio.pool.client.dial import Address
 from plesio.pool.segments import shares_in
 from plesio.pool.transfers import messages as m
 from plesio.pool.transfers.remote import RemoteShares
+from plesio.pool.transfers.repeated import KEPT, RepeatedValues
 from plesio.pool.transfers.service import SegmentService
 from plesio.values import decode, encode
 from plesio.values.layout import SegmentPart
@@ -140,5 +142,23 @@ def test_a_peer_reads_only_segments_and_writes_only_what_it_announced(tmp_path: 
             with pytest.raises(WireError):
                 channel.receive_frame(memoryview(b""))
         assert [path.name for path in files(tmp_path)] == [name]
+
+    served(tmp_path, work)
+
+
+def test_a_slot_keeps_the_values_that_it_reads_repeatedly_and_each_task_gets_its_own_copy(tmp_path: Path) -> None:
+    def work(remote: RemoteShares, _: Address) -> None:
+        slot = RepeatedValues(remote)
+        values = [encode([np.full(1 << 18, n), DATA[: 2 << 20]], slot) for n in range(KEPT + 1)]
+        for data in values:
+            decode(data, slot), decode(data, slot)[0].fill(-1)
+        for path in files(tmp_path):
+            path.unlink()
+        for n, data in [*enumerate(values)][1:] * 2:
+            array, raw = decode(data, slot)
+            assert (array == n).all() and raw == DATA[: 2 << 20]
+            array.fill(-1)
+        with pytest.raises(SegmentGone):
+            decode(values[0], slot)
 
     served(tmp_path, work)

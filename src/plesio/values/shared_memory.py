@@ -95,14 +95,8 @@ class Shares:
 
     def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
         """Return parts of a segment. Only `bytes` objects are copies; for the others, and for errors, see `open`."""
-        with self._reading(name) as descriptor, open(descriptor, "rb", closefd=False) as file:
-            mapped = _mapped(descriptor)
-            found: list[bytes | memoryview] = []
-            for offset, length, as_bytes in parts:
-                view = mapped[offset : offset + length]
-                file.seek(offset)
-                found.append(file.read(len(view)) if as_bytes else view)  # a copy of `view` would count twice as memory
-            return found
+        with self._reading(name) as descriptor:
+            return read_parts(descriptor, parts)
 
     def open(self, name: str) -> memoryview:
         """Map a whole segment privately: the memory is writable, and no other process sees the changes.
@@ -313,6 +307,18 @@ def _locked(path: Path, flags: int) -> int:
 
 def _mapped(descriptor: int) -> memoryview:
     return memoryview(mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY))  # the mapping keeps the file's lock
+
+
+def read_parts(descriptor: int, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+    """Return parts of a file, as `bytes` or as views of a private mapping."""
+    mapped = _mapped(descriptor)
+    found: list[bytes | memoryview] = []
+    with open(descriptor, "rb", closefd=False) as file:
+        for offset, length, as_bytes in parts:
+            view = mapped[offset : offset + length]
+            file.seek(offset)
+            found.append(file.read(len(view)) if as_bytes else view)  # a copy of `view` would count twice as memory
+    return found
 
 
 def write_at(descriptor: int, buffer: memoryview, offset: int) -> None:

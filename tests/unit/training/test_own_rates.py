@@ -84,11 +84,14 @@ def test_a_resume_between_two_epochs_may_change_the_rate(capsys: pytest.CaptureF
     assert "but the run's was" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("epochs", "warnings"), [(2, 0), (4, 1)])
+@pytest.mark.parametrize(("epochs", "warnings"), [(2, 0), (4, 1), (None, 0)])
 def test_a_schedule_that_ends_halfway_gets_a_warning(
-    epochs: int, warnings: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    epochs: int | None, warnings: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One of two learners trains all batches of four epochs, so `run.step` reaches the length of two epochs."""
+    """One of two learners trains all batches of four epochs, so `run.step` reaches the length of two epochs.
+
+    Without `epochs`, the schedule is the Transformer's, which has no end.
+    """
     learner, succeeded = Learner(Dealer(), 0, loader()), Event()
     engine: Any = learner.script.engine
     engine.exit_requested = False
@@ -96,7 +99,8 @@ def test_a_schedule_that_ends_halfway_gets_a_warning(
         for _ in learner.loaders[0]:
             learner.train()
             engine.arrivals.steps += 1
-            learner.optimizer.param_groups[0]["lr"] = 1 - learner.script.step / (epochs * BATCHES + 1)
+            step = learner.script.step
+            learner.optimizer.param_groups[0]["lr"] = 1 - step / (epochs * BATCHES + 1) if epochs else (step + 9) ** -0.5
     succeeded.set()
     for module in (dealt, script):
         monkeypatch.setattr(module, "succeeded", succeeded)

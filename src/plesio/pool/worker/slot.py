@@ -27,6 +27,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import RESERVED
 from plesio.pool.segments import shares_in
 from plesio.pool.transfers.remote import RemoteShares
+from plesio.pool.transfers.repeated import RepeatedValues
 from plesio.pool.worker import command_line, context, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
@@ -95,7 +96,7 @@ class WorkerSlot:
         self._progress: dict[int, bytes] = {}  # task id -> the newest progress, if it is not sent yet
         self.leaving = False
         self.current = 0  # id of the running task; 0: none
-        remote = RemoteShares(settings, "slot", tls, lambda: self.leaving)
+        remote = RepeatedValues(RemoteShares(settings, "slot", tls, lambda: self.leaving))
         self.shares: SegmentStore = shares_in(settings.pool) if settings.pool else remote
         self.concurrent: ConcurrentCalls | None = None
         self._make_concurrent = make_concurrent
