@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from plesio.processes import logs
-from plesio.training.prepared.schedules import follows_run
+from plesio.training.prepared.schedules import followers, follows_run
 from plesio.training.run import Run
 
 CHECKPOINT_FIELDS = (
@@ -72,8 +72,9 @@ def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
     itself, that group is left alone.
     """
     loop, automatic = trainer.fit_loop.epoch_loop, trainer.lightning_module.automatic_optimization
-    stepped_later = [config.scheduler.optimizer for config in trainer.lr_scheduler_configs if automatic]
-    groups = [x for o in trainer.optimizers for x in o.param_groups if o in stepped_later or "initial_lr" not in x]
+    returned = [config.scheduler for config in trainer.lr_scheduler_configs]
+    own = [x.optimizer for x in followers() if x not in returned] if automatic else trainer.optimizers
+    groups = [x for o in trainer.optimizers for x in o.param_groups if o not in own or "initial_lr" not in x]
     before = [(group, group["lr"]) for group in groups if "lr" in group]
 
     def undo(*args: Any, **kwargs: Any) -> None:

@@ -37,7 +37,9 @@ SELECT set_config('lock_timeout', '{LEASE_S:g}s', false), set_config('client_min
   set_config('synchronous_commit', regexp_replace(current_setting('synchronous_commit'), '^(off|local)$', 'on'), false)
 """
 # An "invalid response" is no refusal: any program that listens on the port of a dead database can send one.
-REFUSALS = re.compile("authentication failed|does not exist|no password supplied|pg_hba.conf|(?<!received )invalid ")
+REFUSALS = re.compile(
+    'authentication failed|(role|database) ".*" does not exist|no password supplied|pg_hba.conf|(?<!received )invalid '
+)
 LIMITS = re.compile("too many clients|too many connections|remaining connection slots")
 READ_ONLY = "session is read-only"
 LIMIT_ADVICE = "close other connections to it, or raise max_connections or the CONNECTION LIMIT of its user or database"

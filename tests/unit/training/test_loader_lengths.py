@@ -18,7 +18,8 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.prepared.evaluation import evaluate
-from plesio.training.prepared.objects import sort
+from plesio.training.prepared.objects import prepare_loaders, sort
+from plesio.training.prepared.order import OTHER_ORDER, OTHER_SAMPLES
 from plesio.training.protocol import NOT_TRAINED
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
 
@@ -172,4 +173,14 @@ def test_a_shuffle_between_epochs_loses_no_samples_or_causes_a_warning(
         for sampler, own in zip(samplers, data, strict=True):
             sampler.shuffle() if shuffled == "by its method" else random.shuffle(own if "data" in shuffled else sampler.bins)
     assert len(orders) == 3 and pickle.loads(pickle.dumps(samplers[0])).bins == samplers[0].bins
-    assert sum("other batches" in text for text in warnings) == (shuffled != "by its method")
+    assert warnings == {"by its method": [], "by the script": [OTHER_ORDER], "the data": [OTHER_SAMPLES]}[shuffled]
+
+
+def test_a_sampler_draws_new_numbers_in_each_call_however_often_it_is_prepared() -> None:
+    learner, kept, orders = Learner(Dealer(), 0, DataLoader(numbers(), BATCH)), Buckets(), set()
+    for sampler in [kept] * 3 + [Buckets() for _ in range(3)]:
+        prepare_loaders([DataLoader(numbers(), batch_sampler=sampler)], learner.script)
+        sampler.bins.sort()
+        sampler.shuffle()
+        orders.add(str(sampler.bins))
+    assert len(orders) == 6

@@ -643,6 +643,14 @@ def test_an_evaluation_counts_the_rows_that_the_collate_function_joins(size: int
     assert evaluate(None, loader, lambda batch: float(batch[1].mean()), "1", 2) == pytest.approx(5)
 
 
+@pytest.mark.parametrize("collate", [torch.cat, torch.stack, list, lambda x: torch.stack(x, 1), lambda x: torch.cat(x, 1)])
+@pytest.mark.parametrize("width", [1, 4])
+def test_an_evaluation_counts_full_batches_and_the_last_one_alike(collate: Any, width: int) -> None:
+    samples: Any = [torch.full((5, width), float(n == 8)) for n in range(9)]
+    found = evaluate(None, DataLoader(samples, 4, collate_fn=collate), lambda batch: float(batch[0].mean()), "1", 2)
+    assert found == pytest.approx(1 / 9)
+
+
 def test_an_evaluation_takes_a_list_of_batches() -> None:
     batches: Any = [torch.zeros(8), torch.ones(2)]
     assert evaluate(Engine(Dealer(), 0), batches, lambda x: float(x.mean()), "1", 2) == pytest.approx(0.2)  # type: ignore

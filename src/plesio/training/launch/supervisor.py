@@ -187,7 +187,8 @@ class Supervisor(ProcessGroup):
         while not self.finished.is_set() and not self.ending:
             left, status = self.unfinished(), self.status
             if status is not None and 0 < len(left) < self.plan.spec.learners:
-                if set(left.values()) == {hangs.HANGS} and not status.live:
+                stuck = {hangs.HANGS, hangs.STALLS} if status.undone else {hangs.HANGS}  # an undone run never finishes
+                if set(left.values()) <= stuck and not status.live:
                     await self._conclude()
                 elif left.keys() <= {x.name for x in status.learners if x.stack and self.may_leave_behind(x.state)}:
                     self.send(s.AllEnded())

@@ -81,16 +81,23 @@ def size_of(batch: Any) -> int:
     return len(first) if first is not None and first.dim() else 1
 
 
-def kept_samples(batch: Any, given: int) -> int:
-    """Return how many of `given` samples are in their batch. A `collate_fn` may drop some, or join their rows."""
-    shapes = [tensor.shape for tensor in _tensors(batch) if tensor.dim()]
-    parts = [*batch.values()] if isinstance(batch, Mapping) else [*batch] if isinstance(batch, (list, tuple)) else []
-    if len({(type(part), getattr(part, "ndim", 0)) for part in parts}) == 1:  # the parts may be samples, and not columns
-        parts.append(batch)
+def kept_samples(batch: Any, samples: list[Any]) -> int:
+    """Return how many samples a batch has. A `collate_fn` may drop unreadable ones, or join the rows of all."""
+    given, shapes = len(samples), [tensor.shape for tensor in _tensors(batch) if tensor.dim()]
+    if len({shape[0] for shape in shapes}) != 1:
+        return given
+    parts = [*batch.values()] if isinstance(batch, Mapping) else [batch, *batch] if isinstance(batch, (list, tuple)) else []
     is_listed = any(isinstance(part, (list, tuple)) and len(part) == given for part in parts)
-    if is_listed or len({shape[0] for shape in shapes}) != 1 or all(shape[1:2] == (given,) for shape in shapes):
-        return given  # the last case: time is the first dimension
-    return shapes[0][0]
+    has_all = is_listed or all(shape[1:2] == (given,) for shape in shapes)  # the second case: time is the first dimension
+    if (given > 1 or not has_all) and sum(_rows(sample, len(shapes[0])) for sample in samples) == shapes[0][0]:
+        return shapes[0][0]
+    return given if has_all else min(given, shapes[0][0])
+
+
+def _rows(sample: Any, dimensions: int) -> int:
+    """Return the length of a sample's first array, if that has so many dimensions. Otherwise return 0."""
+    first = next((leaf for leaf in tree_leaves(sample) if getattr(leaf, "ndim", 0)), None)
+    return len(first) if first is not None and first.ndim == dimensions else 0
 
 
 def tokens_in(batch: Any) -> int:

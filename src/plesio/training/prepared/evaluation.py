@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from zlib import crc32
@@ -96,13 +97,17 @@ def _with_sizes(loader: Any) -> Iterator[tuple[int, Any]]:
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__ or loader.batch_sampler is None:
         return ((size_of(batch), batch) for batch in loader)
     counting = copy.copy(loader)
-    vars(counting).update(collate_fn=partial(_collate_and_count, loader.collate_fn), _iterator=None)
+    vars(counting).update(collate_fn=partial(_collate_and_count, loader.collate_fn, loader.batch_size or 1), _iterator=None)
     return iter(counting)
 
 
-def _collate_and_count(collate: Callable[[Any], Any], samples: Any) -> tuple[int, Any]:
+def _collate_and_count(collate: Callable[[Any], Any], batch_size: int, samples: Any) -> tuple[int, Any]:
     listed = list(samples) if type(samples) is list else []
+    if len(listed) == 1 < batch_size:  # one sample does not show whether `collate` joins rows, so count a pair
+        with suppress(TypeError, RuntimeError):  # the sample cannot be copied
+            pair = [copy.deepcopy(listed[0]) for _ in range(2)]
+            return -(-_collate_and_count(collate, 2, pair)[0] // 2), collate(samples)
     batch = collate(samples)
     if not listed or batch is listed[0]:  # the data set has already made a batch
         return size_of(batch), batch
-    return kept_samples(batch, sum(sample is not None for sample in listed)), batch
+    return kept_samples(batch, [sample for sample in listed if sample is not None]), batch

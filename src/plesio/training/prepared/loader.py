@@ -89,7 +89,7 @@ class PreparedLoader(LoaderProxy):
         self._divided: bool | None = None
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
-        self._activity_at_batch = -1  # the script's activity when it got its newest batch
+        self._steps_at_batch = -1  # the value of `PreparedScript.own_steps` when the script got its newest batch
         self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop ended
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
@@ -126,7 +126,7 @@ class PreparedLoader(LoaderProxy):
     @property
     def dataset(self) -> Any:
         """The data, but with the length of this learner's part. A loss, such as an ELBO, gets the whole length."""
-        data, in_loss = self._loader.dataset, self._passing and self._script.activity == self._activity_at_batch
+        data, in_loss = self._loader.dataset, self._passing and self._script.own_steps == self._steps_at_batch
         if in_loss or self._divided is False or self._script.learners == 1 or not hasattr(data, "__len__"):
             return data
         return PartOf(data, self._length(len(data), self._got[1]))
@@ -190,7 +190,7 @@ class PreparedLoader(LoaderProxy):
             try:
                 for batch in part:
                     self._script.sources.add(self)
-                    self._activity_at_batch = self._script.activity
+                    self._steps_at_batch = self._script.own_steps
                     yield batch
             finally:
                 self._script.sources.discard(self)

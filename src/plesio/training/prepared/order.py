@@ -29,6 +29,11 @@ OTHER_ORDER = (
     "twice, and others not at all. Each learner has its own random numbers. If the script shuffles or draws its data "
     "between epochs, use a generator that depends only on the epoch, such as `random.Random(epoch)`, or use `shuffle=True`"
 )
+OTHER_SAMPLES = (
+    "in the second epoch, the same index has given another sample in this learner than in another one. Each learner changes "
+    "only its own copy of the data set, with its own random numbers. If the script shuffles the data set itself, some "
+    "samples are trained twice, and others not at all; then use a generator such as `random.Random(epoch)`"
+)
 
 
 def is_endless(loader: DataLoader[Any]) -> bool:
@@ -182,9 +187,10 @@ class BatchOrder:
         own = float(order), float(self._samples_checksum(batches) if epoch == 1 else 0)
         engine.share(name, own)
         first = engine.ask_part(name, 1)
-        if first is not None and any(a and b and a != b for a, b in zip(own, first.sums, strict=False)):
-            self._warned = True
-            logs.warn(OTHER_ORDER)
+        for mine, other, text in zip(own, first.sums if first else (), (OTHER_ORDER, OTHER_SAMPLES), strict=False):
+            if mine and other and mine != other and not self._warned:
+                self._warned = True
+                logs.warn(text)
 
     def _samples_checksum(self, batches: list[Any]) -> int:
         keys = [batch[0] if isinstance(batch, (list, tuple)) else batch for batch in (*batches[:1], *batches[-1:])]
