@@ -170,7 +170,7 @@ model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 loader = torch.utils.data.DataLoader(torch.randn(80, 1), batch_size=4)
 model, optimizer, loader = plesio.join().prepare(model, optimizer, loader)
-for batch in loader:
+for batch in () if os.path.exists("checkpoint") else loader:
     model(batch).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
@@ -190,6 +190,9 @@ def test_a_run_does_not_finish_if_a_crash_undoes_the_work_of_ended_scripts(machi
     (machine.folder / "hold").unlink()
     if command.end(WAIT_S):  # else a snapshot had saved all work
         assert "a fault has undone their last work; `plesio resume" in command.errors.read_text()
+        (machine.folder / "checkpoint").touch()
+        assert machine.command("resume", "runs/r").end(WAIT_S) == 1
+        (machine.folder / "checkpoint").unlink()
         assert machine.command("resume", "runs/r").end(WAIT_S) == 0
     summary = json.loads((machine.run_dir / "summary.json").read_text())
     assert summary["finished"] and summary["tokens"] == 80

@@ -68,19 +68,20 @@ def set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> N
 def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
     """Undo the learning rates that the script sets in this batch. A warm-up would otherwise remain at its first step.
 
-    This happens before Lightning steps the schedulers, and `then` is called next. If the script steps a group's scheduler
-    itself, that group is left alone.
+    This happens before Lightning steps the schedulers, and `then` is called next. If the script steps a scheduler itself
+    in this batch, or could with manual optimization, that scheduler's groups are left alone.
     """
     loop, automatic = trainer.fit_loop.epoch_loop, trainer.lightning_module.automatic_optimization
-    returned = [config.scheduler for config in trainer.lr_scheduler_configs]
-    own = [x.optimizer for x in followers() if x not in returned] if automatic else trainer.optimizers
-    groups = [x for o in trainer.optimizers for x in o.param_groups if o not in own or "initial_lr" not in x]
-    before = [(group, group["lr"]) for group in groups if "lr" in group]
+    groups = [(o, x) for o in trainer.optimizers for x in o.param_groups if automatic or "initial_lr" not in x]
+    before = [(optimizer, group, group["lr"]) for optimizer, group in groups if "lr" in group]
+    positions = [(scheduler, getattr(scheduler, "last_epoch", None)) for scheduler in followers()]
 
     def undo(*args: Any, **kwargs: Any) -> None:
         del loop.update_lr_schedulers
-        for group, rate in before:
-            group["lr"] = rate
+        stepped = [x.optimizer for x, position in positions if getattr(x, "last_epoch", None) != position]
+        for optimizer, group, rate in before:
+            if optimizer not in stepped:
+                group["lr"] = rate
         then()
         loop.update_lr_schedulers(*args, **kwargs)
 

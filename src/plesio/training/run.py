@@ -244,6 +244,7 @@ class Run(StateKeeper):
         """Measure held-out data together with the other learners: each one measures a part, and all get the whole result.
 
         `measure(batch)` returns the batch's mean: a number, or a dict of numbers. The result is the mean over all samples.
+        If `collate_fn` joins the samples' rows, as `torch.cat` does, each row counts as a sample.
         If the dict has the key `loss`, the run's table and report show this value as the held-out loss.
         Call `evaluate_on` equally often in every learner, ideally after a training loop, when all models are equal.
         """

@@ -30,12 +30,7 @@ def why_over(tx: RunTransaction) -> str:
         return "token target reached"
     # a run whose data have no end is over when all learners' scripts have ended
     open_ended = (durable.dataset is None or not durable.dataset.epochs) and not durable.live_members
-    return "all scripts ended" if open_ended and tx.volatile.all_ended and not durable.held and not is_undone(tx) else ""
-
-
-def is_undone(tx: RunTransaction) -> bool:
-    """Return whether a fault has undone merged work, and no round has been merged since."""
-    return tx.durable.merged is not None and tx.durable.merged == tx.volatile.undone_to
+    return "all scripts ended" if open_ended and tx.volatile.all_ended and not durable.held and not durable.undone else ""
 
 
 def finish_or_commit(tx: RunTransaction, reason: str) -> None:

@@ -13,7 +13,7 @@ from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 
 KEPT = 64  # how many evaluations the coordinator remembers, for learners that come back or are late
-RATES, KEPT_RATES = "rates ", 4  # the names of shared learning rates begin like this; so many of them are enough
+RATES, KEPT_RATES = "rates ", 8  # the names of what learners share in each epoch begin like this; so many are enough
 NEWEST = "newest "  # a shared value whose name begins like this replaces the earlier one
 MAX_PARTS = 4096
 

@@ -79,9 +79,7 @@ def roll_back(tx: RunTransaction, planned: bool = False) -> None:
     voided = tuple(push for closed in durable.provisional for push in closed.pushes)
     if durable.strategy_after_roll_back.sends == "gradient":
         voided += tuple(push.id for push in durable.held)
-    undoes = not planned and (durable.tokens_merged > durable.tokens or durable.merged == tx.volatile.undone_to)
     tx.emit(f.RolledBack(durable.committed, durable.lineage + 1, returned, reheld, voided, partial, planned))
-    tx.volatile.undone_to = tx.durable.merged if undoes else None
     tx.volatile.quorum_s = tx.volatile.opened_s = None
     tx.volatile.admitting.clear()
     for member in durable.live_members:

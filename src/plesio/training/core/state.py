@@ -89,6 +89,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     high_momentum: f.HighMomentum | None = None  # the newest such fact
     incidents: list[f.Incident] = []  # the newest incidents, to warn the user
     owners: dict[str, str] = {}  # name -> see MemberJoined; kept for deleted members, too, or a guest could take their names
+    undone: bool = False  # whether a fault has undone merged work, and no round has been merged since
 
     @property
     def live_members(self) -> list[Member]:
@@ -252,7 +253,7 @@ def _round_closed(state: DurableRun, fact: f.RoundClosed) -> None:
 
 
 def _version_merged(state: DurableRun, fact: f.VersionMerged) -> None:
-    state.merged, state.merging = fact.version, None
+    state.merged, state.merging, state.undone = fact.version, None, False
 
 
 def _version_committed(state: DurableRun, fact: f.VersionCommitted) -> None:
@@ -282,6 +283,7 @@ def _version_committed(state: DurableRun, fact: f.VersionCommitted) -> None:
 
 def _rolled_back(state: DurableRun, fact: f.RolledBack) -> None:
     table = state.unit_table
+    state.undone = not fact.planned and (state.undone or state.tokens_merged > state.tokens)
     lost = uncommitted_pushes(state)
     for unit in table.units.values():
         if (unit.owner, unit.generation, unit.begun_seq) in lost:

@@ -32,7 +32,6 @@ class VolatileRun(msgspec.Struct):
     first: str = ""  # the learner that was last told that it is the first one
     script_epochs: int = 0  # see SetFirst.epochs
     all_ended: bool = False  # whether every learner's script has ended by itself
-    undone_to: Version | None = None  # the newest version after the last fault that has undone merged work
     donor: str = ""  # the learner that was asked to upload a state file
     opened_s: float | None = None  # since when the round under way has had a push and could have closed
     quorum_s: float | None = None  # when the round under way reached its quorum; None: not yet

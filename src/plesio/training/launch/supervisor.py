@@ -36,7 +36,10 @@ DRAIN_S = 5.0  # after GRACE_S: how long to wait until all learners have left an
 DRAINED_PER_S, LONGEST_DRAIN_S = 1e6, 900.0  # DRAIN_S grows by a second for this many parameters, and GRACE_S by a tenth
 CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the run is finished
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
-UNDONE = "the run is not finished: all scripts have ended, but a fault has undone their last work"
+UNDONE = (
+    "the run is not finished: all scripts have ended, but a fault has undone their last work; `plesio resume {}` trains on "
+    "these batches again. If the script would load its own checkpoint and skip them, move that checkpoint away first"
+)
 NEVER_JOINED = (
     "the script ended without taking part in the run; add `run = plesio.join()` and `model, optimizer, loader = "
     "run.prepare(model, optimizer, loader)` before its training loop"
@@ -210,7 +213,7 @@ class Supervisor(ProcessGroup):
             if self.status is not None and self.status.saving:
                 until_s = time.monotonic() + CONCLUDE_S
         if not self.finished.is_set() and self.status is not None and self.status.undone:
-            self.give_up(PlesioError(f"{UNDONE}; `plesio resume {self.run_dir}` trains on these batches again"))
+            self.give_up(PlesioError(UNDONE.format(self.run_dir)))
         elif not self.finished.is_set():
             self.say("all scripts have ended, but the run is not finished")
             self.stop_requested.set()

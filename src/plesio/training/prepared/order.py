@@ -17,6 +17,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
 from plesio.processes import logs
+from plesio.training.core.evaluations import RATES
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.seeds import mix, reseed, shared
 
@@ -175,14 +176,11 @@ class BatchOrder:
         return self._samples_checksum(batches)
 
     def compare(self, engine: LearnerEngine, epoch: int) -> None:
-        """Warn once if another learner has had other batches in the epoch that has just ended.
-
-        This waits for the coordinator. So it happens only in the run's second, third, fifth, ninth epoch, and so on.
-        """
+        """Warn once if another learner has had other batches in the epoch that has just ended. Handles messages."""
         repeats = any(getattr(sampler, "replacement", False) for sampler in samplers_of(self._loader))
-        if self._warned or epoch.bit_count() != 1 or repeats or engine.replica.layout.places:
+        if self._warned or not epoch or repeats or engine.replica.layout.places:
             return
-        batches, name = self.batches(engine.participant.units.seed, epoch), f"order {epoch}"
+        batches, name = self.batches(engine.participant.units.seed, epoch), f"{RATES}order {epoch}"
         order = crc32(_describe(batches[:: len(batches) // COMPARED + 1]).encode())
         own = float(order), float(self._samples_checksum(batches) if epoch == 1 else 0)
         engine.share(name, own)

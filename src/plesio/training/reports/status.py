@@ -15,7 +15,7 @@ from plesio.core.refusals import printable_lines
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.training import protocol as m
 from plesio.training.core import facts as f
-from plesio.training.core.commits import is_undone, why_over
+from plesio.training.core.commits import why_over
 from plesio.training.core.transaction import RunState, RunTransaction
 from plesio.training.reports.events import event_of
 from plesio.training.reports.history import FAULTY_ENDS, RunHistory
@@ -128,7 +128,7 @@ class StatusBoard:
             first=durable.first,
             trouble=self.trouble,
             saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
-            undone=is_undone(RunTransaction(state, now_s)),
+            undone=durable.undone,
             regions=durable.regions.regions,
         )
 
