@@ -157,9 +157,11 @@ class Buckets:
 
 
 @pytest.mark.parametrize("shuffled", ["by its method", "by the script", "the data"])
+@pytest.mark.parametrize("started_with", [1, 2])
 def test_a_shuffle_between_epochs_loses_no_samples_or_causes_a_warning(
-    shuffled: str, monkeypatch: pytest.MonkeyPatch
+    shuffled: str, started_with: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(f"{Learner.__module__}.LEARNERS", started_with)
     warnings: list[str] = []
     monkeypatch.setattr(logs, "warn", warnings.append)
     random.seed(0)

@@ -218,7 +218,7 @@ class DealtLoader(PreparedLoader):
             yield from self._deal(seen, lambda: script.activity == before and not self.trains)
             if script.activity != before or (self.trains and self._epoch_batches):
                 self.rates.end()
-                if self._counted and script.learners > 1 and not script.equal_parts:
+                if self._counted and not script.equal_parts:  # also with one learner, because others can join
                     self._order.compare(script.engine, self._epoch)
                 self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
                 script.missed = min(script.missed, self._missed - self._share)

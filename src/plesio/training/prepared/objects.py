@@ -86,7 +86,7 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
         part = (TurnLoader if _can_be_dealt(loader) else SplitLoader)(without_repeats(own), script)
-        for sampler in samplers_of(own) if script.learners > 1 and _can_be_dealt(loader) else ():
+        for sampler in samplers_of(own) if _can_be_dealt(loader) else ():
             share_in_methods(sampler, script.loaders, lambda: script.engine.participant.units.seed)
         if loader is main and isinstance(part, TurnLoader):
             script.dealt = script.main = part
