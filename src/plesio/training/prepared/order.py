@@ -33,7 +33,8 @@ OTHER_ORDER = (
 OTHER_SAMPLES = (
     "in the second epoch, the same index has given another sample in this learner than in another one. Each learner changes "
     "only its own copy of the data set, with its own random numbers. If the script shuffles the data set itself, some "
-    "samples are trained twice, and others not at all; then use a generator such as `random.Random(epoch)`"
+    "samples are trained twice, and others not at all; then use a generator such as `random.Random(epoch)`. Ignore this "
+    "warning if only random parts of the samples differ, such as negative examples"
 )
 
 
