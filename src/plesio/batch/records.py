@@ -10,7 +10,7 @@ The form of a raw record follows from the input's format:
 from __future__ import annotations
 
 import reprlib
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, BOM_UTF32_BE, BOM_UTF32_LE
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -58,8 +58,9 @@ def as_array(data: bytes) -> Any:
 def explain_encoding(error: UnicodeDecodeError) -> str:
     """Return a message about bytes that are not UTF-8."""
     near = bytes(error.object[max(0, error.start - 20) : error.end + 20])
-    if error.object.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        return "the text is UTF-16; convert the file to UTF-8 with `iconv -f utf-16 -t utf-8 FILE > NEW_FILE`"
+    for bits, marks in (32, (BOM_UTF32_LE, BOM_UTF32_BE)), (16, (BOM_UTF16_LE, BOM_UTF16_BE)):
+        if error.object.startswith(marks):
+            return f"the text is UTF-{bits}; convert the file to UTF-8 with `iconv -f utf-{bits} -t utf-8 FILE > NEW_FILE`"
     return (
         f"the text near {near!r} is not UTF-8; convert the file to UTF-8, for example from Latin-1 with "
         "`iconv -f latin1 -t utf-8 FILE > NEW_FILE`"

@@ -87,7 +87,7 @@ class CallLink:
         return result
 
     def notify(self, note: Any, payload: Buffer) -> None:
-        """Send a request that gets no reply. Notes arrive in order."""
+        """Send a note: a request that gets no reply. Notes arrive in order."""
         self._spawn(self._send(CallFrame(0, note), payload))
 
     def on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:

@@ -163,7 +163,7 @@ def _warn(words: str) -> None:
 
 
 def _content(text: str) -> bytes:
-    """Return the content of the files CERT and CA. A new key always comes with a new certificate."""
+    """Return the content of the files CERT and CA, to notice a renewal. A new key also changes CERT."""
     return b"".join(Path(name).read_bytes() for name in text.split(",")[::2] if name)
 
 

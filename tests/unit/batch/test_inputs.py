@@ -206,6 +206,13 @@ def test_a_file_in_latin_1_gets_advice_on_how_to_convert_it(tmp_path: Path, name
     assert error is ValueError or name in str(raised.value)  # a line fails alone, but a CSV file fails as a whole
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-32"])
+def test_the_advice_for_a_file_with_a_byte_order_mark_names_its_encoding(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "b.txt").write_text("one\ntwo\n", encoding=encoding)
+    with pytest.raises(ValueError, match=f"iconv -f {encoding} "):
+        read(find(str(tmp_path)))
+
+
 def test_links_to_folders_are_followed_and_no_folder_is_read_twice(tmp_path: Path) -> None:
     for name in ("disk/2024", "data/2025", "other"):
         (tmp_path / name).mkdir(parents=True)

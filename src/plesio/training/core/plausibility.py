@@ -96,7 +96,10 @@ def bounded(tx: RunTransaction, push: Contribution) -> Contribution:
 
 
 def _of_others(tx: RunTransaction, name: str, limit: int | None = None) -> Iterator[tuple[int, int]]:
-    """Yield the largest counts of the other learners that serve for comparison. Look at `limit` learners at most."""
+    """Yield the most tokens in a step and the most steps in a push, for each other learner with KNOWN_PUSHES pushes.
+
+    Look at `limit` learners at most.
+    """
     found = itertools.islice(tx.volatile.largest_pushes.items(), limit)
     return (counts for other, counts in found if other != name and tx.durable.members[other].seq >= KNOWN_PUSHES)
 

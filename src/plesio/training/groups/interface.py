@@ -70,7 +70,7 @@ class GroupMember:
         With functions, no rank ever holds the whole model. A language model takes tokens, and returns logits.
         `cuts`: the indices of the layers at which a new stage begins. By default, plesio chooses them so that
         the slowest stage is fastest. For that, it times the layers on `example`, the inputs of one micro-batch; without one,
-        it counts parameters. `replicas`: how many ranks each stage has; by default one.
+        it counts parameters. `replicas`: a list with each stage's number of ranks, such as [1, 2]; by default, one each.
         Raises UserError if a cut separates tied weights.
         """
         from plesio.training.groups.stages import build

@@ -107,6 +107,8 @@ def _divide(
     """Return the ranks of each stage, the edges of the stages, and the layers of this rank."""
     if ranks is None:
         return [[0]], [0, count], range(count)
+    if isinstance(replicas, int):
+        raise UserError(f"replicas={replicas} is one number; give a list with a number for each stage, such as [1, 2]")
     counts = list(replicas or [1] * ranks.size)
     if sum(counts) != ranks.size or min(counts) < 1:
         raise UserError(f"replicas={counts} needs a number for each stage, and these must add up to --ranks {ranks.size}")

@@ -366,7 +366,7 @@ class LearnerEngine:
     def _push_rest(self) -> bool:
         """Push the unsent changes, because no further steps follow for now. Returns whether there were any.
 
-        If the user's loop has read a unit without an optimizer step, the unit counts as finished, too.
+        Batches that the user's loop has read without an optimizer step count as finished, too.
         """
         units = self.participant.units
         unstepped = bool(units.empty or (units.working and not units.lost))

@@ -152,7 +152,7 @@ def rounds(history: RunHistory, summary: dict[str, Any]) -> str:
     note = (
         "In a round, plesio merges the changes that learners have sent, and makes the next version of the model. Each "
         "column is one round, or several in a long run. A cell is paler if the learner missed rounds, or if it was behind. "
-        f"{plural(summary['rounds'], 'round')} committed: their version is saved on disk."
+        f"The last snapshot contains the work of {plural(summary['rounds'], 'round')}."
     )
     if history.rolled_back:
         note += f" {plural(history.rolled_back, 'round')} rolled back and repeated."
