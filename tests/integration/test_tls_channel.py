@@ -11,6 +11,7 @@ import random
 import socket
 import ssl
 import termios
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,6 +22,7 @@ import pytest
 from chaos.waiting import wait_for
 from plesio.cli import cert
 from plesio.errors import TlsRefused, TokenRefused, WireError
+from plesio.wire import blocking
 from plesio.wire import channel as wire
 from plesio.wire.blocking import BlockingChannel
 from plesio.wire.channel import Channel, connect
@@ -473,3 +475,47 @@ def test_a_failed_handshake_frees_its_buffers_without_the_garbage_collector(fold
         run(main())
     finally:
         gc.enable()
+
+
+def test_a_burst_of_slow_handshakes_leaves_turns_of_the_event_loop_to_other_work(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, turn = side(folder, "ours", "run", serves=True), 0
+    answered_in: list[int] = []
+    ordinary, hello = ssl.SSLObject.do_handshake, ssl.MemoryBIO()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        own.client.wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+
+    def slow_step(self: Any) -> None:
+        self.steps = getattr(self, "steps", 0) + 1
+        if self.steps == 2:  # the first step comes before any data
+            answered_in.append(turn)
+            time.sleep(0.03)
+        ordinary(self)
+
+    async def main() -> None:
+        nonlocal turn
+        async with serving(own, auth_deadline_s=WAIT_S) as it:
+            with contextlib.ExitStack() as stack:
+                strangers = [stack.enter_context(socket.create_connection(it.server.address)) for _ in range(12)]
+                while len(it.server.listener._tasks) <= len(strangers):  # until the server has accepted all of them
+                    await asyncio.sleep(0)
+                for stranger, data in zip(strangers, [hello.read()] * len(strangers), strict=True):
+                    stranger.sendall(data)
+                while len(answered_in) < len(strangers):
+                    turn += 1
+                    await asyncio.sleep(0)
+
+    monkeypatch.setattr(ssl.SSLObject, "do_handshake", slow_step)
+    run(main())
+    assert len(set(answered_in)) == len(answered_in)
+
+
+def test_a_blocking_client_without_a_certificate_is_told_which_files_it_needs(folder: Path) -> None:
+    async def main() -> None:
+        async with serving(side(folder, "ours", "run", serves=True)) as it:
+            pinned = load(str(folder / "ours" / "run.pem"))
+            with pytest.raises(WireError, match="certificate required.*CERT,KEY,CA"):
+                await asyncio.to_thread(blocking.connect, *it.server.address, TOKEN, "client", pinned)
+
+    run(main())

@@ -14,7 +14,7 @@ import time
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from plesio.errors import PlesioError, WireError
 from plesio.wire.addresses import HostPort, LeaderFile, LeaderSearch, is_list, split
@@ -24,6 +24,8 @@ from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROBE, ClientHands
 from plesio.wire.polling import AdaptivePoller
 
 if TYPE_CHECKING:
+    from ssl import SSLError
+
     from plesio.wire.tls import Tls
 
 READ_BYTES = 256 << 10
@@ -126,6 +128,10 @@ class BlockingChannel:
         except (BlockingIOError, InterruptedError, TimeoutError):
             return None
         except (OSError, ValueError) as error:
+            if "ALERT" in str(getattr(error, "reason", "")):  # in TLS 1.3, a server refuses a certificate only now
+                from plesio.wire.tls import explain
+
+                raise WireError(str(explain("the server", cast("SSLError", error)))) from error
             raise WireError(f"the connection broke: {error}") from error
         if not data:
             raise WireError("the other side closed the connection")

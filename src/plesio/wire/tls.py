@@ -188,6 +188,8 @@ def explain(where: str, error: ssl.SSLError) -> PlesioError:
     if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
         what = reason.partition("ALERT_")[2].replace("_", " ").lower()
         advice = RENEW if "EXPIRED" in reason else "use one signed by the server's CA"
+        if "REQUIRED" in reason:
+            advice += ", and give --tls all three files: CERT,KEY,CA"
         if "EXPIRED" in reason or "BAD_CERTIFICATE" in reason:  # the latter is OpenSSL's alert for "not valid yet"
             advice += "; or check the clock of the server's machine"
         return TlsRefused(f"{where} does not accept this certificate ({what}); {advice}")

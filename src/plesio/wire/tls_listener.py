@@ -9,12 +9,14 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from typing import Protocol
+import time
+from typing import Any, Protocol
 
 from plesio.wire import tls
 from plesio.wire.listening_socket import OUT_OF_RESOURCES
 
 RESOURCES_PAUSE_S = 1.0
+SLICE_S, LONGEST_REST_S = 0.02, 0.25  # see HandshakePace
 
 
 class IncomingConnection(asyncio.BufferedProtocol):
@@ -37,6 +39,42 @@ class ListenerOwner(Protocol):
         """Handle a connection that ended during its handshake. `reason`: the error; '' if the client sent nothing."""
 
 
+class HandshakePace:
+    """Keeps a burst of handshakes from blocking the event loop, which also sends heartbeats and renews the leader's lease.
+
+    A stranger can make one handshake cost 0.1 s. So in each turn of the loop, handshakes may only begin a step during
+    SLICE_S. After a longer turn, they rest for as long as that turn took.
+    """
+
+    def __init__(self) -> None:
+        self._began_s: float | None = None
+        self._resumes_s = 0.0
+
+    def allows_step(self) -> bool:
+        if (now_s := time.monotonic()) < self._resumes_s:
+            return False
+        if self._began_s is None:
+            self._began_s = now_s
+            asyncio.get_running_loop().call_soon(self._end_turn, now_s)
+        return now_s - self._began_s < SLICE_S
+
+    def _end_turn(self, began_s: float) -> None:
+        self._began_s = None
+        if (spent_s := time.monotonic() - began_s) > SLICE_S:
+            self._resumes_s = time.monotonic() + min(spent_s, LONGEST_REST_S)
+
+
+class _PacedSocket(socket.socket):
+    """A socket that seems to have no data while its handshake must wait. asyncio then tries again in its next turn."""
+
+    pace: HandshakePace | None = None
+
+    def recv_into(self, *args: Any) -> int:  # type: ignore[override]
+        if self.pace is not None and not self.pace.allows_step():
+            raise BlockingIOError
+        return super().recv_into(*args)
+
+
 class TlsListener:
     """Owns a listening socket, the task that accepts connections, and their handshakes."""
 
@@ -49,6 +87,7 @@ class TlsListener:
         self.deadline_s = deadline_s
         self.close_s = close_s
         self._tasks: set[asyncio.Task[None]] = set()
+        self._pace = HandshakePace()
 
     def open(self) -> None:
         """Start to accept connections."""
@@ -74,10 +113,11 @@ class TlsListener:
             except OSError as error:  # the client has already disconnected, or this process has no free file descriptor
                 await asyncio.sleep(RESOURCES_PAUSE_S if error.errno in OUT_OF_RESOURCES else 0.0)
                 continue
-            self._spawn(asyncio.create_task(self._open(sock, str(address[0]))))
+            self._spawn(asyncio.create_task(self._open(_PacedSocket(fileno=sock.detach()), str(address[0]))))
             await asyncio.sleep(0)  # `sock_accept` does not yield while connections wait, and the owner must close old ones
 
-    async def _open(self, sock: socket.socket, peer: str) -> None:
+    async def _open(self, sock: _PacedSocket, peer: str) -> None:
+        sock.setblocking(False)
         connection = self.owner.accept()
         connection.peer, connection.opening = peer, asyncio.current_task()
         failed: list[ssl.SSLError] = []
@@ -86,6 +126,7 @@ class TlsListener:
         try:
             first = await _first_bytes(sock)
             if tls.is_client_hello(first):
+                sock.pace = self._pace
                 await connect(
                     lambda: connection, sock, ssl=self.certificates.current().server,
                     ssl_handshake_timeout=self.deadline_s, ssl_shutdown_timeout=self.close_s,
@@ -105,7 +146,7 @@ class TlsListener:
             _unlink(error, *failed)
             raise
         finally:
-            connection.opening = None
+            connection.opening = sock.pace = None
 
 
 async def _first_bytes(sock: socket.socket) -> bytes:
