@@ -69,7 +69,7 @@ class _PacedSocket(socket.socket):
 
     pace: HandshakePace | None = None
 
-    def recv_into(self, *args: Any) -> int:  # type: ignore[override]
+    def recv_into(self, *args: Any) -> int:
         if self.pace is not None and not self.pace.allows_step():
             raise BlockingIOError
         return super().recv_into(*args)
