@@ -295,6 +295,15 @@ def test_tasks_are_listed_shown_cancelled_and_retried(client: Client, typed: Typ
     assert counted["waiting"] == counted["running"] == 0 and counted["done"] >= 1
 
 
+def test_a_dead_letter_that_cannot_be_retried_is_refused(client: Client, typed: Typed, tmp_path: Path) -> None:
+    failed = client.submit("work:once", str(tmp_path / "mark"))
+    later = client.submit("builtins:len", failed)
+    assert later.exception(WAIT_S) is not None
+    assert f"cannot be retried: {later.name}; " in typed("tasks", "retry", later.name, code=2)
+    typed("tasks", "retry", later.name, failed.name)
+    assert client.follow([later.name])[0].result(WAIT_S) == len("the second time")
+
+
 def test_all_dead_letters_are_retried_even_if_the_list_omits_them(typed_in: Typed, tmp_path: Path) -> None:
     typed, path = partial(typed_in, tmp_path), str(tmp_path / "missing")
     with plesio.connect(folder=tmp_path / "runs" / "pool", workers=1) as client:

@@ -22,6 +22,10 @@ WORKER = ("slot", "node", "connected", "tasks", "tags", "speed")
 QUEUE = ("name", "waiting", "running", "paused", "rate_per_s", "capacity")
 LOCK = ("kind", "name", "value", "holders", "waiting")
 STATES = ("waiting", "ready", "leased", "done", "dead", "cancelled")
+NOT_RETRIABLE = (
+    "another task has their key, or they need failed tasks that were not retried; `plesio tasks show NAME` lists the tasks "
+    "that a task needs"
+)
 MOST_SHOWN_BYTES = 1 << 20  # `plesio tasks show` does not print a larger result
 Names = Annotated[list[str], typer.Argument(help="Names of tasks, e.g. 3-17.")]
 
@@ -96,11 +100,15 @@ def retry(
     if not names:
         _retry_all(client, matching, as_json)
         return
-    for row in _rows(client, names):
+    rows = _rows(client, names)
+    for row in rows:
         if row["state"] != "dead":
             raise UserError(
                 f"task {row['id']} is {row['state']}; only dead letters can be retried; list them with `plesio tasks dead`"
             )
+    retriable = client.ask("retriable", json.dumps([row["id"] for row in rows]))
+    if left := [row["id"] for row in rows if row["id"] not in retriable]:
+        raise UserError(f"no task was retried, because these cannot be retried: {', '.join(left)}; {NOT_RETRIABLE}")
     client.retry(names)
     show_rows("tasks", _rows(client, names), TASK, as_json)
 
@@ -113,10 +121,7 @@ def _retry_all(client: Client, matching: str, as_json: bool) -> None:
         print_json({"retried": len(found["names"]), "left": found["others"]})
     say(f"dead letters retried: {len(found['names']):,}")
     if found["others"]:
-        say(
-            f"dead letters left: {found['others']:,}; another task has their key, or they need failed tasks that were "
-            "not retried; `plesio tasks show NAME` lists the tasks that a task needs"
-        )
+        say(f"dead letters left: {found['others']:,}; {NOT_RETRIABLE}")
 
 
 @app.command()

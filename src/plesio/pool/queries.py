@@ -98,6 +98,12 @@ def _dead(state: PoolState, text: str) -> dict[str, Any]:
     return {"names": list(map(name_of, ids)), "others": len(dead) - len(ids)}
 
 
+def _retriable(state: PoolState, argument: str) -> list[str]:
+    """Return the names of those dead letters that can be retried together. `argument`: a list of names as JSON."""
+    tasks, ids = state.durable.tasks, map(id_of, json.decode(argument, type=list[str]))
+    return list(map(name_of, revivable(tasks, [tasks.records[id] for id in ids if id in tasks.records])))
+
+
 def _find(state: PoolState, argument: str) -> dict[str, Any]:
     """Return one page of the tasks that match, the newest first. `argument`: [text, state, page, rows of a page] as JSON.
 
@@ -318,5 +324,5 @@ def _holders(state: PoolState, argument: str) -> str:
 _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
     "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress, "holders": _holders, "load": _load,
-    "find": _find, "dead": _dead, "deadlock": _deadlock, "key": _key,
+    "find": _find, "dead": _dead, "retriable": _retriable, "deadlock": _deadlock, "key": _key,
 }  # fmt: skip

@@ -51,7 +51,9 @@ def test_a_retried_chain_fails_again_with_its_first_task() -> None:
     pool.handle(s.Revive(ids(1, 2, 3)))
     assert pool.task(3).state is TaskState.WAITING
     pool.fail("x", 1, attempt=1)
-    assert pool.task(3).state is TaskState.DEAD and not pool.state.durable.tasks.pins
+    assert pool.task(3).state is TaskState.DEAD and pool.state.durable.tasks.pins == dict.fromkeys(ids(1, 2), 1)
+    pool.wait(2 * RETENTION_S)
+    assert not pool.state.durable.tasks.records and not pool.state.durable.tasks.pins
 
 
 def test_a_retried_task_waits_for_all_tasks_that_it_needs() -> None:

@@ -46,3 +46,18 @@ def test_named_results_in_segments_are_bounded_but_the_newest_stays(monkeypatch:
     pool, (small, large) = Bench("x"), (encode(bytes(size * MB), shares_in(tmp_path)) for size in (2, 6))
     assert [drop(pool, n, small, n != 3) for n in range(1, 5)] == [[1], [1, 2], [1, 2], [2, 4]]
     assert drop(pool, 5, large, True) == [5]
+
+
+def test_a_dead_letter_keeps_the_large_value_that_it_needs_until_its_retry_succeeds(tmp_path: Path) -> None:
+    pool, value, letter = Bench("x"), (task_id(1, 1),), (task_id(1, 2),)
+    pool.submit(1)
+    pool.handle(s.Finished("x", "1", value, (encode(bytes(2 * MB), shares_in(tmp_path)),), 1.0))
+    pool.submit(2, needs=value)
+    pool.fail("x", 2)
+    pool.handle(s.AckResults(ANN, value + letter, ()))
+    pool.wait(1.0)
+    assert pool.thawed().tasks.pins == pool.fold().tasks.pins == {value[0]: 1}
+    pool.handle(s.Revive(letter))
+    pool.finish("x", 2)
+    pool.wait(1.0)
+    assert tuple(pool.state.durable.tasks.records) == letter and pool.task(2).result == b"r"

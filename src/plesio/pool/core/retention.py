@@ -1,7 +1,7 @@
 """Decides how long the pool keeps tasks that have ended. Pure.
 
-The pool keeps an ended task for at most a day, but always while an unfinished task needs its result. Among the tasks whose
-clients have dropped the results, only the newest KEPT stay.
+The pool keeps an ended task for at most a day, but always while an unfinished task or a dead letter needs its result.
+Among the tasks whose clients have dropped the results, only the newest KEPT stay.
 
 Dropped results without a key also have a limit in bytes, and the oldest go first. The limit is NAMED_BYTES if a program has
 read the task's name, and otherwise UNNAMED_BYTES. So a loop over many results cannot displace the named ones. A large
@@ -9,6 +9,8 @@ result, which lies in a segment, is freed at once if it has neither a key nor a 
 """
 
 from __future__ import annotations
+
+from collections import Counter
 
 import msgspec
 
@@ -95,7 +97,7 @@ def forget_delivered(tx: PoolTransaction) -> None:
 
 
 def forget_large(tx: PoolTransaction) -> None:
-    """Forget each task whose result takes too much room, unless an unfinished task needs this result."""
+    """Forget each task whose result takes too much room, unless a task that may still run needs it."""
     free = [id for id in tx.volatile.delivered_large if id not in tx.tasks.pins]
     tx.volatile.delivered_large.difference_update(free)
     _forget(tx, free)
@@ -109,8 +111,13 @@ def forget_old(tx: PoolTransaction) -> None:
 
 
 def _forget(tx: PoolTransaction, ids: list[int]) -> None:
-    """Forget these tasks, except those whose results an unfinished task needs. `forget_old` forgets those later."""
+    """Forget these tasks, except those whose results another task may still need. `forget_old` forgets those later."""
     records, pins = tx.tasks.records, tx.tasks.pins
-    gone = tuple([id for id in dict.fromkeys(ids) if id in records and records[id].ended and id not in pins])
+    ended = [id for id in dict.fromkeys(ids) if id in records and records[id].ended]
+    released: Counter[int] = Counter()  # the pins of the dead letters that are forgotten now
+    for task in sorted((records[id] for id in ended if pins and records[id].needs), key=lambda task: -task.order):
+        if task.may_run and pins.get(task.id, 0) == released[task.id]:
+            released.update(task.needs)
+    gone = tuple([id for id in ended if id not in pins or pins[id] == released[id]])
     if gone:
         tx.emit(f.TasksForgotten(gone))

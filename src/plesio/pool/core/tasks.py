@@ -52,6 +52,11 @@ class TaskRecord(msgspec.Struct, gc=False):
         """Is the task done, dead or cancelled?"""
         return self.state in (TaskState.DONE, TaskState.DEAD, TaskState.CANCELLED)
 
+    @property
+    def may_run(self) -> bool:
+        """Is the task unfinished, or a dead letter that a user can retry? Such a task keeps the results that it needs."""
+        return not self.ended or (self.state is TaskState.DEAD and bool(self.recipe.fn))
+
 
 def checksum_of(args: bytes, needs: tuple[int, ...]) -> int:
     """Return a checksum of a task's arguments. Return 0 if they name segments or tasks, which differ for equal values."""
@@ -124,7 +129,7 @@ class TaskTable:
         self.leases: defaultdict[str, dict[int, TaskRecord]] = defaultdict(dict)
         self.delayed: list[tuple[float, int]] = []  # a heap of (due_s, id) of the tasks that must not start yet
         self.dependents: dict[int, dict[int, None]] = {}  # by task: ids of the tasks that wait for its result, in order
-        self.pins: dict[int, int] = {}  # by task: how many unfinished tasks need its result
+        self.pins: dict[int, int] = {}  # by task: how many tasks that `may_run` need its result
         self.keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of the task that has this key
         self.failed_keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of a failed task that had this key
         self.order = 0  # the newest task's `order`
@@ -136,7 +141,7 @@ class TaskTable:
         self.records[task.id] = task
         if task.key:
             (self.failed_keys if task.state in FAILED else self.keys)[task.recipe.queue, task.key] = task.id
-        if task.needs and not task.ended:
+        if task.needs and task.may_run:
             for need in task.needs:
                 self.pins[need] = self.pins.get(need, 0) + 1
                 if task.state is TaskState.WAITING:
@@ -206,8 +211,6 @@ class TaskTable:
         task.failures = task.crashes = task.losses = 0
         task.attempt += 1
         task.kind, task.message, task.exception = "", "", b""
-        for need in task.needs:
-            self.pins[need] = self.pins.get(need, 0) + 1
         if task.key:
             self.keys[task.recipe.queue, task.key] = task.id
         unmet = self.unmet_of(task.needs)
@@ -235,10 +238,8 @@ class TaskTable:
         self._move(task, to)
         self.counts[to] += 1
         task.ended_s, task.kind, task.message = at_s, kind, message
-        for need in task.needs:
-            self.pins[need] -= 1
-            if not self.pins[need]:
-                del self.pins[need]
+        if task.needs and not task.may_run:
+            self._unpin(task)
         if to in FAILED and task.key:
             self._free_key(task)
             self.failed_keys[task.recipe.queue, task.key] = task.id
@@ -255,6 +256,14 @@ class TaskTable:
         del self.records[task.id]
         self.dependents.pop(task.id, None)
         self._free_key(task)
+        if task.needs and task.may_run:
+            self._unpin(task)
+
+    def _unpin(self, task: TaskRecord) -> None:
+        for need in task.needs:
+            self.pins[need] -= 1
+            if not self.pins[need]:
+                del self.pins[need]
 
     def _free_key(self, task: TaskRecord) -> None:
         key = (task.recipe.queue, task.key)

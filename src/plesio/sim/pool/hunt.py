@@ -288,7 +288,8 @@ class PoolHunt:
         assert self.pool.coordinator is not None
         state = self.pool.coordinator.state
         volatile, table = state.volatile, state.durable.tasks
-        assert not any(table.leases.values()) and not volatile.copies and not volatile.watchers and not table.pins
+        assert not any(table.leases.values()) and not volatile.copies and not volatile.watchers
+        assert table.pins == Counter(need for task in table.records.values() if task.may_run for need in task.needs)
         assert not any(queue.waiting for queue in table.queues.values())
         assert not any(slot.tasks for slot in volatile.slots.values())
         alive = {slot.name: slot for slot in self.pool.slots()}
