@@ -196,3 +196,24 @@ def test_a_run_does_not_finish_if_a_crash_undoes_the_work_of_ended_scripts(machi
         assert machine.command("resume", "runs/r").end(WAIT_S) == 0
     summary = json.loads((machine.run_dir / "summary.json").read_text())
     assert summary["finished"] and summary["tokens"] == 80
+
+
+def test_a_coordinator_that_hangs_at_the_end_causes_no_success_without_a_model(machine: Machine) -> None:
+    (machine.folder / "train.py").write_text(PAUSES_AT_ITS_END + "import plesio.training.learner.loop as x; x.LEAVE_S = 0.1")
+    (machine.folder / "hold").touch()
+    command = machine.command("run", "--name", "r", "--learners", "1", "train.py")
+    wait_for((machine.folder / "trained").exists, "the end of the loop", WAIT_S)
+    os.kill(command.wait_for_process("coordinator"), signal.SIGSTOP)
+    (machine.folder / "hold").unlink()
+    if command.end(WAIT_S):  # the coordinator was killed before it had committed the last rounds
+        assert "a fault has undone their last work; `plesio resume" in command.errors.read_text()
+        assert machine.command("resume", "runs/r").end(WAIT_S) == 0
+    assert json.loads((machine.run_dir / "summary.json").read_text())["tokens"] == 80
+    assert load_file(machine.run_dir / "model.safetensors")
+
+
+def test_a_run_whose_scripts_end_before_its_epochs_gets_its_model(machine: Machine) -> None:
+    (machine.folder / "train.py").write_text(PAUSES_AT_ITS_END)
+    command = machine.command("run", "--name", "r", "--learners", "1", "--epochs", "3", "train.py")
+    assert command.end(WAIT_S) == 0 and "before the last epoch of --epochs" in command.errors.read_text()
+    assert load_file(machine.run_dir / "model.safetensors")

@@ -66,6 +66,9 @@ class PoolSupervisor(Supervisor):
             await self._cancel_tasks()
             await asyncio.to_thread(self.client.close)
 
+    def resume_command(self) -> str:
+        return f"plesio runs resume {self.record.run}"
+
     def running_scripts(self) -> list[str]:
         return [f"pool-{i}" for i, task in enumerate(self.learner_tasks) if not task.done()]
 

@@ -308,6 +308,10 @@ TOO_EARLY = "end too early"  # likewise, if a restarted script may skip epochs t
 MODELS_DIFFER = "their models stay different"  # likewise
 TRAINS_REST = "the model is also trained on the later batches"  # likewise
 OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise
+TRAINED_TWICE = "some samples were trained twice"  # likewise
+WRONG_RATE = (  # likewise
+    "but the run's was", "but the run had", "with the last learning rate", "If the schedule should have",
+)  # fmt: skip
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "learner": (
         s.Join, s.ReportBase, s.Beat, s.AskUnits, s.Leave, s.LossMeasured, s.AskPart, s.AccessShared, s.GossipShared,

@@ -28,9 +28,9 @@ def why_over(tx: RunTransaction) -> str:
         return "all units applied"
     if target is not None and durable.tokens_merged >= target:
         return "token target reached"
-    # a run whose data have no end is over when all learners' scripts have ended
-    open_ended = (durable.dataset is None or not durable.dataset.epochs) and not durable.live_members
-    return "all scripts ended" if open_ended and tx.volatile.all_ended and not durable.held and not durable.undone else ""
+    if not tx.volatile.all_ended or durable.live_members or durable.held or durable.undone:
+        return ""
+    return "all scripts ended" + " before the last epoch of --epochs" * bool(durable.dataset and durable.dataset.epochs)
 
 
 def finish_or_commit(tx: RunTransaction, reason: str) -> None:

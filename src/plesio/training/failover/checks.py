@@ -189,5 +189,8 @@ async def _load(store: Store, url: str, spec: RunSpec, has_snapshots: bool) -> D
     if has_snapshots if run.spec is None else run.spec.started_unix_s != spec.started_unix_s:
         raise UserError(f"{redact(url)} has no journal of the run {spec.run!r}; give --store the URL that started the run")
     if run.finished:
-        raise UserError(f"the run {spec.run!r} is finished; its model is in its folder; start a new run instead")
+        raise UserError(
+            f"the run {spec.run!r} is finished, and has written its model to its folder; start a new run instead. If you "
+            "have restored an older folder, also restore the database from the same time"
+        )
     return run

@@ -27,6 +27,7 @@ from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
+from plesio.training.launch.waits import STALE_S
 from plesio.training.synchronizer import snapshots
 from plesio.wire.addresses import listen
 from plesio.wire.tls import Tls
@@ -35,10 +36,16 @@ GRACE_S = 10.0  # seconds between a learner's SIGTERM and SIGKILL; other process
 DRAIN_S = 5.0  # after GRACE_S: how long to wait until all learners have left and all versions are committed
 DRAINED_PER_S, LONGEST_DRAIN_S = 1e6, 900.0  # DRAIN_S grows by a second for this many parameters, and GRACE_S by a tenth
 CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the run is finished
+SILENT_S = 120.0  # likewise, if the coordinator is silent; this is enough to restart a frozen one
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
 UNDONE = (
-    "the run is not finished: all scripts have ended, but a fault has undone their last work; `plesio resume {}` trains on "
-    "these batches again. If the script would load its own checkpoint and skip them, move that checkpoint away first"
+    "the run is not finished: all scripts have ended, but a fault has undone their last work; `{}` trains on "
+    "these batches again. If the script would load its own checkpoint and skip them, move that checkpoint away first. "
+    "A script that ends with `os._exit` also causes this; let it end normally"
+)
+UNFINISHED = (
+    "the run is not finished, and has written no model: this command's scripts have ended, but other learners have not "
+    "left, or the coordinator does not answer; continue with `{}`"
 )
 NEVER_JOINED = (
     "the script ended without taking part in the run; add `run = plesio.join()` and `model, optimizer, loader = "
@@ -84,7 +91,7 @@ class Supervisor(ProcessGroup):
         """Return the learners' warnings that the run's summary repeats, because results are missing or wrong."""
         marks = (
             "run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY,
-            m.TRAINS_REST,
+            m.TRAINS_REST, m.TRAINED_TWICE, *m.WRONG_RATE,
         )  # fmt: skip
         found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
         return list(dict.fromkeys(map(printable_lines, found)))
@@ -182,7 +189,7 @@ class Supervisor(ProcessGroup):
     async def _stop_unfinished(self) -> None:
         """Commit the run's work, and end with an error, because no script has reached the run's current epoch."""
         await self._drain()
-        advice = f"change the script as the warning says, and continue with `plesio resume {self.run_dir}`"
+        advice = f"change the script as the warning says, and continue with `{self.resume_command()}`"
         self.give_up(UserError(f"the run is not finished: in every learner, {m.ENDED_IN_REPLAY}; {advice}"))
 
     async def _finish_without_hung(self) -> None:
@@ -202,21 +209,38 @@ class Supervisor(ProcessGroup):
         return self.plan.local or state in (hangs.HANGS, hangs.STALLS)  # a pool soon ends the tasks of a finished run
 
     async def _conclude(self) -> None:
-        """All scripts have ended: ask the coordinator to finish the run. If it is not finished after CONCLUDE_S, stop it."""
-        before, until_s = self.status, time.monotonic() + CONCLUDE_S
-        while time.monotonic() < until_s and not self.finished.is_set():
+        """All scripts have ended: finish the run. If other machines still train, ask their learners to leave."""
+        await self._ask_to_finish(CONCLUDE_S)
+        if self._is_unsettled() and self.status is not None and self.status.live:
+            await self._announce_stop()
+            await self._ask_to_finish(GRACE_S + CONCLUDE_S)
+        if not self._is_unsettled():
+            return
+        if not (undone := self.status is not None and self.status.undone):
+            await self._drain()
+        if not self.finished.is_set():
+            self.give_up(PlesioError((UNDONE if undone else UNFINISHED).format(self.resume_command())))
+
+    def _is_unsettled(self) -> bool:
+        return not (self.finished.is_set() or self.ending or self.stop_requested.is_set())
+
+    async def _ask_to_finish(self, wait_s: float) -> None:
+        """Wait for the run's end for `wait_s`. Wait longer while it saves its model, or its coordinator cannot work."""
+        before, began_s = self.status, time.monotonic()
+        until_s = began_s + wait_s
+        while time.monotonic() < until_s and self._is_unsettled():
             self.send(s.AllEnded())
             await asyncio.sleep(0.2)
-            if self.status is not None and self.status is not before and not self.status.learners:
+            status, now_s = self.status, time.monotonic()
+            if status is not None and status is not before and not status.learners:
                 self.give_up(UserError(NEVER_JOINED))
-                return
-            if self.status is not None and self.status.saving:
-                until_s = time.monotonic() + CONCLUDE_S
-        if not self.finished.is_set() and self.status is not None and self.status.undone:
-            self.give_up(PlesioError(UNDONE.format(self.run_dir)))
-        elif not self.finished.is_set():
-            self.say("all scripts have ended, but the run is not finished")
-            self.stop_requested.set()
+            elif now_s - self.status_s > STALE_S:
+                until_s = min(now_s + wait_s, max(began_s, self.status_s) + SILENT_S)
+            elif status is not None and (status.saving or status.journal_wait_s > STALE_S):
+                until_s = now_s + wait_s
+
+    def resume_command(self) -> str:
+        return f"plesio resume {self.run_dir}"
 
     async def _until_over(self) -> None:
         """Wait for the end of the run or for Ctrl-C, then stop all processes."""
