@@ -109,7 +109,10 @@ class AttachedTrainer(Trainer):
 
     def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
         self.state.global_step = self.run.step  # not 0 for a learner that comes back
-        return super().create_scheduler(*args, **kwargs)
+        own, scheduler = self.lr_scheduler, super().create_scheduler(*args, **kwargs)
+        if own is None and self.run.script is not None:
+            set_scale(scheduler, self.run.script.learners)  # its length is right, also if the training stops early
+        return scheduler
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
         """Return the batches of the next optimizer step: fewer at the end of an epoch."""

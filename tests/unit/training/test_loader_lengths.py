@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import pickle
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,15 +11,16 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
 from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.prepared.evaluation import evaluate
-from plesio.training.prepared.objects import prepare_loaders, sort
+from plesio.training.prepared.objects import sort
 from plesio.training.prepared.order import OTHER_ORDER, OTHER_SAMPLES
-from plesio.training.protocol import NOT_TRAINED
+from plesio.training.protocol import NOT_TRAINED, TRAINED_TWICE
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
 
 
@@ -126,9 +126,12 @@ def test_a_class_of_another_library_with_the_name_of_torchs_is_refused_with_its_
 
 def test_a_loss_gets_the_size_of_the_whole_data_set_and_a_progress_line_gets_the_share() -> None:
     learner = learners(lambda: [DataLoader(numbers(), BATCH)])[0]
-    for _ in (loader := learner.loaders[0]):
-        assert len(loader.dataset) == SAMPLES
-        learner.train()
+    for index, _ in enumerate(loader := learner.loaders[0]):
+        for _ in range(2):  # samples of the weights
+            assert len(loader.dataset) == SAMPLES
+            learner.model(torch.ones(1, 1)).sum().backward()
+        if index % 2 == 0:
+            learner.train()
         assert len(loader.dataset) == SAMPLES // 2
 
 
@@ -156,7 +159,7 @@ class Buckets:
         random.shuffle(self.bins)
 
 
-@pytest.mark.parametrize("shuffled", ["by its method", "by the script", "the data"])
+@pytest.mark.parametrize("shuffled", ["with a seed", "without a seed", "the data"])
 @pytest.mark.parametrize("started_with", [1, 2])
 def test_a_shuffle_between_epochs_loses_no_samples_or_causes_a_warning(
     shuffled: str, started_with: int, monkeypatch: pytest.MonkeyPatch
@@ -168,21 +171,22 @@ def test_a_shuffle_between_epochs_loses_no_samples_or_causes_a_warning(
     data: Any = [[(n,) for n in range(SAMPLES)] for _ in range(2)]
     samplers, dealer, orders = [Buckets(), Buckets()], Dealer(), set()
     both = [Learner(dealer, index, DataLoader(data[index], batch_sampler=samplers[index])) for index in range(2)]
-    for _ in range(3):
+    for epoch in range(3):
         seen = [value for pair in zip(*map(trained, both), strict=True) for value in pair]
-        assert sorted(seen) == list(range(SAMPLES)) or shuffled != "by its method"
+        assert sorted(seen) == list(range(SAMPLES)) or shuffled != "with a seed"
         orders.add(tuple(seen))
         for sampler, own in zip(samplers, data, strict=True):
-            sampler.shuffle() if shuffled == "by its method" else random.shuffle(own if "data" in shuffled else sampler.bins)
-    assert len(orders) == 3 and pickle.loads(pickle.dumps(samplers[0])).bins == samplers[0].bins
-    assert warnings == {"by its method": [], "by the script": [OTHER_ORDER], "the data": [OTHER_SAMPLES]}[shuffled]
+            if shuffled == "with a seed":
+                random.seed(epoch)
+            random.shuffle(own) if shuffled == "the data" else sampler.shuffle()
+    assert len(orders) == 3 and TRAINED_TWICE in OTHER_ORDER
+    assert warnings == {"with a seed": [], "without a seed": [OTHER_ORDER], "the data": [OTHER_SAMPLES]}[shuffled]
 
 
-def test_a_sampler_draws_new_numbers_in_each_call_however_often_it_is_prepared() -> None:
-    learner, kept, orders = Learner(Dealer(), 0, DataLoader(numbers(), BATCH)), Buckets(), set()
-    for sampler in [kept] * 3 + [Buckets() for _ in range(3)]:
-        prepare_loaders([DataLoader(numbers(), batch_sampler=sampler)], learner.script)
-        sampler.bins.sort()
-        sampler.shuffle()
-        orders.add(str(sampler.bins))
-    assert len(orders) == 6
+def test_a_method_of_a_sampler_draws_from_the_seed_that_the_script_has_set() -> None:
+    own, alone = Buckets(), Buckets()
+    Learner(Dealer(), 0, DataLoader(numbers(), batch_sampler=own))
+    random.seed(7)
+    own.shuffle()
+    random.Random(7).shuffle(alone.bins)
+    assert own.bins == alone.bins

@@ -10,8 +10,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from torch.optim import lr_scheduler
+from torch.optim.lr_scheduler import LambdaLR
 
 from plesio.processes.logs import LOG_VARIABLE
+from plesio.training.launch.supervisor import Supervisor
 from plesio.training.prepared import dealt, schedules, script
 from tests.unit.training.test_bookmarks import BATCHES, loader
 from tests.unit.training.test_prepared_loader import Dealer, Learner, trained
@@ -85,8 +88,10 @@ def test_a_resume_between_two_epochs_may_change_the_rate(capsys: pytest.CaptureF
 
 
 @pytest.mark.parametrize(("epochs", "warnings"), [(2, 0), (4, 1), (None, 0)])
+@pytest.mark.parametrize("by_hand", [True, False])
+@pytest.mark.filterwarnings("ignore:Detected call of")  # `Learner.train` calls only the hooks of a step
 def test_a_schedule_that_ends_halfway_gets_a_warning(
-    epochs: int | None, warnings: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    epochs: int | None, warnings: int, by_hand: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """One of two learners trains all batches of four epochs, so `run.step` reaches the length of two epochs.
 
@@ -95,17 +100,25 @@ def test_a_schedule_that_ends_halfway_gets_a_warning(
     learner, succeeded = Learner(Dealer(), 0, loader()), Event()
     engine: Any = learner.script.engine
     engine.exit_requested = False
+
+    def rate(step: int) -> float:
+        return 1 - step / (epochs * BATCHES + 1) if epochs else (step + 9) ** -0.5
+
+    scheduler = None if by_hand else LambdaLR(learner.optimizer, rate)
     for _ in range(4):
         for _ in learner.loaders[0]:
             learner.train()
             engine.arrivals.steps += 1
-            step = learner.script.step
-            learner.optimizer.param_groups[0]["lr"] = 1 - step / (epochs * BATCHES + 1) if epochs else (step + 9) ** -0.5
+            if scheduler is None:
+                learner.optimizer.param_groups[0]["lr"] = rate(learner.script.step)
+            else:
+                scheduler.step()
     succeeded.set()
     for module in (dealt, script):
         monkeypatch.setattr(module, "succeeded", succeeded)
     learner.script.at_exit()
-    assert capsys.readouterr().err.count("after run.prepare(...), not before") == warnings
+    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=capsys.readouterr().err.splitlines())])
+    assert sum("after run.prepare(...), not before" in x for x in Supervisor.lasting_warnings(supervisor)) == warnings
 
 
 def test_a_replayed_batch_does_not_lower_a_loaded_rate_again() -> None:
@@ -127,3 +140,30 @@ def test_an_error_after_a_replayed_epoch_gets_a_hint(tmp_path: Path) -> None:
     (path := tmp_path / "learner.log.error").write_text('{"type": "ZeroDivisionError"}')
     late.script.at_exit()
     assert "only about one batch" in json.loads(path.read_text())["hint"]
+
+
+@pytest.mark.parametrize(
+    ("make", "warnings"),
+    [
+        (lambda x: LambdaLR(x, lambda step: min(1, (step + 1) / 6)), 0),
+        (lambda x: lr_scheduler.ExponentialLR(x, 0.995), 0),
+        (lambda x: lr_scheduler.CosineAnnealingWarmRestarts(x, 2 * BATCHES), 0),
+        (lambda x: lr_scheduler.CosineAnnealingLR(x, BATCHES), 1),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:Detected call of")  # `Learner.train` calls only the hooks of a step
+def test_only_a_schedule_with_an_end_can_end_halfway(
+    make: Any, warnings: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    learner, succeeded = Learner(Dealer(), 0, loader()), Event()
+    engine: Any = learner.script.engine
+    engine.exit_requested, scheduler = False, make(learner.optimizer)
+    for _ in learner.loaders[0]:
+        learner.train()
+        engine.arrivals.steps += 1
+        scheduler.step()
+    succeeded.set()
+    for module in (dealt, script):
+        monkeypatch.setattr(module, "succeeded", succeeded)
+    learner.script.at_exit()
+    assert capsys.readouterr().err.count("after run.prepare(...), not before") == warnings

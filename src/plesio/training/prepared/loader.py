@@ -8,6 +8,7 @@ import itertools
 import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
+from types import FrameType
 from typing import Any
 
 import torch
@@ -89,7 +90,8 @@ class PreparedLoader(LoaderProxy):
         self._divided: bool | None = None
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
-        self._steps_at_batch = -1  # the value of `PreparedScript.own_steps` when the script got its newest batch
+        self._at_batch = -1, -1  # the script's `activity` and `own_steps` when it got its newest batch
+        self._reporting: set[object] = set()  # the lines that have read `dataset` after a step, so not for a loss
         self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop ended
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
@@ -126,10 +128,18 @@ class PreparedLoader(LoaderProxy):
     @property
     def dataset(self) -> Any:
         """The data, but with the length of this learner's part. A loss, such as an ELBO, gets the whole length."""
-        data, in_loss = self._loader.dataset, self._passing and self._script.own_steps == self._steps_at_batch
+        data, in_loss = self._loader.dataset, self._passing and self._is_loss(sys._getframe(1))
         if in_loss or self._divided is False or self._script.learners == 1 or not hasattr(data, "__len__"):
             return data
         return PartOf(data, self._length(len(data), self._got[1]))
+
+    def _is_loss(self, caller: FrameType) -> bool:
+        """Return whether this line of a loop can compute a loss. With accumulation, most batches have no step."""
+        line = caller.f_code, caller.f_lineno
+        if self._script.own_steps != self._at_batch[1]:
+            self._reporting.add(line)
+            return False
+        return self._script.activity == self._at_batch[0] or line not in self._reporting
 
     def _length(self, whole: int, got: int) -> int:
         """Return the length that the script sees. `whole`: the length of all data. `got`: how much the last loop got.
@@ -190,7 +200,7 @@ class PreparedLoader(LoaderProxy):
             try:
                 for batch in part:
                     self._script.sources.add(self)
-                    self._steps_at_batch = self._script.own_steps
+                    self._at_batch = self._script.activity, self._script.own_steps
                     yield batch
             finally:
                 self._script.sources.discard(self)

@@ -15,10 +15,9 @@ from torch.utils.data import DataLoader, IterableDataset
 from plesio.errors import UserError
 from plesio.training.prepared.accelerated import AcceleratedLoader
 from plesio.training.prepared.loader import SplitLoader
-from plesio.training.prepared.order import is_endless, is_in_order, samplers_of, without_repeats
+from plesio.training.prepared.order import is_endless, is_in_order, without_repeats
 from plesio.training.prepared.schedules import unwrap
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.prepared.seeds import share_in_methods
 from plesio.training.prepared.turns import TurnLoader
 
 
@@ -86,8 +85,6 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
         part = (TurnLoader if _can_be_dealt(loader) else SplitLoader)(without_repeats(own), script)
-        for sampler in samplers_of(own) if _can_be_dealt(loader) else ():
-            share_in_methods(sampler, script.loaders, lambda: script.engine.participant.units.seed)
         if loader is main and isinstance(part, TurnLoader):
             script.dealt = script.main = part
         if outer is not loader and outer.device is not None:

@@ -35,9 +35,9 @@ UNKNOWN = (
     "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
 )
 UNFINISHED = (
-    "the script reads `run.step`, and sets the learning rate itself. The rate has ended at {:.0%} of its highest value. "
-    "`run.step` has reached only {}, because it counts the steps of one of the {} learners. If the schedule should have "
-    "ended, compute its length from `len(loader)` after run.prepare(...), not before"
+    "the learning rate has ended at {:.0%} of its highest value. The schedule has reached only step {}, because `run.step`, "
+    "and a scheduler that is made after run.prepare(...), count the steps of one of the {} learners. "
+    "If the schedule should have ended, compute its length from `len(loader)` after run.prepare(...), not before"
 )
 DEVIATES = (
     "this learner was restarted or joined late. Its learning rate is {:.3g}, but the run's was {:.3g} at about this step. "
@@ -240,7 +240,7 @@ class PastRates:
         self._script.engine.replica.optimizers.rates_of_step = [(groups[x], rates[x]) for x in groups if x in rates]
 
     def warn_of_unfinished(self, step: int, learners: int) -> None:
-        """Call this after the last epoch of a script that reads `run.step`. Warn if its own schedule has not ended."""
+        """Call this after the last epoch, if the schedule counts one learner's steps. Warn if it has not ended."""
         changes = self._changes
         changes_by_step = len(changes) > 2 and changes[-3][0][0] == self._epoch
         if changes_by_step and learners > 1 and not self._script.engine.participant.came_late:

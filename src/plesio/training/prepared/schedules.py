@@ -98,6 +98,7 @@ class Following:
     def __init__(self, script: RunProgress, scale: int) -> None:
         self.script = script
         self.scale = scale
+        self.for_share = False  # whether the script itself has made the scheduler after `run.prepare`
         self.calls = 0
         self.early = 0
         self.anchor = -1, 0  # (the script's `own_steps`, `calls`) at the first call after the newest step that counted
@@ -276,12 +277,18 @@ def set_scale(scheduler: Any, scale: int | None, epoch_now: Callable[[], object]
         del _following[scheduler]
         scheduler.__class__ = _classes[type(scheduler)]
     else:
-        _following[scheduler].scale, _following[scheduler].epoch_now = scale, epoch_now
+        following = _following[scheduler]
+        following.scale, following.epoch_now, following.for_share = scale, epoch_now, False
 
 
 def followers() -> list[LRScheduler]:
     """Return all schedulers that follow the run."""
     return list(_following)
+
+
+def made_for_share() -> list[tuple[LRScheduler, int]]:
+    """Return the schedulers that the script has made after `run.prepare` and steps within epochs, with their scales."""
+    return [(scheduler, x.scale) for scheduler, x in _following.items() if x.for_share and x.calls]
 
 
 def follows_run(scheduler: Any) -> bool:
@@ -301,6 +308,7 @@ def _follow(scheduler: LRScheduler, script: RunProgress, scale: int) -> None:
         and not isinstance(scheduler, ReduceLROnPlateau)
     ):
         _following[scheduler] = Following(script, scale)
+        _following[scheduler].for_share = scale > 1
         if script.replaying:
             groups = [{key: x for key, x in group.items() if key != "params"} for group in scheduler.optimizer.param_groups]
             _following[scheduler].start = dict(vars(scheduler)), groups

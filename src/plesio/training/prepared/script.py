@@ -240,7 +240,7 @@ class PreparedScript:
         if self.dealt is not None:
             self.dealt.at_exit()
             by_epochs = succeeded.is_set() and self.dealt.exact_epoch() >= 0 and not self.engine.exit_requested
-            if by_epochs and self.step_reads.is_unscaled(self.own_steps) and not (self.steps_scheduler or self.index):
+            if by_epochs and self.step_reads.is_unscaled(self.own_steps, self.steps_scheduler) and not self.index:
                 self.dealt.rates.past.warn_of_unfinished(self.steps // self.learners, self.learners)
 
     def count(self, samples: int) -> None:

@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import os
 import random
-import weakref
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
-from zlib import crc32
 
 import numpy as np
 import torch
 
 from plesio.processes.launcher import SEED_VARIABLE
-
-UNCHANGED = ("torch", "numpy", "pandas", "builtins", "collections", "typing", "abc")  # see `share_in_methods`
-
-_shared: list[int] = []  # the seeds of the open `shared` blocks
-_samplers: dict[int, tuple[int, Callable[[], int], Counter[str]]] = {}  # by id: (number, seed, calls of each method)
 
 
 def mix(*numbers: int) -> int:
@@ -81,41 +71,7 @@ def shared(seed: int) -> Iterator[None]:
         torch.default_generator.manual_seed(seed)
         np.random.seed(seed)
         random.seed(seed)
-        _shared.append(seed)
-        try:
-            yield
-        finally:
-            _shared.pop()
-
-
-def share_in_methods(sampler: Any, number: int, seed: Callable[[], int]) -> None:
-    """Let the n-th call of each public method of a sampler, such as `shuffle`, draw the same numbers on all learners.
-
-    `number`: tells the script's loaders apart. The class is changed, so that the sampler can still be copied and pickled.
-    """
-    kinds = [kind for kind in type(sampler).__mro__ if kind.__module__.partition(".")[0] not in UNCHANGED]
-    if not kinds or id(sampler) in _samplers or not hasattr(sampler, "__weakref__"):
-        return
-    _samplers[id(sampler)] = number, seed, Counter()
-    weakref.finalize(sampler, _samplers.pop, id(sampler))
-    for kind in kinds:
-        for name, method in list(vars(kind).items()):
-            if inspect.isfunction(method) and not name.startswith("_") and not hasattr(method, "shares_numbers"):
-                setattr(kind, name, _sharing(name, method))
-
-
-def _sharing(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(method)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        if _shared or not args or id(args[0]) not in _samplers:
-            return method(*args, **kwargs)
-        number, seed, calls = _samplers[id(args[0])]
-        calls[name] += 1
-        with shared(mix(seed(), number, crc32(name.encode()), calls[name])):
-            return method(*args, **kwargs)
-
-    vars(call)["shares_numbers"] = True
-    return call
+        yield
 
 
 @contextmanager

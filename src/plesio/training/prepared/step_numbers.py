@@ -1,9 +1,10 @@
 """The step numbers that a script sees, although its learner does not know the newest steps of the others."""
 
+import contextlib
 import weakref
 from collections import Counter
 from collections.abc import Collection
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -12,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.learner.optimizer_objects import hookable, with_inner
-from plesio.training.prepared.schedules import parameters_of
+from plesio.training.prepared.schedules import made_for_share, parameters_of
 
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 MOST_OPTIMIZERS = 16  # see NewOptimizers
@@ -175,9 +176,10 @@ class StepReads:
         """Record that this line of the script reads the length of a prepared loader."""
         (self._lengths.discard if own_steps else self._lengths.add)(line)
 
-    def is_unscaled(self, own_steps: int) -> bool:
-        """Return whether the script reads `run.step` in most steps, but has not computed a length after run.prepare."""
-        return 2 * self.count > own_steps and not self._lengths
+    def is_unscaled(self, own_steps: int, steps_scheduler: bool) -> bool:
+        """Return whether a schedule counts one learner's steps, but the script has computed no length after run.prepare."""
+        unscaled = any(_ends_later(*x) for x in made_for_share()) if steps_scheduler else 2 * self.count > own_steps
+        return unscaled and not self._lengths
 
     def read(self, reached: int, own_steps: int) -> None:
         """Update `shown`, because the learner has stepped. `reached`: the learners' mean number of steps."""
@@ -188,6 +190,17 @@ class StepReads:
             if self._uneven == 2:
                 logs.warn(UNEVEN)
         self.count, self.own_steps, self.stepped = self.count + 1, own_steps, Counter()
+
+
+def _ends_later(scheduler: Any, learners: int) -> bool:
+    """Return whether a schedule seems to be planned for the steps of all learners. A cyclic one has no end."""
+    scheduler = getattr(scheduler, "_schedulers", [scheduler])[-1]
+    step = getattr(scheduler, "last_epoch", 0)
+    if end := next(filter(None, (getattr(scheduler, x, 0) for x in ("total_steps", "T_max", "total_iters"))), 0):
+        return bool(end > 1.5 * step)
+    with contextlib.suppress(ArithmeticError, AssertionError, LookupError, TypeError, ValueError):
+        return any(rate(step * learners) < 0.4 * rate(step) for rate in getattr(scheduler, "lr_lambdas", ()))
+    return False  # the script's function has no value for that step
 
 
 def estimate(merged: int, own: int, at_most: int, learners: int) -> int:
