@@ -724,3 +724,12 @@ def test_without_the_http_extra_the_error_says_how_to_install_it(tmp_path: Path)
     )
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 2 and "pip install 'plesio[http]'" in done.stderr
+
+
+def test_the_port_answers_after_a_sigterm_that_systemd_sends_to_all_processes(tmp_path: Path) -> None:
+    with started(tmp_path) as up:
+        assert up.result(up.submit("work:echo", 1))
+        pid = up.kill("http", signal.SIGTERM)
+        for _ in range(3):
+            up.post("/v1/tasks", {"fn": "work:held", "args": ["never"], "delay_s": 1000, "wait_s": 0.3}, 201)
+        assert up.pid_of("http") == pid

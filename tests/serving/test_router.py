@@ -196,3 +196,13 @@ def test_a_batch_keeps_its_budget_and_has_the_most_urgent_records(records: list[
 def test_records_of_similar_length_share_a_batch() -> None:
     waiting = [WaitingRecord(tokens, id, 0, 0, 0.0, {}) for id, tokens in enumerate((200, 10, 210, 12, 9))]
     assert [record.tokens for record in next_batch(waiting, 0.0, 2048, 64)] == [9, 10, 12]
+
+
+def test_a_stream_avoids_a_replica_that_waits_to_switch_its_version() -> None:
+    pool = Replicas("x", "y")
+    pool.router.on_status("x", ("a",), True)
+    for id in range(3):
+        pool.submit(id, stream=True)
+    pool.router.on_status("y", ("a",), True)
+    pool.submit(3, stream=True)
+    assert {name: list(work) for name, work in pool.work.items()} == {"x": [3], "y": [0, 1, 2]}

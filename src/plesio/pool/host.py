@@ -164,7 +164,7 @@ class PoolHost:
             if self.tracker is not None:
                 self.tracker.stop(STOP_S)
             if self.web is not None:
-                self.web.stop(STOP_S)
+                self.web.stop(STOP_S, signum=STOP_SIGNAL)
             self.coordinator.stop(STOP_S, signum=STOP_SIGNAL)
         if self.placer is not None and self.placer.refusal:
             raise UserError(self.placer.refusal)

@@ -111,12 +111,13 @@ class ReplicaHello(WireMessage, frozen=True):
 class ReplicaStatus(WireMessage, frozen=True):
     """A ready replica's heartbeat. `versions`: the newest one last. `trouble`: why no new version can arrive.
 
-    `epoch`: see StageChain.
+    `epoch`: see StageChain. `switching`: whether new streams wait, because a new version waits for the running ones.
     """
 
     versions: tuple[str, ...]
     trouble: str = ""
     epoch: int = 0
+    switching: bool = False
 
 
 class ReplicaContents(WireMessage, frozen=True):

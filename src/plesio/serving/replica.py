@@ -169,7 +169,8 @@ def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersion
     reported_s, unread = 0.0, deque[bytes]()
     while True:
         outputs: list[m.RequestOutput] = []
-        status = m.ReplicaStatus(engine.versions, versions.trouble if versions else "", getattr(engine, "epoch", 0))
+        trouble, epoch = versions.trouble if versions else "", getattr(engine, "epoch", 0)
+        status = m.ReplicaStatus(engine.versions, trouble, epoch, getattr(engine, "switching", False))
         if reported != status or time.monotonic() - reported_s > STATUS_S:
             reported, reported_s = status, time.monotonic()
             channel.send(m.encode(status))

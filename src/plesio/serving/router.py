@@ -61,6 +61,7 @@ class ReadyReplica:
     assigned: int = 0  # how many requests it has got since its start
     silent_s: float = 0.0
     has_answered: bool = False
+    switching: bool = False  # see ReplicaStatus
 
 
 class RequestRouter:
@@ -108,9 +109,9 @@ class RequestRouter:
             self.cancel(id)
             self.answers.append(error_output(id, "unavailable", why))
 
-    def on_status(self, name: str, versions: tuple[str, ...]) -> None:
+    def on_status(self, name: str, versions: tuple[str, ...], switching: bool = False) -> None:
         replica = self.replicas.setdefault(name, ReadyReplica(versions))
-        replica.versions = versions
+        replica.versions, replica.switching = versions, switching
         self._heard(replica)
 
     def on_outputs(self, name: str, outputs: list[RequestOutput]) -> None:
@@ -177,6 +178,8 @@ class RequestRouter:
                 if not routed.request.stream and not self._with_version(routed):
                     self._discard_output(routed)
                 free = [name for name in self._with_version(routed) if name in free]
+            if routed.request.stream:
+                free = [name for name in free if not self.replicas[name].switching] or free
             if free:
                 self._assign(routed, min(free, key=lambda name: self.replicas[name].load))
             else:

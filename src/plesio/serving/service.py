@@ -198,7 +198,7 @@ class ModelService:
         replica.state, replica.trouble = "ready", status.trouble
         if replica.chain.on_status(replica.name, status) and self._admit(self.replicas[replica.chain.names[0]], status):
             self.was_ready.set()
-            self.router.on_status(replica.chain.names[0], status.versions)
+            self.router.on_status(replica.chain.names[0], status.versions, status.switching)
         for name in replica.chain.outdated(replica.name):
             self._replace(name, f"it has other files of the model than {replica.name}; all machines need the same ones")
         self._reset(replica.chain)

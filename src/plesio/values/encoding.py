@@ -15,6 +15,7 @@ import enum
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from io import IOBase
 from itertools import chain
 from typing import Any
 from uuid import UUID
@@ -221,6 +222,8 @@ def _refusal(value: Any) -> str:
         return f"a {name} cannot be sent; send str(value)"
     if isinstance(value, Coroutine):
         return f"a {name} cannot be sent; await it in an async function, and send its result"
+    if isinstance(value, IOBase):
+        return f"a {name} cannot be sent, because it is an open file; send its content or its path"
     if isinstance(value, Iterator):
         return f"a {name} cannot be sent; send list(value)"
     if hasattr(value, "add_done_callback"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 import socket
 import ssl
 import sys
@@ -18,6 +19,7 @@ from plesio.pool.client.client import Client
 from plesio.pool.client.embedded import attach
 from plesio.pool.http_process import WebSettings
 from plesio.pool.worker.modules import use_current_folder
+from plesio.processes.launcher import STOP_SIGNAL
 from plesio.web.app import build
 from plesio.web.guard import Guard
 from plesio.web.head_limits import LimitedProtocol
@@ -64,13 +66,22 @@ def _wait_for_pool(folder: str) -> Client:
             return attach(folder, patient=False)
 
 
+class _PatientServer(uvicorn.Server):
+    """A server that ignores SIGTERM, so that it answers while the host waits for its tasks; see STOP_SIGNAL."""
+
+    def handle_exit(self, sig: int, frame: object) -> None:
+        self.should_exit |= sig != signal.SIGTERM
+
+
 def serve(settings: WebSettings) -> None:
-    """Serve the pool over HTTP until SIGTERM. Raises UserError if no pool runs in the folder."""
+    """Serve the pool over HTTP until STOP_SIGNAL. Raises UserError if no pool runs in the folder."""
     listener = HttpListener(settings.listener)
     app = build(_wait_for_pool(settings.folder), settings.token, Path(settings.folder))
     use_current_folder()  # a task names this folder, so that workers find the user's modules there
     limits = {"limit_concurrency": MAX_CONNECTIONS, "timeout_graceful_shutdown": SHUTDOWN_S}
-    uvicorn.Server(configure(app, listener, settings.tls, http=LimitedProtocol, **limits)).run(sockets=[listener])
+    server = _PatientServer(configure(app, listener, settings.tls, http=LimitedProtocol, **limits))
+    signal.signal(STOP_SIGNAL, server.handle_exit)
+    server.run(sockets=[listener])
 
 
 def main() -> None:

@@ -162,3 +162,18 @@ def test_a_leader_with_a_full_disk_still_stores_large_values(tmp_path: Path, mon
             await server.close()
 
     asyncio.run(main())
+
+
+def test_uploads_do_not_outrun_the_deletion_of_dropped_values(tmp_path: Path) -> None:
+    async def main() -> None:
+        journal: Journal[Any, Any] = Journal(MemoryStore(), NotImplemented)
+        journal.epoch = await journal.store.elect("a", 0.0)
+        shares = stored.StoredShares(shares_in(tmp_path), journal)
+        for _ in range(5):  # `delete_dropped` never gets its turn
+            with shares.create(2 << 20) as (name, _descriptor):
+                pass
+            await shares.save(name, 2 << 20)
+            shares.drop([name])
+        assert len(await journal.store.note_keys(stored.PREFIX)) == 2
+
+    asyncio.run(main())

@@ -116,6 +116,10 @@ class RecordEngine:
         if (stream := self._streams.get(id)) is not None:
             stream.read, stream.unread = count, {index: size for index, size in stream.unread.items() if index >= count}
 
+    @property
+    def switching(self) -> bool:
+        return self._next is not None and not self._can_switch()
+
     def update(self, version: str, modules: Sequence[Any]) -> None:
         self._next = version, modules
 
