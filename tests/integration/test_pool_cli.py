@@ -312,7 +312,7 @@ def test_all_dead_letters_are_retried_even_if_the_list_omits_them(typed_in: Type
         assert all(future.exception(WAIT_S) for future in (*failed, dependent, own))
         Path(path).write_text("four")
         client.set_queue("default", paused=True)
-        assert "either task names, or --all" in typed("tasks", "retry", code=2)
+        assert "name the tasks, or select them with --all" in typed("tasks", "retry", code=2)
         assert typed("tasks", "retry", "--all", "--json") == {"retried": 206, "left": 0}
         client.set_queue("default", paused=False)
         assert client.gather(client.follow([future.name for future in failed]), WAIT_S) == [4] * 205

@@ -110,7 +110,7 @@ def serve(
     )
     say(_invitation(host, port, token_path, bool(files), standby))
     if url:
-        say("workers and clients follow a standby only if they list all hosts: HOST:PORT,HOST:PORT")
+        say("give workers and clients all hosts, as HOST:PORT,HOST:PORT; otherwise they cannot switch to a standby")
     address_record = {"host": host, "port": port, "token_file": str(token_path), "pid": os.getpid()}
     if web is not None:
         address_record |= {"http": url_of_listener(web, bool(files)), "http_token_file": str(folder / HTTP_TOKEN)}

@@ -96,7 +96,7 @@ def retry(
 ) -> None:
     """Retry dead letters: tasks that failed and have no retries left. They run the workers' present code."""
     if bool(names) == (every or bool(matching)):
-        raise UserError("give either task names, or --all or --matching; `plesio tasks dead` lists the tasks")
+        raise UserError("either name the tasks, or select them with --all or --matching; see `plesio tasks dead`")
     if not names:
         _retry_all(client, matching, as_json)
         return

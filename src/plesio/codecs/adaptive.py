@@ -91,6 +91,7 @@ def fitting_rung(sizes_bytes: Sequence[int], state: Choice) -> int:
 
     If no packet is small enough, return the index of the codec with the smallest packets. If the link was not measured
     yet, return the index of the codec that encoded the previous tensor.
+    A codec that is more precise than the previous one may use only the share HYSTERESIS of the time.
     sizes_bytes: the length of each codec's packet, from the largest to the smallest.
     """
     if not state.bytes_per_s:

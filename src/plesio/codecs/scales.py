@@ -28,7 +28,10 @@ def divide_exactly(values: Tensor, by: int) -> Tensor:
 
 
 def largest_scale_bits(levels: int) -> int:
-    """Return the bits of the largest 16-bit scale for which scale * levels is finite. levels: the largest level."""
+    """Return the largest scale for which scale * levels is finite. levels: the largest level.
+
+    The result is the bit pattern of a float32 whose lower 16 bits are 0.
+    """
     return int(np.float32(np.float32(LARGEST_FLOAT32) / np.float32(levels)).view(np.int32)) & ~0xFFFF
 
 

@@ -1,7 +1,7 @@
 """What the host of a pool does when the journal is in a database, so that another machine may lead the pool.
 
 The host's own slots, its HTTP process and the programs that use its folder find the leader in a file of that folder.
-A process of its own keeps this file current, so that they also leave a local coordinator that hangs.
+A separate process updates this file. So they find the new leader even if this host's coordinator hangs.
 """
 
 from __future__ import annotations

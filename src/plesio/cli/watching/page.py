@@ -128,7 +128,10 @@ def _link(url: str, key: str, role: str) -> str:
 
 @contextlib.contextmanager
 def beside(listener: socket.socket | None, folder: Path, tls: str, **shown: Any) -> Iterator[str]:
-    """Run the page in its own process during the `with` block. Yield its link, or ''. A failure is only reported."""
+    """Run the page in its own process during the `with` block. Yield its link, or '' if there is no page.
+
+    If the page cannot start, tell the user, and run the block anyway.
+    """
     log, process, link, failure = folder / "logs" / "page.log", None, "", ""
     if listener is not None:
         try:

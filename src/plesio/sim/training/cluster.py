@@ -21,7 +21,7 @@ from plesio.training.strategies.schedule import Schedule
 
 
 class SimLauncher(Process):
-    """Reports ended learner processes to the coordinator. Repeats the last reports on each new connection."""
+    """Tells the coordinator when a learner's process has ended. Repeats the last reports on each new connection."""
 
     def __init__(self, world: World, network: Network) -> None:
         super().__init__(world, "launcher")

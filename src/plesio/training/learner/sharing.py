@@ -111,7 +111,10 @@ class SharedClient:
             return self._answer
 
     def wait(self, key: str, done: Callable[[], bool], ask: Callable[[], None]) -> None:
-        """Ask again and again until `done`. The caller holds `changed`. Raises WireError if the run is over and gone."""
+        """Call `ask` repeatedly until `done()` is true. The caller must hold the lock `self.changed`.
+
+        Raises WireError if the run is over and no answer has come for SAY_S seconds.
+        """
         for turn in itertools.count(1):
             ask()
             if self.changed.wait_for(done, ASK_AGAIN_S):
