@@ -15,6 +15,7 @@ import plesio
 from chaos.waiting import wait_for
 from plesio.cli import serve
 from plesio.errors import UserError
+from plesio.pool.coordinator import NO_LISTS
 from plesio.serving.messages import ReplicaSettings, ReplicaStatus
 from plesio.serving.service import ModelService
 from plesio.training.followers import downloader
@@ -72,12 +73,15 @@ def test_a_folder_with_another_purpose_is_refused(tmp_path: Path, monkeypatch: p
             plesio.follow(name, timeout_s=0)
 
 
-def test_the_address_of_a_pool_is_refused() -> None:
+@pytest.mark.parametrize("no_lists", ["", NO_LISTS], ids=["with a database", "without"])
+def test_the_address_of_a_pool_is_refused(no_lists: str) -> None:
     def ignore(*_: object) -> None:
         pass
 
     async def follow_a_pool() -> None:  # a pool's handshake is that of this server
-        pool = await server.serve(listener, token=TOKEN, on_channel=ignore, on_message=ignore, on_close=ignore)
+        pool = await server.serve(
+            listener, token=TOKEN, on_channel=ignore, on_message=ignore, on_close=ignore, no_lists=no_lists
+        )
         try:
             await asyncio.to_thread(plesio.follow, f"127.0.0.1:{pool.address[1]}", token=TOKEN, timeout_s=60)
         finally:

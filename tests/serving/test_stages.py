@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
@@ -10,10 +11,11 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from transformers.models.qwen3.modeling_qwen3 import Qwen3Attention
 
 from plesio.errors import UserError
+from plesio.serving import loading, stage_loading
 from plesio.serving import messages as m
-from plesio.serving import stage_loading
 from plesio.serving.chains import STUCK_S, StageChain
 from plesio.serving.router import SILENT_S, RequestRouter
 from tests.serving import tiny
@@ -26,8 +28,8 @@ STAGES = 3
 class Stages:
     """The stages of one replica in one process. Each `advance` lets a random stage work."""
 
-    def __init__(self, folder: Path, family: str, **options: Any) -> None:
-        model, self.rng = tiny.save(folder, family, num_hidden_layers=4), random.Random(0)
+    def __init__(self, folder: Path, family: str, config: dict[str, Any] | None = None, **options: Any) -> None:
+        model, self.rng = tiny.save(folder, family, num_hidden_layers=4, **config or {}), random.Random(0)
         self.queues: list[list[bytes]] = [[] for _ in range(STAGES)]
         self.outputs: dict[int, list[m.RequestOutput]] = defaultdict(list)
         self.engines = [self._load(m.ReplicaSettings(model=model, stages=STAGES, stage=i, **options)) for i in range(STAGES)]
@@ -62,6 +64,39 @@ def test_requests_that_join_and_leave_get_the_text_of_transformers(tmp_path: Pat
     assert stages.most_under_way == STAGES and any(stages.outputs[id][-1].usage[1] for id in wanted)
     for engine in stages.engines[1:]:
         assert sum(x.numel() for x in engine.runner.stage.model.parameters()) < 0.5 * whole.num_parameters()
+
+
+LATE_WINDOWS = {"use_sliding_window": True, "sliding_window": 8, "max_window_layers": 2}
+
+
+def test_a_window_in_later_stages_does_not_shorten_the_context(tmp_path: Path) -> None:
+    stages, prompt = Stages(tmp_path, "qwen3", LATE_WINDOWS), "This prompt is longer than the window."
+    stages.first.submit(request(0, prompt, 12))
+    stages.advance()
+    assert text(stages.outputs[0]) == tiny.greedy(tiny.model("qwen3", num_hidden_layers=4, **LATE_WINDOWS), prompt, 12)
+
+
+def test_a_later_stage_that_cannot_apply_its_window_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def without_window(layer: Any, *args: Any, **kwargs: Any) -> None:
+        build(layer, *args, **kwargs)
+        layer.sliding_window = None
+
+    build = Qwen3Attention.__init__
+    monkeypatch.setattr(Qwen3Attention, "__init__", without_window)
+    with pytest.raises(UserError, match="cannot apply the sliding window"):
+        Stages(tmp_path, "qwen3", LATE_WINDOWS)
+
+
+def test_overwriting_the_file_does_not_change_a_loaded_model(tmp_path: Path) -> None:
+    stages = Stages(tmp_path / "served", "llama")
+    whole = loading.load(m.ReplicaSettings(model=str(tmp_path / "served")))
+    checksum = loading.weights_checksum(whole)
+    tiny.save(tmp_path / "other", "llama", seed=1, num_hidden_layers=4)
+    shutil.copyfile(tmp_path / "other/model.safetensors", tmp_path / "served/model.safetensors")
+    stages.first.submit(request(0, "a text", 12))
+    stages.advance()
+    assert loading.weights_checksum(whole) == checksum
+    assert text(stages.outputs[0]) == tiny.greedy(tiny.model("llama", num_hidden_layers=4), "a text", 12)
 
 
 def test_after_a_reset_the_steps_under_way_change_nothing(tmp_path: Path) -> None:

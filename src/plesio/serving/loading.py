@@ -160,7 +160,13 @@ def read_weights(model_class: Any, folder: str, settings: ReplicaSettings, needs
     if head := sorted(name for name in report["unexpected_keys"] if name.startswith(HEADS) and not needs_pooler):
         mend = 'correct "architectures" in its config.json, or serve your own class'
         raise UserError(f"{settings.model} has the weights {head[0]}, which {type(model).__name__} would ignore; {mend}")
-    return model.cuda() if settings.engine != "vllm" and torch.cuda.is_available() else model
+    if settings.engine == "vllm":  # it reads the weights itself
+        return model
+    if torch.cuda.is_available():
+        return model.cuda()
+    for tensor in (*model.parameters(), *model.buffers()):  # a tensor that maps the file would change with the file
+        tensor.data = tensor.data.clone()
+    return model
 
 
 def kind_of(config: Any) -> str:

@@ -18,6 +18,7 @@ from plesio.wire.channel import CLOSE_S, Channel, OnClose, OnMessage
 from plesio.wire.frames import BEFORE_AUTH, Limits
 from plesio.wire.handshake import (
     AUTH_DEADLINE_S,
+    FOLLOWER,
     KINDS,
     NONCE_BYTES,
     PROBE,
@@ -118,7 +119,7 @@ class Server:
         elif not proved:
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
-        elif greeting.kind == PROBE and self.no_lists:
+        elif greeting.kind == PROBE and self.no_lists and greeting.role != FOLLOWER:
             self._refuse(channel, self.no_lists)
         elif greeting.kind == PROBE:
             channel.on_message = lambda channel, *_: self._refuse(channel, "a probe must not send messages")

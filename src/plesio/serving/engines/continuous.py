@@ -240,5 +240,10 @@ def prepare_model(model: Any, stage: Any = None) -> int:
             "own that calls `generate`"
         ) from error
     window = getattr(config, "sliding_window", None) or 0
-    applies_window = window and "sliding_attention" in (getattr(config, "layer_types", None) or ["sliding_attention"])
-    return int(min(context, window) if applies_window and step.windows == {None} else context)
+    types = getattr(config, "layer_types", None)
+    slides = not types or "sliding_attention" in (types if stage is None else types[stage.span])
+    if not (0 < window < context and slides and step.windows == {None}):
+        return int(context)
+    if stage is not None and not stage.first and types and types[0] != "sliding_attention":  # the first stage sets the limit
+        raise UserError(f"stages cannot apply the sliding window of {type(model).__name__}; omit --stages")
+    return int(window)  # the layers do not name their window, so the engine cannot apply it

@@ -8,10 +8,11 @@ import msgspec
 
 from plesio.records import Version
 from plesio.training.protocol import LoggedNumbers
+from plesio.wire.handshake import FOLLOWER
 from plesio.wire.resumable import MessagePart, PartialMessage
 from plesio.wire.typed import MessageTables, WireMessage
 
-ROLE = "follower"
+ROLE = FOLLOWER
 Stream = Literal["newest", "committed"]
 STREAMS: tuple[Stream, ...] = ("newest", "committed")
 

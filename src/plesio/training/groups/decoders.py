@@ -89,7 +89,7 @@ class DecoderStage:
 
     def __init__(self, model: Any, start: int, stop: int, keeps_embedding: bool = False) -> None:
         self.model, self._layers = model, layers_of(model)
-        self.first, self.last = start == 0, stop == len(self._layers)
+        self.first, self.last, self.span = start == 0, stop == len(self._layers), slice(start, stop)
         self._received: Tensor | None = None
         self._in_tuple = False  # whether the model's layers return tuples
         embeddings, others = _outside(model)
