@@ -34,7 +34,7 @@ from plesio.training.strategies.text import parse
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.synchronizer.process import Synchronizer
 from plesio.training.synchronizer.snapshots import digest
-from plesio.training.tensors.flat import Layout, pack_state
+from plesio.training.tensors.flat import Layout, pack_state, unpack_state
 from plesio.training.tensors.optimizers import SETTINGS, MeanStep, to_tensor
 from plesio.training.tensors.served import rule_of
 from plesio.training.tensors.shards import Place
@@ -113,6 +113,16 @@ def test_an_upload_has_nan_or_inf_only_where_the_runs_model_has_it(name: str, va
     outer.check_state(state_file({"buffer.mask": torch.zeros(2)}))
     with pytest.raises(CodecError, match="NaN or Inf"):
         outer.check_state(state_file({name: torch.tensor(values)}))
+
+
+def test_the_upload_of_a_fragment_must_contain_its_frozen_parameters() -> None:
+    """It becomes the snapshot. After a roll-back to it, nothing would show where the next upload may have NaN."""
+    outer = loaded(honest := state_file({}, fragment=True))
+    outer.check_state(honest)
+    layout, theta, tensors = unpack_state(honest)
+    without = {name: x for name, x in tensors.items() if "bias" not in name}
+    with pytest.raises(CodecError, match="buffers do not match"):
+        outer.check_state(pack_state(layout, theta, {}, without))
 
 
 def test_uploaded_settings_of_an_optimizer_have_no_nan() -> None:

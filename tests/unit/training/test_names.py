@@ -26,6 +26,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import ENDED_KEPT
 from plesio.training.core.transaction import RunState
 from plesio.training.groups import messages as groups
+from plesio.training.groups import owner
 from plesio.training.groups.directory import Directory
 from plesio.training.groups.ranks import Ranks
 from plesio.training.launch.joiner import Joiner, Joining
@@ -160,13 +161,14 @@ def test_a_guest_cannot_take_a_rank_of_another_learner(tmp_path: Path, name: str
     def request(rank: int, port: int, secret: str) -> groups.Meet:
         spec = ProcessSpec(name=name, script="train.py", secrets={names.PROOF_VARIABLE: secret})
         secrets = LocalRanks(2, token=secret).adapt(spec).secrets
-        return groups.Meet(name, rank, port, 1, secrets[groups.MEETING_VARIABLE])
+        return groups.Meet(name, rank, port, 1, "" if name == OWN else secrets[groups.MEETING_VARIABLE])
 
     async def main() -> None:
         directory, replies = Directory(tmp_path, 2, lambda: None), []
         requests = [request(1, 666, "guest"), request(0, 10, "own"), request(1, 11, "own")]
-        for message in [groups.RegisterOwner(0, 1), groups.RegisterOwner(1, 1), *requests]:
-            channel = mock.Mock(role=groups.OWNER, peer="host", bytes_received=0, wait_closed=asyncio.Event().wait)
+        roles = [groups.OWNER] * 2 + [groups.RANK] + [groups.OWN_RANK if name == OWN else groups.RANK] * 2
+        for role, message in zip(roles, [groups.RegisterOwner(0, 1), groups.RegisterOwner(1, 1), *requests], strict=True):
+            channel = mock.Mock(role=role, peer="host", bytes_received=0, wait_closed=asyncio.Event().wait)
             directory.accept(channel)
             replies.append(asyncio.create_task(directory._answer(directory.links[channel], message, b"")))
         meeting = msgspec.msgpack.decode(await replies[3], type=groups.Meeting)
@@ -192,3 +194,33 @@ def test_a_rank_of_an_own_learner_tells_nothing_to_a_server_that_has_only_the_ru
             await guest.close()
 
     asyncio.run(main())
+
+
+def test_a_fragment_synchronizer_cannot_answer_for_the_run() -> None:
+    """A stranger on the run's free port can relay a rank's connection to it, and read what the rank then sends."""
+
+    async def main() -> None:
+        first: asyncio.Queue[Any] = asyncio.Queue()
+
+        async def observed(listener: socket.socket, **options: Any) -> Any:
+            options["on_channel"] = lambda _: first.put_nowait("connected")
+            await serve(listener, **options, on_refused=lambda *_: first.put_nowait("refused"))
+            first.put_nowait(listener.getsockname())
+            await asyncio.Event().wait()
+
+        with mock.patch.object(owner.serving, "serve", observed):
+            server = asyncio.create_task(owner.FragmentServer(0, None).run("127.0.0.1", ("", 1), "the run's", "fragments'"))
+            rank = Ranks(OWN, 1, 2, await asyncio.wait_for(first.get(), 60), "the run's", None)
+        meeting = asyncio.create_task(rank._meet("127.0.0.1", groups.own_ranks_token("fragments'")))
+        assert await asyncio.wait_for(first.get(), 60) == "refused"
+        server.cancel()
+        meeting.cancel()
+
+    asyncio.run(main())
+
+
+def test_a_rank_of_an_own_learner_does_not_send_its_token() -> None:
+    rank, token = Ranks(OWN, 1, 2, ("", 1), "the run's", None), groups.own_ranks_token("fragments'")
+    with mock.patch.object(rank, "ask_run", side_effect=LookupError) as ask, pytest.raises(LookupError):
+        asyncio.run(rank._meet("127.0.0.1", token))
+    assert token not in repr(ask.call_args) and "Meet" in repr(ask.call_args)

@@ -116,8 +116,8 @@ class Directory:
 
     async def _meet(self, link: CallLink, request: m.Meet) -> m.Meeting:
         def group() -> dict[int, CallLink]:
-            key = request.learner, request.secret
-            return {x.rank: known for known, x in reversed(self._waiting.items()) if (x.learner, x.secret) == key}
+            key, waiting = (link.channel.role, request.learner, request.secret), reversed(self._waiting.items())
+            return {x.rank: known for known, x in waiting if (known.channel.role, x.learner, x.secret) == key}
 
         def complete() -> bool:
             if link not in self._met and len(found := group()) == self.ranks and not self._without_owner():

@@ -35,8 +35,17 @@ Key = tuple[str | int, ...]
 
 
 def own_ranks_token(fragment_token: str) -> str:
-    """Return the token of the role OWN_RANK. It is also the secret with which these ranks meet."""
+    """Return the token of the role OWN_RANK at the run's synchronizer. No message may contain it."""
     return names.proof(fragment_token, "", names.OWN)
+
+
+def for_fragments(own_ranks: str) -> str:
+    """Return the token of the role OWN_RANK at a fragment synchronizer. `own_ranks`: the result of `own_ranks_token`.
+
+    The two differ because a fragment synchronizer outlives the run's. A stranger on the run's free port could use it to
+    answer a rank's handshake.
+    """
+    return names.proof(own_ranks, "", OWNER)
 
 
 class Meet(WireMessage, frozen=True):
@@ -46,7 +55,7 @@ class Meet(WireMessage, frozen=True):
     rank: Rank
     port: Port
     torch_port: Port
-    secret: Annotated[str, msgspec.Meta(max_length=80)] = ""  # only ranks with the same secret meet
+    secret: Annotated[str, msgspec.Meta(max_length=80)] = ""  # only ranks with the same role and secret meet
 
 
 class Meeting(msgspec.Struct, frozen=True):

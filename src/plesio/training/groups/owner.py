@@ -188,7 +188,7 @@ class FragmentServer:
         await serving.serve(
             listener, token=token, on_channel=self._on_channel, on_close=self._on_close, tls=self.tls,
             on_message=lambda channel, *frame: self.links[channel].on_frame(channel, *frame),
-            role_tokens={m.OWN_RANK: m.own_ranks_token(own_token)},
+            role_tokens={m.OWN_RANK: m.for_fragments(m.own_ranks_token(own_token))},
         )  # fmt: skip
         accepted = told = False
         while True:

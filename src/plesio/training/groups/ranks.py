@@ -48,6 +48,7 @@ class Ranks:
     def __init__(self, learner: str, rank: int, size: int, run: tuple[str, int], token: str, tls: Tls | None) -> None:
         self.learner, self.rank, self.size = learner, rank, size
         self.run_address, self.role, self.token, self.tls = run, m.RANK, token, tls
+        self.fragment_token = token
         self.others = [other for other in range(size) if other != rank]
         self.links: dict[int, CallLink] = {}
         self.handle: Callable[[Any], Awaitable[Buffer]] | None = None
@@ -64,14 +65,17 @@ class Ranks:
         self._ended = self._failed = False
 
     def start(self, host: str, secret: str) -> m.Meeting:
-        """Wait until the group is complete, and connect to all its ranks. `host`: where to listen. `secret`: see Meet."""
+        """Wait until the group is complete, and connect to all its ranks. `host`: where to listen.
+
+        `secret`: for a guest, that of Meet; for the run's own learner, the result of `own_ranks_token`.
+        """
         for thread in (self.thread, *self._senders.values(), *self._receivers.values()):
             thread.start()
         return self.thread.submit(self._meet(host, secret)).result()
 
     async def _meet(self, host: str, secret: str) -> m.Meeting:
         if self.learner.startswith(OWN):
-            self.role, self.token = m.OWN_RANK, secret
+            self.role, self.token, self.fragment_token, secret = m.OWN_RANK, secret, m.for_fragments(secret), ""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family)
         with socket.create_server((host, 0), family=family) as free:

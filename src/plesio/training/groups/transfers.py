@@ -118,7 +118,7 @@ class RankPieces:
             if self._owner is None or self._owner.closed.is_set():
                 host, port = msgspec.msgpack.decode(await ranks.ask_run(m.FindOwner(ranks.rank)))
                 self._owner = await calls.connect(
-                    m.reachable(host, ranks.run_address[0]), port, ranks.token, ranks.tls, m.CALLS, role=ranks.role
+                    m.reachable(host, ranks.run_address[0]), port, ranks.fragment_token, ranks.tls, m.CALLS, role=ranks.role
                 )
                 self._owner.channel.accept_frames(m.WHOLE_FRAGMENTS)
             link = self._owner

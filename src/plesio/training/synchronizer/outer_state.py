@@ -143,7 +143,8 @@ class OuterState:
         if not math.isfinite(_largest(theta)):
             raise CodecError("the uploaded state contains NaN or Inf")
         uploaded = _buffers_in(tensors)
-        if buffers.describe(buffers.frozen(self.buffers) | uploaded) != layout.buffers:
+        kept = {} if layout.places else buffers.frozen(self.buffers)  # a fragment's snapshot is the upload alone
+        if buffers.describe(kept | uploaded) != layout.buffers:
             raise CodecError("the uploaded state's buffers do not match its model")
         state_checks.check_names([*layout.names, *layout.aliases, *uploaded])
         state_checks.check_files(tensors)
