@@ -289,6 +289,8 @@ class AnyOrder(RuleBasedStateMachine):
             assert all(slot in self.folded.slots for slot, _ in leases)
             assert all((task.owner != "") == (task.state is TaskState.LEASED) for task in tasks)
             assert table.pins == Counter(need for task in tasks if task.may_run for need in task.needs)
+            dead = [task for task in tasks if task.ended and task.may_run]
+            assert table.dead_pins == Counter(need for task in dead for need in task.needs)
             assert all(need in table.records for need in table.pins)
             with_key = [task for task in tasks if task.key and task.state not in FAILED]
             assert table.keys == {(task.recipe.queue, task.key): task.id for task in with_key}

@@ -116,7 +116,9 @@ def run(
     every: Annotated[Optional[str], typer.Option(help=EVERY_HELP, metavar="N|auto")] = None,
     start_rounds: Annotated[Optional[int], typer.Option(help=START_HELP, min=0)] = None,
     until_tokens: Annotated[Optional[int], typer.Option(help="Stop after this many committed tokens.", min=1)] = None,
-    epochs: Annotated[Optional[int], typer.Option(help="Stop after this many passes over the data.", min=1)] = None,
+    epochs: Annotated[
+        Optional[int], typer.Option(help="Finish after this many passes over the data, or when all scripts end.", min=1)
+    ] = None,
     runs: Annotated[Path, typer.Option(help="Folder that holds all runs.")] = Path("runs"),
     name: Annotated[Optional[str], typer.Option(help="Name of this run. Default: date and time.")] = None,
     folder: Annotated[Optional[str], typer.Option("--dir", help=DIR_HELP)] = None,

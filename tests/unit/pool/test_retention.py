@@ -61,3 +61,23 @@ def test_a_dead_letter_keeps_the_large_value_that_it_needs_until_its_retry_succe
     pool.finish("x", 2)
     pool.wait(1.0)
     assert tuple(pool.state.durable.tasks.records) == letter and pool.task(2).result == b"r"
+
+
+def test_the_large_values_of_dead_letters_are_bounded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Tasks 1, 3, 5 and 7 make values. The next task needs each, and fails, except that task 2 still runs."""
+    monkeypatch.setattr(retention, "DEAD_LETTER_BYTES", 5 * MB, raising=False)
+    pool, large = Bench("x", "y"), encode(bytes(2 * MB), shares_in(tmp_path))
+    for number in (1, 3, 5, 7):
+        value = (task_id(1, number),)
+        pool.submit(number)
+        pool.handle(s.Finished(pool.task(number).owner, "1", value, (large,), 1.0))
+        pool.submit(number + 1, needs=value)
+        if number > 1:
+            pool.fail(pool.task(number + 1).owner, number + 1)
+        pool.handle(s.AckResults(ANN, value, ()))
+    pool.wait(1.0)
+    letters = tuple(task_id(1, number) for number in (4, 6, 8))
+    for tasks in (pool.state.durable.tasks, pool.fold().tasks, pool.thawed().tasks):
+        assert set(tasks.records) == {task_id(1, number) for number in (1, 2, 4, 5, 6, 7, 8)}
+    pool.handle(s.Revive(letters))
+    assert [pool.task(number).ended for number in (4, 6, 8)] == [True, False, False]

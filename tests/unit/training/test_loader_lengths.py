@@ -135,6 +135,20 @@ def test_a_loss_gets_the_size_of_the_whole_data_set_and_a_progress_line_gets_the
         assert len(loader.dataset) == SAMPLES // 2
 
 
+def test_a_loss_that_is_also_logged_after_the_step_keeps_the_whole_size() -> None:
+    def size_in_loss() -> int:
+        return len(loader.dataset)
+
+    learner, sizes = learners(lambda: [DataLoader(numbers(), BATCH)])[0], set()
+    for _ in (loader := learner.loaders[0]):
+        for _ in range(2):  # samples of the weights
+            sizes.add(size_in_loss())
+            learner.model(torch.ones(1, 1)).sum().backward()
+        learner.train()
+        sizes.add(size_in_loss())
+    assert sizes == {SAMPLES}
+
+
 def test_an_inner_optimizer_leaves_the_length_after_the_loop_unchanged() -> None:
     learner = learners(lambda: [DataLoader(numbers(), BATCH)])[0]
     for _ in learner.loaders[0]:

@@ -149,6 +149,7 @@ def test_an_error_after_a_replayed_epoch_gets_a_hint(tmp_path: Path) -> None:
         (lambda x: lr_scheduler.ExponentialLR(x, 0.995), 0),
         (lambda x: lr_scheduler.CosineAnnealingWarmRestarts(x, 2 * BATCHES), 0),
         (lambda x: lr_scheduler.CosineAnnealingLR(x, BATCHES), 1),
+        (lambda x: lr_scheduler.CosineAnnealingLR(x, 3 * BATCHES), 0),  # early stopping
     ],
 )
 @pytest.mark.filterwarnings("ignore:Detected call of")  # `Learner.train` calls only the hooks of a step
@@ -162,6 +163,7 @@ def test_only_a_schedule_with_an_end_can_end_halfway(
         learner.train()
         engine.arrivals.steps += 1
         scheduler.step()
+    del scheduler  # as at the end of a script's function `main`
     succeeded.set()
     for module in (dealt, script):
         monkeypatch.setattr(module, "succeeded", succeeded)

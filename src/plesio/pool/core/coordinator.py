@@ -114,6 +114,7 @@ def _tick(tx: PoolTransaction, _: s.Tick) -> None:
     ask_to_yield(tx)
     if volatile.delivered_large:
         retention.forget_large(tx)
+        retention.trim_for_dead_letters(tx)
     if tx.now_s - volatile.swept_s > SWEEP_S:
         volatile.swept_s = tx.now_s
         retention.forget_old(tx)

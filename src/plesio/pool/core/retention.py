@@ -1,6 +1,7 @@
 """Decides how long the pool keeps tasks that have ended. Pure.
 
-The pool keeps an ended task for at most a day, but always while an unfinished task or a dead letter needs its result.
+The pool keeps an ended task for at most a day, but always while an unfinished task needs its result. A dead letter
+keeps the results that it needs, too, but large dropped ones only up to DEAD_LETTER_BYTES.
 Among the tasks whose clients have dropped the results, only the newest KEPT stay.
 
 Dropped results without a key also have a limit in bytes, and the oldest go first. The limit is NAMED_BYTES if a program has
@@ -24,6 +25,7 @@ KEPT = 10_000  # how many tasks the pool keeps although their clients no longer 
 BATCH = 1000  # `forget_delivered` forgets at least this many tasks at once, so that the pool journals few facts
 NAMED_BYTES = 256 << 20  # the limit for the results of tasks whose names a program knows
 UNNAMED_BYTES = 16 << 20  # the limit for the other results without a key
+DEAD_LETTER_BYTES = 256 << 20  # the limit for large dropped results that only dead letters need
 COUNTED_BYTES = 1 << 10  # smaller results do not count towards these limits, because KEPT bounds them
 RETENTION_S = 86_400.0  # the pool deletes a task this many seconds after its end, even if no client received the result
 _HEAD_AT = 9  # where the head of an encoded value begins; see values/layout.py, which the core must not import
@@ -101,6 +103,20 @@ def forget_large(tx: PoolTransaction) -> None:
     free = [id for id in tx.volatile.delivered_large if id not in tx.tasks.pins]
     tx.volatile.delivered_large.difference_update(free)
     _forget(tx, free)
+
+
+def trim_for_dead_letters(tx: PoolTransaction) -> None:
+    """Forget the oldest large results that only dead letters need, above the limit. The newest one always stays."""
+    tasks, total_bytes, gone = tx.tasks, 0, []
+    only_dead = [id for id in tx.volatile.delivered_large if 0 < tasks.dead_pins[id] == tasks.pins[id]]
+    kept = sorted(filter(None, map(tasks.records.get, only_dead)), key=lambda task: -task.order)
+    for task in kept:
+        total_bytes += len(task.result) + segment_bytes(task.result)
+        if total_bytes > DEAD_LETTER_BYTES and task is not kept[0]:
+            gone.append(task.id)
+    if gone:
+        tx.volatile.delivered_large.difference_update(gone)
+        tx.emit(f.TasksForgotten(tuple(gone)))
 
 
 def forget_old(tx: PoolTransaction) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import zlib
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 
 import msgspec
 
@@ -130,6 +130,7 @@ class TaskTable:
         self.delayed: list[tuple[float, int]] = []  # a heap of (due_s, id) of the tasks that must not start yet
         self.dependents: dict[int, dict[int, None]] = {}  # by task: ids of the tasks that wait for its result, in order
         self.pins: dict[int, int] = {}  # by task: how many tasks that `may_run` need its result
+        self.dead_pins: Counter[int] = Counter()  # by task: how many of these tasks are dead letters
         self.keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of the task that has this key
         self.failed_keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of a failed task that had this key
         self.order = 0  # the newest task's `order`
@@ -146,6 +147,7 @@ class TaskTable:
                 self.pins[need] = self.pins.get(need, 0) + 1
                 if task.state is TaskState.WAITING:
                     self.dependents.setdefault(need, {})[task.id] = None
+            self._count_dead_pins(task, 1)
         if task.state in PENDING:
             self.queue(task.recipe.queue).waiting += 1
             if task.state is TaskState.READY:
@@ -211,6 +213,7 @@ class TaskTable:
         task.failures = task.crashes = task.losses = 0
         task.attempt += 1
         task.kind, task.message, task.exception = "", "", b""
+        self._count_dead_pins(task, -1)
         if task.key:
             self.keys[task.recipe.queue, task.key] = task.id
         unmet = self.unmet_of(task.needs)
@@ -240,6 +243,8 @@ class TaskTable:
         task.ended_s, task.kind, task.message = at_s, kind, message
         if task.needs and not task.may_run:
             self._unpin(task)
+        elif task.needs:
+            self._count_dead_pins(task, 1)
         if to in FAILED and task.key:
             self._free_key(task)
             self.failed_keys[task.recipe.queue, task.key] = task.id
@@ -258,6 +263,13 @@ class TaskTable:
         self._free_key(task)
         if task.needs and task.may_run:
             self._unpin(task)
+            self._count_dead_pins(task, -1)
+
+    def _count_dead_pins(self, task: TaskRecord, change: int) -> None:
+        for need in task.needs if task.state is TaskState.DEAD else ():
+            self.dead_pins[need] += change
+            if not self.dead_pins[need]:
+                del self.dead_pins[need]
 
     def _unpin(self, task: TaskRecord) -> None:
         for need in task.needs:

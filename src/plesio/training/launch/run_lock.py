@@ -69,7 +69,8 @@ def _displace(run_dir: Path, file: BinaryIO, say: Callable[[str], None], take_ov
         _wait_for_unknown_holder(run_dir / FILE, file, say, STOP_S if take_over else 0.0)
         return
     if not take_over:
-        raise UserError(f"{running}; watch it with `plesio top {run_dir}`, or replace it with `plesio resume --take-over`")
+        replace = f"plesio resume {run_dir} --take-over"
+        raise UserError(f"{running}; watch it with `plesio top {run_dir}`, or replace it with `{replace}`")
     if is_local:
         say(f"{running}; waiting until it has committed its work and stopped")
         for signum in (signal.SIGTERM, signal.SIGKILL):

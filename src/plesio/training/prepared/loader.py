@@ -91,7 +91,7 @@ class PreparedLoader(LoaderProxy):
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
         self._at_batch = -1, -1  # the script's `activity` and `own_steps` when it got its newest batch
-        self._reporting: set[object] = set()  # the lines that have read `dataset` after a step, so not for a loss
+        self._for_loss: dict[object, bool] = {}  # by line that reads `dataset`; see `_is_loss`
         self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop ended
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
@@ -134,12 +134,16 @@ class PreparedLoader(LoaderProxy):
         return PartOf(data, self._length(len(data), self._got[1]))
 
     def _is_loss(self, caller: FrameType) -> bool:
-        """Return whether this line of a loop can compute a loss. With accumulation, most batches have no step."""
+        """Return whether this line of a loop can compute a loss. With accumulation, most batches have no step.
+
+        A line that has once come before its batch's backward pass always can. Another line can until it comes after a step.
+        """
         line = caller.f_code, caller.f_lineno
         if self._script.own_steps != self._at_batch[1]:
-            self._reporting.add(line)
-            return False
-        return self._script.activity == self._at_batch[0] or line not in self._reporting
+            self._for_loss.setdefault(line, False)
+        elif self._script.activity == self._at_batch[0]:
+            self._for_loss[line] = True
+        return self._for_loss.get(line, True)
 
     def _length(self, whole: int, got: int) -> int:
         """Return the length that the script sees. `whole`: the length of all data. `got`: how much the last loop got.

@@ -44,7 +44,7 @@ class RunProgress(Protocol):
     late: bool
     replaying: bool
     loads: bool
-    steps_scheduler: bool
+    stepped_schedules: dict[type, tuple[dict[str, Any], int]]
     activity: int
     resumption: Resumption
 
@@ -286,11 +286,6 @@ def followers() -> list[LRScheduler]:
     return list(_following)
 
 
-def made_for_share() -> list[tuple[LRScheduler, int]]:
-    """Return the schedulers that the script has made after `run.prepare` and steps within epochs, with their scales."""
-    return [(scheduler, x.scale) for scheduler, x in _following.items() if x.for_share and x.calls]
-
-
 def follows_run(scheduler: Any) -> bool:
     return scheduler in _following and _following[scheduler].epoch_now is None
 
@@ -368,8 +363,9 @@ def _class_of(kind: type) -> type:
 
     def step(self: Any, *args: Any, **kwargs: Any) -> None:
         inner = _stepping or self not in _following  # another scheduler steps this one
-        if not inner and not (script := _following[self].script).between_passes:
-            script.steps_scheduler = True
+        if not inner and not (following := _following[self]).script.between_passes:
+            learners = following.scale if following.for_share and not (args or kwargs) else 1
+            following.script.stepped_schedules[kind] = vars(self), learners  # the script may drop the scheduler
         if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
             return
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position

@@ -83,7 +83,7 @@ class PreparedScript:
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = self._ignoring = False
         self.handles_end = False  # whether the script itself checks that the run is over
-        self.steps_scheduler = False  # whether the script steps a scheduler of torch within its epochs
+        self.stepped_schedules: dict[type, tuple[dict[str, Any], int]] = {}  # see `StepReads.is_unscaled`
         self.ends_alone = False  # whether its own steps have ended the script, so that a slower learner must go on
         self._holds_ignored = 0  # how many steps must still be ignored, because the script holds batches of an ended loop
         self._first_step = engine.arrivals.steps  # how many steps all learners had taken when this learner joined
@@ -240,7 +240,7 @@ class PreparedScript:
         if self.dealt is not None:
             self.dealt.at_exit()
             by_epochs = succeeded.is_set() and self.dealt.exact_epoch() >= 0 and not self.engine.exit_requested
-            if by_epochs and self.step_reads.is_unscaled(self.own_steps, self.steps_scheduler) and not self.index:
+            if by_epochs and self.step_reads.is_unscaled(self.own_steps, self.stepped_schedules) and not self.index:
                 self.dealt.rates.past.warn_of_unfinished(self.steps // self.learners, self.learners)
 
     def count(self, samples: int) -> None:

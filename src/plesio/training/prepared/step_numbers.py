@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.learner.optimizer_objects import hookable, with_inner
-from plesio.training.prepared.schedules import made_for_share, parameters_of
+from plesio.training.prepared.schedules import parameters_of
 
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 MOST_OPTIMIZERS = 16  # see NewOptimizers
@@ -176,9 +176,13 @@ class StepReads:
         """Record that this line of the script reads the length of a prepared loader."""
         (self._lengths.discard if own_steps else self._lengths.add)(line)
 
-    def is_unscaled(self, own_steps: int, steps_scheduler: bool) -> bool:
-        """Return whether a schedule counts one learner's steps, but the script has computed no length after run.prepare."""
-        unscaled = any(_ends_later(*x) for x in made_for_share()) if steps_scheduler else 2 * self.count > own_steps
+    def is_unscaled(self, own_steps: int, schedules: dict[type, tuple[dict[str, Any], int]]) -> bool:
+        """Return whether a schedule counts one learner's steps, but the script has computed no length after run.prepare.
+
+        `schedules`: by class, the attributes of the newest scheduler that the script steps within its epochs, and how many
+        steps of the run make one step of it.
+        """
+        unscaled = any(_ends_later(*x) for x in schedules.values()) if schedules else 2 * self.count > own_steps
         return unscaled and not self._lengths
 
     def read(self, reached: int, own_steps: int) -> None:
@@ -192,14 +196,14 @@ class StepReads:
         self.count, self.own_steps, self.stepped = self.count + 1, own_steps, Counter()
 
 
-def _ends_later(scheduler: Any, learners: int) -> bool:
+def _ends_later(state: dict[str, Any], learners: int) -> bool:
     """Return whether a schedule seems to be planned for the steps of all learners. A cyclic one has no end."""
-    scheduler = getattr(scheduler, "_schedulers", [scheduler])[-1]
-    step = getattr(scheduler, "last_epoch", 0)
-    if end := next(filter(None, (getattr(scheduler, x, 0) for x in ("total_steps", "T_max", "total_iters"))), 0):
-        return bool(end > 1.5 * step)
+    state = vars(state["_schedulers"][-1]) if "_schedulers" in state else state
+    step = state.get("last_epoch", 0)
+    if end := next(filter(None, map(state.get, ("total_steps", "T_max", "total_iters"))), 0):
+        return learners > 1 and bool(1.5 * step < end < 1.5 * step * learners)  # a later end suggests early stopping
     with contextlib.suppress(ArithmeticError, AssertionError, LookupError, TypeError, ValueError):
-        return any(rate(step * learners) < 0.4 * rate(step) for rate in getattr(scheduler, "lr_lambdas", ()))
+        return learners > 1 and any(rate(step * learners) < 0.4 * rate(step) for rate in state.get("lr_lambdas", ()))
     return False  # the script's function has no value for that step
 
 
