@@ -15,6 +15,7 @@ from plesio.wire.addresses import is_loopback
 from plesio.wire.expiry import RENEW, Expiry
 
 OLDEST_PYTHON = (3, 11)
+SLOW_IMPORT = "its import has not ended after"
 OLDEST_TORCH = (2, 4)
 GB, MB = 10**9, 10**6
 A_PAST_UNIX_S = 1_735_689_600  # start of 2025; a clock that shows an earlier time is wrong
@@ -45,6 +46,8 @@ def python(version: tuple[int, int, int]) -> Check:
 
 def torch(version: str, threads: int, error: str) -> Check:
     """Check the version of torch. `error`: why torch cannot be imported; '' if it can."""
+    if error.startswith(SLOW_IMPORT):
+        return Check("torch", "warning", error, "this machine or its disk is very busy; try again later")
     if error:
         return Check("torch", "failed", error, "install it for this Python: pip install torch")
     if _release(version) < OLDEST_TORCH:

@@ -213,7 +213,9 @@ def ask_torch() -> tuple[str, int, str]:
         done = subprocess.run(
             [sys.executable, "-P", "-c", ASK_TORCH], capture_output=True, text=True, timeout=TORCH_S, check=False
         )
-    except (OSError, subprocess.TimeoutExpired) as error:
+    except subprocess.TimeoutExpired:
+        return "", 0, f"{c.SLOW_IMPORT} {TORCH_S:g} s"
+    except OSError as error:
         return "", 0, f"cannot be imported: {error}"
     if done.returncode != 0:
         last = done.stderr.strip().splitlines()[-1:] or [f"the process ended with code {done.returncode}"]

@@ -211,3 +211,9 @@ def test_a_failed_check_is_printed_and_fails_the_command(
 def test_network_errors_are_described() -> None:
     assert c.describe(socket.gaierror(-2, "Name or service not known")) == "this name is unknown"
     assert c.describe(TimeoutError()) == "no answer in time"
+
+
+def test_a_slow_import_is_not_a_missing_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "ASK_TORCH", "import time; time.sleep(600)")
+    monkeypatch.setattr(doctor, "TORCH_S", 0.1)
+    assert "busy" in c.torch(*doctor.ask_torch()).mend

@@ -21,7 +21,18 @@ from plesio.training.prepared.evaluation import evaluate
 from plesio.training.prepared.objects import sort
 from plesio.training.prepared.order import OTHER_ORDER, OTHER_SAMPLES
 from plesio.training.protocol import NOT_TRAINED, TRAINED_TWICE
-from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
+from tests.unit.training.test_prepared_loader import (
+    BATCH,
+    LOOPS,
+    SAMPLES,
+    Dealer,
+    Learner,
+    learners,
+    loop_of,
+    numbers,
+    trained,
+    values,
+)
 
 
 class Repeated:
@@ -204,3 +215,40 @@ def test_a_method_of_a_sampler_draws_from_the_seed_that_the_script_has_set() -> 
     own.shuffle()
     random.Random(7).shuffle(alone.bins)
     assert own.bins == alone.bins
+
+
+class Counted:
+    """A data set that counts how many samples it has loaded."""
+
+    loaded = 0
+
+    def __len__(self) -> int:
+        return SAMPLES
+
+    def __getitem__(self, index: int) -> tuple[int]:
+        self.loaded += 1
+        return (index,)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_late_learner_does_not_load_the_skipped_batches_of_an_endless_loader(workers: int) -> None:
+    loader = DataLoader(data := Counted(), 1, sampler=range(10**9), num_workers=workers)  # type: ignore[arg-type,var-annotated]
+    late = Learner(Dealer(), 1, loader, base=15)
+    assert values(itertools.islice(late.loaders[0], 3)) == [31, 33, 35] and data.loaded <= 4
+
+
+def test_a_late_learner_does_not_load_the_skipped_batches_of_a_second_loader() -> None:
+    def learner(index: int, base: int = 0) -> Learner:
+        return Learner(dealer, index, DataLoader(numbers(), 1), DataLoader(data, 1), base=base)  # type: ignore[arg-type]
+
+    dealer, data, share, loop = Dealer(), Counted(), SAMPLES // 2, next(iter(LOOPS))
+    list(zip(*(loop_of(learner(index), loop, 3) for index in range(2)), strict=True))
+    late, data.loaded = learner(1, 3 * share + 5), 0
+    steps = [samples[0] for _, samples in loop_of(late, loop, 4)]
+    assert steps == list(range(11, SAMPLES, 2)) and data.loaded <= len(steps) + 8
+
+
+def test_a_wrapper_of_an_optimizer_is_refused_with_the_mend() -> None:
+    inner = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+    with pytest.raises(UserError, match="give it the torch object that this one wraps"):
+        sort([SimpleNamespace(optim=inner, step=inner.step, zero_grad=inner.zero_grad)], first=True)

@@ -6,6 +6,7 @@ import copy
 import gc
 import itertools
 import sys
+from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from types import FrameType
@@ -26,6 +27,7 @@ ENDED = (
     "this learner has no further batch in this epoch. A slow or restarted learner gets fewer batches than len(loader), so "
     "loop with `for batch in loader`, or catch StopIteration and call iter(loader) again"
 )
+READS_AGAIN = "this learner first reads and skips {} batches of its IterableDataset, because the run has passed them"
 
 
 class LoaderProxy:
@@ -262,13 +264,26 @@ class SplitLoader(PreparedLoader):
             yield from part
             return
         batch = None
-        for batch in part:
+        for batch in self._without_loading(part) if self._missed > 1 else part:
             if self._missed <= 0:
                 yield batch
             self._missed -= 1
         if self._missed >= 0 and batch is not None:  # all batches were skipped, but code after the loop may need one
             with self._script.ignoring_steps():
                 yield batch
+
+    def _without_loading(self, part: DataLoader[Any]) -> DataLoader[Any]:
+        """Return `part` without its missed batches, except the last of them. An IterableDataset must read them all."""
+        if isinstance(part.dataset, IterableDataset):
+            if self._loops == 1:
+                print(f"plesio: {READS_AGAIN.format(self._missed)}", file=sys.stderr)
+            return part
+        samples = part.sampler if part.batch_sampler is None else part.batch_sampler
+        rest = iter(samples)
+        for skipped, last in deque(enumerate(itertools.islice(rest, self._missed)), maxlen=1):
+            self._missed -= skipped
+            return load(part, samples[skipped:] if isinstance(samples, list) else itertools.chain([last], rest))
+        return part
 
     def _tell(self) -> None:
         """Warn the user that data can be lost if a learner dies. Only the learner with index 0 prints this, once."""
