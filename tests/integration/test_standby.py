@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psycopg
 import pytest
 
 import plesio
@@ -26,6 +27,7 @@ from chaos.pool_verdict import read_facts
 from chaos.postgres import PASSWORD, Postgres
 from chaos.waiting import free_port, wait_for, wait_printed
 from plesio.errors import CannotSend, UserError
+from plesio.journal import postgres_session
 from plesio.journal.lease import Candidate
 from plesio.journal.postgres_session import PostgresSession
 from plesio.journal.store import Store
@@ -172,6 +174,59 @@ def test_a_host_follows_no_leader_until_it_has_checked_the_token(
     with pytest.raises(UserError, match="has another token"):
         asyncio.run(asyncio.wait_for(tracking, WAIT_S))
     assert not (tmp_path / LEADER).exists()
+
+
+def test_a_host_that_has_missed_a_change_of_the_token_ends(postgres: Postgres, tmp_path: Path) -> None:
+    remember_store(tmp_path, f"{postgres.url}?journal=changed", hosts.JOURNAL)
+
+    async def main() -> None:
+        await (store := hosts.store_of(tmp_path)).open()
+        said: asyncio.Queue[str] = asyncio.Queue()
+        await store.elect("elsewhere:1 (0)", 0.0)
+        await store.put_note(1, hosts.TOKEN_NOTE, hosts.derived("old", hosts.TOKEN_NOTE).encode())
+        own = Candidate("here:1 (0)", True)
+        tracking = asyncio.create_task(hosts.track_leader(tmp_path, "old", own, "", said.put_nowait))
+        while "elsewhere:1" not in await said.get():
+            pass
+        await store.put_note(1, hosts.TOKEN_NOTE, b"of the new token")
+        await store.elect("elsewhere:1 (1)", 60.0)
+        await store.close()
+        await tracking
+
+    with pytest.raises(UserError, match="has another token"):
+        asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_an_outage_is_reported_with_each_reason_and_ends_with_the_last_session(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(postgres_session, "SAY_S", 0.0)
+    sessions, printed = [postgres_session.PostgresSession(postgres.url) for _ in range(2)], []
+    reasons, connect = dict.fromkeys(sessions, "refused"), postgres_session.PostgresSession._connect
+
+    async def connect_or_fail(session: Any, patient: bool) -> Any:
+        if session in reasons:
+            raise psycopg.OperationalError(reasons[session])
+        return await connect(session, patient)
+
+    async def until_printed(text: str, count: int) -> None:
+        while "".join(printed).count(text) < count:
+            await asyncio.sleep(0.05)
+            printed.append(capsys.readouterr().err)
+
+    async def main() -> None:
+        first, second = (asyncio.create_task(session.run("SELECT 1")) for session in sessions)
+        await until_printed("refused", 2)
+        reasons[sessions[1]] = "no pg_hba.conf entry"
+        await until_printed("no pg_hba.conf entry", 1)
+        for session, task, ends in zip(sessions, (first, second), (False, True), strict=True):
+            del reasons[session]
+            await task
+            await session.close()
+            assert ("works again" in capsys.readouterr().err) == ends
+
+    monkeypatch.setattr(postgres_session.PostgresSession, "_connect", connect_or_fail)
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
 
 
 def test_a_standby_that_other_machines_cannot_reach_is_refused(postgres: Postgres, tmp_path: Path) -> None:

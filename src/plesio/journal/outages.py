@@ -17,8 +17,8 @@ POLL_S = 0.5
 
 
 async def report_outages(folder: Path, store: Store, say: Callable[[str], None]) -> None:
-    """Repeat from the coordinator's log when an outage begins and ends, until cancelled. `store` must be open."""
-    log, waits = folder / "logs" / "coordinator.log", False
+    """Repeat from the coordinator's log each reason for an outage, and its end, until cancelled. `store` must be open."""
+    log, said = folder / "logs" / "coordinator.log", set[str]()
     offset = log.stat().st_size if log.exists() else 0
     while True:
         await asyncio.sleep(POLL_S)
@@ -27,7 +27,10 @@ async def report_outages(folder: Path, store: Store, say: Callable[[str], None])
             file.seek(offset if offset <= log.stat().st_size else 0)  # a long log is cut
             lines, offset = file.read().decode(errors="replace").splitlines(), file.tell()
         for line in lines:
-            if line.startswith(OVER if waits else WAITING):
-                risk = await store.risk() if waits else ""  # a promoted server may have no standby
+            if line.startswith(WAITING) and line not in said:
+                said.add(line)
+                say(line)
+            elif line.startswith(OVER) and said:
+                said.clear()
+                risk = await store.risk()  # a promoted server may have no standby
                 say(f"{line}; warning: {risk}" if risk else line)
-                waits = not waits

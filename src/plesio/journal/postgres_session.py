@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from typing import Any
+from weakref import WeakSet
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
@@ -26,6 +27,7 @@ PAUSE_S = 0.2  # between two attempts
 OPEN_RETRIES = 2  # the timeout of a connection is short, and a busy server can miss it
 PATIENT_S = 10  # the timeout of every second attempt to connect, once a statement has failed for this long
 SAY_S = 3.0  # the user is told about a statement that has failed for this long
+MOST_REASONS = 10  # how many different reasons the user is told while one statement waits
 SLOWEST_BYTES_PER_S = 5e6  # a large statement gets more time than the lease, according to this rate
 DEFAULTS = {"connect_timeout": 2, "application_name": "plesio", "keepalives_idle": 5, "keepalives_interval": 1}
 # Without `lock_timeout`, each abandoned attempt would keep a process of the server until the database works again.
@@ -46,6 +48,7 @@ LIMIT_ADVICE = "close other connections to it, or raise max_connections or the C
 TRANSIENT = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
 Rows = list[tuple[Any, ...]]
+_waiting: WeakSet[PostgresSession] = WeakSet()  # the sessions that have told the user of an outage, but not of its end
 
 
 class PostgresSession:
@@ -84,7 +87,7 @@ class PostgresSession:
         """
         limit_s = LEASE_S + len(values.get("blob", b"")) / SLOWEST_BYTES_PER_S
         async with self._turn, self._busy():
-            began_s, again, said, patient = time.monotonic(), False, False, False
+            began_s, again, said, patient = time.monotonic(), False, set[str](), False
             while True:
                 asked_s, patient = float("inf"), not patient and time.monotonic() - began_s > PATIENT_S
                 try:
@@ -105,18 +108,21 @@ class PostgresSession:
                     self.cannot_connect = asked_s == float("inf")
                     if late := time.monotonic() - asked_s >= limit_s and error.sqlstate is None:
                         limit_s *= 2  # the answer may be large, or the link slow
-                    if not said and time.monotonic() - began_s > SAY_S:
-                        said = True
-                        hangs = late or isinstance(error, psycopg.errors.LockNotAvailable)
-                        reason = "a statement does not finish" if hangs else _reason(error)
+                    hangs = late or isinstance(error, psycopg.errors.LockNotAvailable)
+                    reason = "a statement does not finish" if hangs else _reason(error)
+                    if reason not in said and len(said) < MOST_REASONS and time.monotonic() - began_s > SAY_S:
+                        said.add(reason)
+                        _waiting.add(self)
                         advice = _advice(reason, "check its primary, its disk and its synchronous standby")
                         print(f"{WAITING} {redact(self._url)}: {reason}; {advice}", file=sys.stderr, flush=True)
                 again = True
                 await asyncio.sleep(PAUSE_S)
         if again:
             self.troubled_s = time.monotonic()
-        if said:
-            print(OVER, file=sys.stderr, flush=True)
+        if self in _waiting:
+            _waiting.discard(self)
+            if not any(other._url == self._url and other.busy_since_s < float("inf") for other in _waiting):
+                print(OVER, file=sys.stderr, flush=True)
         return rows
 
     async def close(self) -> None:

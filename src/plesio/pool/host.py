@@ -176,7 +176,8 @@ class PoolHost:
         if self.web is not None and pid == self.web.pid:
             self.web.ended()
             if not self.node.leaving:
-                self.say(f"the HTTP process ended ({describe_exit(code)}) and restarts: {_last_log_line(self.web)}")
+                reason = f": {_last_log_line(self.web)}" if code > 0 else ""
+                self.say(f"the HTTP process ended ({describe_exit(code)}) and restarts{reason}")
                 self.web.start()
             return False
         if self.placer is not None and pid == self.placer.process.pid:

@@ -186,7 +186,7 @@ async def _track(store: Store, folder: Path, token: str, own: Candidate, local: 
     epoch, holder, checked = -1, "", False
     while True:
         head = await store.head()
-        checked = checked or await check_token(store, token)
+        checked = (checked and head.epoch == epoch) or await check_token(store, token)  # a new leader may have a new token
         # a new pool's leader records its token a moment after it takes the lease; until then, it must not be followed
         unchecked = bool(head.epoch) and head.holder != own.name and not checked
         if (head.epoch, head.holder) != (epoch, holder) and not unchecked:
