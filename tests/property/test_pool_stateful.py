@@ -291,6 +291,7 @@ class AnyOrder(RuleBasedStateMachine):
             assert table.pins == Counter(need for task in tasks if task.may_run for need in task.needs)
             dead = [task for task in tasks if task.ended and task.may_run]
             assert table.dead_pins == Counter(need for task in dead for need in task.needs)
+            assert table.dead_needs == {task.id: task.needs for task in dead if task.needs}
             assert all(need in table.records for need in table.pins)
             with_key = [task for task in tasks if task.key and task.state not in FAILED]
             assert table.keys == {(task.recipe.queue, task.key): task.id for task in with_key}

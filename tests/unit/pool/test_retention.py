@@ -81,3 +81,19 @@ def test_the_large_values_of_dead_letters_are_bounded(monkeypatch: pytest.Monkey
         assert set(tasks.records) == {task_id(1, number) for number in (1, 2, 4, 5, 6, 7, 8)}
     pool.handle(s.Revive(letters))
     assert [pool.task(number).ended for number in (4, 6, 8)] == [True, False, False]
+
+
+def test_a_value_that_all_dead_letters_share_stays_with_the_newest(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(retention, "DEAD_LETTER_BYTES", 7 * MB)
+    pool, large = Bench("x"), encode(bytes(2 * MB), shares_in(tmp_path))
+    values = [task_id(1, number) for number in range(1, 5)]
+    for number, value in enumerate(values, 1):
+        pool.submit(number)
+        pool.handle(s.Finished("x", "1", (value,), (large,), 1.0))
+    for number, value in enumerate(values[1:], 5):
+        pool.submit(number, needs=(values[0], value))
+        pool.fail("x", number)
+    pool.handle(s.AckResults(ANN, tuple(values), ()))
+    pool.wait(1.0)
+    pool.handle(s.Revive(tuple(task_id(1, number) for number in (5, 6, 7))))
+    assert [pool.task(number).ended for number in (5, 6, 7)] == [True, False, False]

@@ -146,6 +146,15 @@ def test_a_loss_gets_the_size_of_the_whole_data_set_and_a_progress_line_gets_the
         assert len(loader.dataset) == SAMPLES // 2
 
 
+def test_a_running_mean_gets_the_share_again_after_a_batch_without_a_step() -> None:
+    learner, sizes = learners(lambda: [DataLoader(numbers(), BATCH)])[0], []
+    for index, _ in enumerate(loader := learner.loaders[0]):
+        if index != 1:
+            learner.train()
+        sizes.append(len(loader.dataset))
+    assert set(sizes[2:]) == {SAMPLES // 2}
+
+
 def test_a_loss_that_is_also_logged_after_the_step_keeps_the_whole_size() -> None:
     def size_in_loss() -> int:
         return len(loader.dataset)
@@ -230,11 +239,21 @@ class Counted:
         return (index,)
 
 
-@pytest.mark.parametrize("workers", [0, 1])
-def test_a_late_learner_does_not_load_the_skipped_batches_of_an_endless_loader(workers: int) -> None:
-    loader = DataLoader(data := Counted(), 1, sampler=range(10**9), num_workers=workers)  # type: ignore[arg-type,var-annotated]
-    late = Learner(Dealer(), 1, loader, base=15)
-    assert values(itertools.islice(late.loaders[0], 3)) == [31, 33, 35] and data.loaded <= 4
+class Twice(DataLoader[Any]):
+    def __iter__(self) -> Any:
+        return (batch for batch in super().__iter__() for _ in range(2))
+
+
+@pytest.mark.parametrize(("kind", "workers"), [(DataLoader, 0), (DataLoader, 1), (Twice, 0)])
+def test_a_late_learner_continues_an_endless_loader_at_the_runs_step(kind: Any, workers: int) -> None:
+    late = Learner(Dealer(), 1, kind(Counted(), 1, sampler=range(10**9), num_workers=workers), base=15)
+    assert values(itertools.islice(late.loaders[0], 3)) == ([15, 17, 17] if kind is Twice else [31, 33, 35])
+
+
+def test_a_late_learner_does_not_load_the_skipped_batches_of_an_endless_loader() -> None:
+    loader = DataLoader(data := Counted(), 1, sampler=range(10**9))  # type: ignore[arg-type,var-annotated]
+    next(iter(Learner(Dealer(), 1, loader, base=15).loaders[0]))
+    assert data.loaded == 2
 
 
 def test_a_late_learner_does_not_load_the_skipped_batches_of_a_second_loader() -> None:
@@ -250,5 +269,5 @@ def test_a_late_learner_does_not_load_the_skipped_batches_of_a_second_loader() -
 
 def test_a_wrapper_of_an_optimizer_is_refused_with_the_mend() -> None:
     inner = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
-    with pytest.raises(UserError, match="give it the torch object that this one wraps"):
+    with pytest.raises(UserError, match="give run.prepare the optimizer inside it"):
         sort([SimpleNamespace(optim=inner, step=inner.step, zero_grad=inner.zero_grad)], first=True)

@@ -106,17 +106,20 @@ def forget_large(tx: PoolTransaction) -> None:
 
 
 def trim_for_dead_letters(tx: PoolTransaction) -> None:
-    """Forget the oldest large results that only dead letters need, above the limit. The newest one always stays."""
-    tasks, total_bytes, gone = tx.tasks, 0, []
+    """Limit the large results that only dead letters need. Newer letters come first, and the newest keeps all."""
+    tasks = tx.tasks
     only_dead = [id for id in tx.volatile.delivered_large if 0 < tasks.dead_pins[id] == tasks.pins[id]]
-    kept = sorted(filter(None, map(tasks.records.get, only_dead)), key=lambda task: -task.order)
-    for task in kept:
-        total_bytes += len(task.result) + segment_bytes(task.result)
-        if total_bytes > DEAD_LETTER_BYTES and task is not kept[0]:
-            gone.append(task.id)
-    if gone:
-        tx.volatile.delivered_large.difference_update(gone)
-        tx.emit(f.TasksForgotten(tuple(gone)))
+    sizes = {x.id: len(x.result) + segment_bytes(x.result) for x in map(tasks.records.get, only_dead) if x}
+    if sum(sizes.values()) <= DEAD_LETTER_BYTES:
+        return
+    kept_bytes = 0
+    for letter in sorted(tasks.dead_needs, key=lambda id: -tasks.records[id].order):
+        more = sizes.keys() & tasks.dead_needs[letter]
+        if not kept_bytes or kept_bytes + sum(sizes[id] for id in more) <= DEAD_LETTER_BYTES:
+            kept_bytes += sum(sizes.pop(id) for id in more)
+    if sizes:
+        tx.volatile.delivered_large.difference_update(sizes)
+        tx.emit(f.TasksForgotten(tuple(sorted(sizes))))
 
 
 def forget_old(tx: PoolTransaction) -> None:

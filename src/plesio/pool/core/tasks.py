@@ -131,6 +131,7 @@ class TaskTable:
         self.dependents: dict[int, dict[int, None]] = {}  # by task: ids of the tasks that wait for its result, in order
         self.pins: dict[int, int] = {}  # by task: how many tasks that `may_run` need its result
         self.dead_pins: Counter[int] = Counter()  # by task: how many of these tasks are dead letters
+        self.dead_needs: dict[int, tuple[int, ...]] = {}  # by dead letter: the tasks that it needs, if any
         self.keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of the task that has this key
         self.failed_keys: dict[tuple[str, str], int] = {}  # (queue, key) -> id of a failed task that had this key
         self.order = 0  # the newest task's `order`
@@ -266,7 +267,13 @@ class TaskTable:
             self._count_dead_pins(task, -1)
 
     def _count_dead_pins(self, task: TaskRecord, change: int) -> None:
-        for need in task.needs if task.state is TaskState.DEAD else ():
+        if task.state is not TaskState.DEAD or not task.needs:
+            return
+        if change > 0:
+            self.dead_needs[task.id] = task.needs
+        else:
+            del self.dead_needs[task.id]
+        for need in task.needs:
             self.dead_pins[need] += change
             if not self.dead_pins[need]:
                 del self.dead_pins[need]

@@ -27,7 +27,7 @@ ENDED = (
     "this learner has no further batch in this epoch. A slow or restarted learner gets fewer batches than len(loader), so "
     "loop with `for batch in loader`, or catch StopIteration and call iter(loader) again"
 )
-READS_AGAIN = "this learner first reads and skips {} batches of its IterableDataset, because the run has passed them"
+READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, because the run has passed them"
 
 
 class LoaderProxy:
@@ -94,6 +94,7 @@ class PreparedLoader(LoaderProxy):
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
         self._at_batch = -1, -1  # the script's `activity` and `own_steps` when it got its newest batch
         self._for_loss: dict[object, bool] = {}  # by line that reads `dataset`; see `_is_loss`
+        self._early: set[object] = set()  # the lines that have read it in the newest batch, before any backward pass
         self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop ended
         self._open: Generator[Any, None, None] | None = None  # the newest pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
@@ -138,13 +139,15 @@ class PreparedLoader(LoaderProxy):
     def _is_loss(self, caller: FrameType) -> bool:
         """Return whether this line of a loop can compute a loss. With accumulation, most batches have no step.
 
-        A line that has once come before its batch's backward pass always can. Another line can until it comes after a step.
+        A line always can if a backward pass has once followed it in a batch. Another line can until it comes after a step.
         """
         line = caller.f_code, caller.f_lineno
+        if (self._script.activity, self._script.own_steps) == self._at_batch:
+            self._early.add(line)
+            return True
+        self._for_loss |= dict.fromkeys(self._early, True)
         if self._script.own_steps != self._at_batch[1]:
             self._for_loss.setdefault(line, False)
-        elif self._script.activity == self._at_batch[0]:
-            self._for_loss[line] = True
         return self._for_loss.get(line, True)
 
     def _length(self, whole: int, got: int) -> int:
@@ -206,7 +209,7 @@ class PreparedLoader(LoaderProxy):
             try:
                 for batch in part:
                     self._script.sources.add(self)
-                    self._at_batch = self._script.activity, self._script.own_steps
+                    self._at_batch, self._early = (self._script.activity, self._script.own_steps), set()
                     yield batch
             finally:
                 self._script.sources.discard(self)
@@ -240,7 +243,7 @@ class SplitLoader(PreparedLoader):
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._told = False
+        self._told = self._told_of_reading = False
         self._loops = 0
 
     def _part(self) -> Generator[Any, None, None]:
@@ -273,9 +276,10 @@ class SplitLoader(PreparedLoader):
                 yield batch
 
     def _without_loading(self, part: DataLoader[Any]) -> DataLoader[Any]:
-        """Return `part` without its missed batches, except the last of them. An IterableDataset must read them all."""
-        if isinstance(part.dataset, IterableDataset):
-            if self._loops == 1:
+        """Return `part` without its missed batches, except the last of them. Some loaders must read them all."""
+        if isinstance(part.dataset, IterableDataset) or type(part).__iter__ is not DataLoader.__iter__:
+            if not self._told_of_reading:
+                self._told_of_reading = True
                 print(f"plesio: {READS_AGAIN.format(self._missed)}", file=sys.stderr)
             return part
         samples = part.sampler if part.batch_sampler is None else part.batch_sampler

@@ -38,10 +38,15 @@ def _without_fabric(found: Any) -> Any:
     return found._dataloader if type(found).__name__ == "_FabricDataLoader" else found
 
 
-def _is_other_optimizer(found: Any) -> bool:
-    """Return whether this is an optimizer that does not build on torch's class, such as Keras's, or apex's LARC."""
-    wraps = hasattr(found, "step") and any(isinstance(x, Optimizer) for x in getattr(found, "__dict__", {}).values())
-    return any(base.__name__ == "Optimizer" for base in type(found).__mro__) or (wraps and hasattr(found, "zero_grad"))
+def _is_other_optimizer(kind: type) -> bool:
+    """Return whether this is an optimizer class of a library that does not build on torch's, such as Keras."""
+    return any(base.__name__ == "Optimizer" for base in kind.__mro__)
+
+
+def _wraps_optimizer(found: Any) -> bool:
+    """Return whether this object acts as an optimizer, and contains one, as apex's LARC does."""
+    parts = getattr(found, "__dict__", {}).values()
+    return hasattr(found, "step") and hasattr(found, "zero_grad") and any(isinstance(part, Optimizer) for part in parts)
 
 
 def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
@@ -50,10 +55,16 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
     for found in objects:
         if not is_loader(found) and not isinstance(found, (torch.nn.Module, Optimizer, LRScheduler)):
             kind = type(found)
-            if kind.__name__ in ("OptimWrapper", "DataLoader", "TfmdDL") or _is_other_optimizer(found):  # as in fastai
+            if kind.__name__ in ("OptimWrapper", "DataLoader", "TfmdDL") or _is_other_optimizer(kind):  # as in fastai
                 raise UserError(
                     f"run.prepare(...) cannot use {kind.__module__}.{kind.__name__}, because it is no subclass of torch's "
                     "Optimizer or DataLoader; use torch's class, or give it the torch object that this one wraps"
+                )
+            if _wraps_optimizer(found):
+                raise UserError(
+                    f"run.prepare(...) cannot use a {kind.__name__}, because it is no subclass of torch's Optimizer. If it "
+                    "keeps no state, give run.prepare the optimizer inside it. Otherwise make it a subclass, and keep its "
+                    "state in `self.state`, so that a restarted learner gets that state back"
                 )
             raise UserError(
                 f"run.prepare(...) cannot use a {kind.__name__}; give it models, optimizers, DataLoaders and "
