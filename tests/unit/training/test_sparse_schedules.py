@@ -17,6 +17,7 @@ class Script:
     learners, loads, between_passes = 2, False, False
 
     def __init__(self, joined: int, follows_steps: bool, scale: int = 2) -> None:
+        self.stepped_schedules: dict[type, object] = {}
         self.optimizers = [torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=1.0)]
         self.late = self.replaying = joined > 0
         self.own_steps, self.steps, self.step, self.follows_steps = 0, 2 * joined, joined, follows_steps
