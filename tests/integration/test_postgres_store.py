@@ -6,6 +6,7 @@ import asyncio
 import signal
 from contextlib import AsyncExitStack
 
+import psycopg
 import pytest
 
 from chaos.postgres import Postgres
@@ -182,7 +183,6 @@ def test_a_table_that_a_restore_has_left_without_its_key_is_refused(postgres: Po
                 with pytest.raises(UserError, match=f"primary key of plesio_{table} is missing.*End all hosts.*DROP TABLE"):
                     await attempt()
 
-    psycopg = pytest.importorskip("psycopg")
     asyncio.run(scenario())
 
 

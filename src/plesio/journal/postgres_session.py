@@ -27,7 +27,7 @@ PAUSE_S = 0.2  # between two attempts
 OPEN_RETRIES = 2  # the timeout of a connection is short, and a busy server can miss it
 PATIENT_S = 10  # the timeout of every second attempt to connect, once a statement has failed for this long
 SAY_S = 3.0  # the user is told about a statement that has failed for this long
-MOST_REASONS = 10  # how many different reasons the user is told while one statement waits
+MOST_REASONS = 10  # a session prints at most this many different reasons while one statement waits
 SLOWEST_BYTES_PER_S = 5e6  # a large statement gets more time than the lease, according to this rate
 DEFAULTS = {"connect_timeout": 2, "application_name": "plesio", "keepalives_idle": 5, "keepalives_interval": 1}
 # Without `lock_timeout`, each abandoned attempt would keep a process of the server until the database works again.

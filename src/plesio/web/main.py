@@ -66,7 +66,7 @@ def _wait_for_pool(folder: str) -> Client:
             return attach(folder, patient=False)
 
 
-class _PatientServer(uvicorn.Server):
+class _ServerWithoutSigterm(uvicorn.Server):
     """A server that ignores SIGTERM, so that it answers while the host waits for its tasks; see STOP_SIGNAL."""
 
     def handle_exit(self, sig: int, frame: object) -> None:
@@ -79,7 +79,7 @@ def serve(settings: WebSettings) -> None:
     app = build(_wait_for_pool(settings.folder), settings.token, Path(settings.folder))
     use_current_folder()  # a task names this folder, so that workers find the user's modules there
     limits = {"limit_concurrency": MAX_CONNECTIONS, "timeout_graceful_shutdown": SHUTDOWN_S}
-    server = _PatientServer(configure(app, listener, settings.tls, http=LimitedProtocol, **limits))
+    server = _ServerWithoutSigterm(configure(app, listener, settings.tls, http=LimitedProtocol, **limits))
     signal.signal(STOP_SIGNAL, server.handle_exit)
     server.run(sockets=[listener])
 

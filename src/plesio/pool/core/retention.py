@@ -106,7 +106,10 @@ def forget_large(tx: PoolTransaction) -> None:
 
 
 def trim_for_dead_letters(tx: PoolTransaction) -> None:
-    """Limit the large results that only dead letters need. Newer letters come first, and the newest keeps all."""
+    """Limit the large results that only dead letters need. Keep those of the newest dead letters.
+
+    The newest dead letter keeps all its results, even above the limit.
+    """
     tasks = tx.tasks
     only_dead = [id for id in tx.volatile.delivered_large if 0 < tasks.dead_pins[id] == tasks.pins[id]]
     sizes = {x.id: len(x.result) + segment_bytes(x.result) for x in map(tasks.records.get, only_dead) if x}

@@ -80,7 +80,7 @@ class StoredShares(Shares):
         view = self._in_memory.get(name) or self.open(name)[:size]
         try:
             for offset in range(0, size, PART_BYTES):
-                if not self._dropped.empty():  # many uploads together would outrun `delete_dropped`
+                if not self._dropped.empty():  # otherwise many uploads could add parts faster than the pool deletes them
                     old = self._dropped.get_nowait()  # if this fails, the next leader sweeps the part
                     await self._journal.store.put_note(self._journal.epoch, old, None, waits=not offset)
                 self._record(key := f"{PREFIX}{name}/{offset // PART_BYTES}")

@@ -139,7 +139,8 @@ class PreparedLoader(LoaderProxy):
     def _is_loss(self, caller: FrameType) -> bool:
         """Return whether this line of a loop can compute a loss. With accumulation, most batches have no step.
 
-        A line always can if a backward pass has once followed it in a batch. Another line can until it comes after a step.
+        A line counts as a loss if a backward pass has once followed it in the same batch. Any other line counts as a loss
+        only until the script has once run it after an optimizer's step.
         """
         line = caller.f_code, caller.f_lineno
         if (self._script.activity, self._script.own_steps) == self._at_batch:
@@ -276,7 +277,7 @@ class SplitLoader(PreparedLoader):
                 yield batch
 
     def _without_loading(self, part: DataLoader[Any]) -> DataLoader[Any]:
-        """Return `part` without its missed batches, except the last of them. Some loaders must read them all."""
+        """Return `part` without its missed batches, except the last of them. Return a stream or a subclass unchanged."""
         if isinstance(part.dataset, IterableDataset) or type(part).__iter__ is not DataLoader.__iter__:
             if not self._told_of_reading:
                 self._told_of_reading = True
