@@ -151,7 +151,9 @@ class Input:
             if seeks:
                 file.seek(start.offset)
                 self.offset = start.offset
-            for chunk, size_bytes in read_lines(file, count, self.form == "text"):
+            for number, (chunk, size_bytes) in enumerate(read_lines(file, count, self.form == "text")):
+                if chunk and not (number or self.offset) and (reason := records.explain_byte_order_mark(chunk[0])):
+                    raise self._unreadable(reason)  # the later lines would pass for UTF-8 with many zeros
                 self.offset += size_bytes if seeks else 0
                 dropped = min(skip, len(chunk))
                 skip -= dropped
@@ -169,8 +171,10 @@ class Input:
         try:
             yield from itertools.islice((row for file in self._files() for row in read(file)), skip, None)
         except UnicodeDecodeError as error:
-            path = "stdin" if self.name == "-" else self.paths[self._number]
-            raise UserError(f"{path} cannot be read: {records.explain_encoding(error)}") from error
+            raise self._unreadable(records.explain_encoding(error)) from error
+
+    def _unreadable(self, reason: str) -> UserError:
+        return UserError(f"{'stdin' if self.name == '-' else self.paths[self._number]} cannot be read: {reason}")
 
     def _files(self) -> Iterator[BinaryIO]:
         for number, path in enumerate(self.paths):

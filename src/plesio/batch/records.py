@@ -55,13 +55,18 @@ def as_array(data: bytes) -> Any:
     return numpy.frombuffer(data, numpy.uint8)
 
 
+def explain_byte_order_mark(data: bytes) -> str:
+    """Return a message if `data` begins as UTF-16 or UTF-32 does. Otherwise return ''."""
+    for bits, marks in (32, (BOM_UTF32_LE, BOM_UTF32_BE)), (16, (BOM_UTF16_LE, BOM_UTF16_BE)):
+        if data.startswith(marks):
+            return f"the text is UTF-{bits}; convert the file to UTF-8 with `iconv -f utf-{bits} -t utf-8 FILE > NEW_FILE`"
+    return ""
+
+
 def explain_encoding(error: UnicodeDecodeError) -> str:
     """Return a message about bytes that are not UTF-8."""
     near = bytes(error.object[max(0, error.start - 20) : error.end + 20])
-    for bits, marks in (32, (BOM_UTF32_LE, BOM_UTF32_BE)), (16, (BOM_UTF16_LE, BOM_UTF16_BE)):
-        if error.object.startswith(marks):
-            return f"the text is UTF-{bits}; convert the file to UTF-8 with `iconv -f utf-{bits} -t utf-8 FILE > NEW_FILE`"
-    return (
+    return explain_byte_order_mark(error.object) or (
         f"the text near {near!r} is not UTF-8; convert the file to UTF-8, for example from Latin-1 with "
         "`iconv -f latin1 -t utf-8 FILE > NEW_FILE`"
     )

@@ -207,9 +207,11 @@ def test_a_file_in_latin_1_gets_advice_on_how_to_convert_it(tmp_path: Path, name
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-32"])
-def test_the_advice_for_a_file_with_a_byte_order_mark_names_its_encoding(tmp_path: Path, encoding: str) -> None:
-    (tmp_path / "b.txt").write_text("one\ntwo\n", encoding=encoding)
-    with pytest.raises(ValueError, match=f"iconv -f {encoding} "):
+@pytest.mark.parametrize("kind", ["txt", "jsonl", "csv"])
+def test_a_file_in_a_wide_encoding_is_refused_as_a_whole(tmp_path: Path, kind: str, encoding: str) -> None:
+    (tmp_path / f"a.{kind}").write_text("1\n2\n")
+    (tmp_path / f"b.{kind}").write_text("1\n2\n", encoding=encoding)
+    with pytest.raises(UserError, match=f"b.{kind} cannot be read: .*iconv -f {encoding} "):
         read(find(str(tmp_path)))
 
 
