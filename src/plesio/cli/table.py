@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from plesio.cli.script_output import FirstLearnerOutput
+from plesio.core.refusals import printable_lines
 from plesio.training.protocol import LearnerStatus, Status
 from plesio.training.reports.charts import short
 from plesio.training.reports.log import plural
@@ -38,7 +39,7 @@ class LiveTable:
     def __init__(self, title: str, *, stderr: bool = True, output: FirstLearnerOutput | None = None) -> None:
         self.title = title
         self.output = output
-        self.console = Console(stderr=stderr)
+        self.console = Console(stderr=stderr, markup=False)
         # no thread of rich may refresh the table: it would sometimes erase a line that this thread prints
         self.live = Live(console=self.console, auto_refresh=False, transient=True)
         self.began_s = time.monotonic()
@@ -59,7 +60,7 @@ class LiveTable:
     def say(self, words: str) -> None:
         """Print a line above the table, with the seconds since the start."""
         self._print_output()
-        self._print(f"[{time.monotonic() - self.began_s:6.1f} s] {words}")
+        self._print(f"[{time.monotonic() - self.began_s:6.1f} s] {printable_lines(words)}")
 
     def show(self, status: Status) -> None:
         """Show a new status in the table. If the output is no terminal, print at most one line every ten seconds."""
@@ -82,7 +83,7 @@ class LiveTable:
             self.console.print(_screen(status))
             return
         for words in (*map(_line, status.learners), describe(status)):
-            self._print(words)
+            self._print(printable_lines(words))
 
     def _warn(self, status: Status) -> None:
         """Print each warning of the run once."""
@@ -92,7 +93,7 @@ class LiveTable:
         self.warned = status.warnings
 
     def _print(self, words: str) -> None:
-        self.console.print(words, markup=False, highlight=False, soft_wrap=True)
+        self.console.print(words, highlight=False, soft_wrap=True)
 
     def _print_output(self) -> None:
         if self.output is not None and (lines := self.output.new_lines()):
@@ -100,7 +101,7 @@ class LiveTable:
 
 
 def _screen(status: Status) -> Group:
-    return Group(_table(status), *_logged(status), Text(describe(status), no_wrap=False))
+    return Group(_table(status), *_logged(status), Text(printable_lines(describe(status)), no_wrap=False))
 
 
 def _logged(status: Status) -> list[Table]:
@@ -108,9 +109,9 @@ def _logged(status: Status) -> list[Table]:
     names = list(dict.fromkeys(name for x in status.learners for name in x.values))[:LOGGED_COLUMNS]
     table = Table("", box=None, pad_edge=False, header_style="dim")
     for name in names:
-        table.add_column(name, justify="right")
+        table.add_column(printable_lines(name), justify="right")
     for x in status.learners:
-        table.add_row(x.name, *(short(x.values[name]) if name in x.values else "-" for name in names))
+        table.add_row(printable_lines(x.name), *(short(x.values[name]) if name in x.values else "-" for name in names))
     return [table] if names else []
 
 
@@ -120,8 +121,8 @@ def _table(status: Status) -> Table:
         table.add_column(name, justify="right", no_wrap=True)
     for x in status.learners:
         table.add_row(
-            x.name, x.state, f"{x.tokens_per_s:.0f}", str(x.tokens), _loss(x.loss), f"{x.last_push_s:.0f} s ago",
-            _bytes(x.up_bytes), _bytes(x.down_bytes),
+            printable_lines(x.name), printable_lines(x.state), f"{x.tokens_per_s:.0f}", str(x.tokens), _loss(x.loss),
+            f"{x.last_push_s:.0f} s ago", _bytes(x.up_bytes), _bytes(x.down_bytes),
         )  # fmt: skip
     return table
 

@@ -156,6 +156,18 @@ def test_the_live_table_warns_once_and_shows_logged_values(capsys: pytest.Captur
     assert shown.count("warning: mend this") == 1 and "accuracy 0.25" in shown
 
 
+@pytest.mark.parametrize("is_terminal", ["0", "1"])
+def test_a_status_cannot_control_the_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_terminal: str
+) -> None:
+    monkeypatch.setenv("TTY_COMPATIBLE", is_terminal)
+    text = "\x1b]0[/b]"
+    learner = m.LearnerStatus(text, text, 1, 1.0, 8, 0.5, 0, 1.0, 0, 0, values={text: 0.25})
+    LiveTable("r").keep(m.Status(None, None, text, 0, 0, None, (0, 0), 1, 1, (), (learner,), text, 0, (text,)))
+    shown = capsys.readouterr().err
+    assert "\x1b]" not in shown and "?]0[/b]" in shown
+
+
 def test_a_warning_about_the_first_learner_stays_in_later_reports(tmp_path: Path) -> None:
     write_run(tmp_path, {"a": [4.0, 2.0]})
     assert not write_results(tmp_path, ["`run.first` moved from <a> to b"] * 2)[1]
