@@ -149,7 +149,7 @@ def test_an_expired_set_can_be_renewed_but_only_with_the_key_of_its_ca(tmp_path:
     cert.renew_all(folder, 90)
     tls.load(files(folder, "a"), serves=True)
     shutil.copy(made(tmp_path / "other") / "ca-key.pem", folder)
-    with pytest.raises(UserError, match="are not one CA"):
+    with pytest.raises(UserError, match="must hold exactly one CA"):
         cert.renew_all(folder, 90)
     (folder / "ca-key.pem").unlink()
     with pytest.raises(UserError, match="cannot read the CA"):

@@ -75,7 +75,7 @@ def test_the_sum_of_a_region_has_the_limit_of_a_guest(
 
     asyncio.run(main())
     assert any(isinstance(x, s.Merged) for x in run.told) is merged
-    assert any("region home: its sum contains the value 1e+12" in str(x) for x in run.told) is not merged
+    assert any("region home: its sum has the value 1e+12" in str(x) for x in run.told) is not merged
 
 
 def test_the_runs_own_learners_use_only_the_regional_synchronizer_of_its_command() -> None:

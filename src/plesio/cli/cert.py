@@ -98,7 +98,7 @@ def _lasting_ca(folder: Path, days: int) -> tuple[x509.Certificate, Key]:
     except (OSError, ValueError, TypeError) as error:
         raise UserError(f"cannot read the CA in {folder} ({error}); {advice}") from error
     if others or not isinstance(key, Key) or key.public_key() != ca.public_key() or ca.subject != _ca(key).subject:
-        raise UserError(f"{path} and {key_path} are not one CA of `plesio cert` and its key; {advice}")
+        raise UserError(f"{path} must hold exactly one CA, made by `plesio cert`, and {key_path} must be its key; {advice}")
     if ca.not_valid_after_utc < _now() + datetime.timedelta(days=days):
         ca = _ca(key)
         replace(path, ca.public_bytes(serialization.Encoding.PEM))

@@ -52,7 +52,7 @@ def tree_all_reduce_s(size_bytes: float, nodes: int, bits_per_s: float, latency_
 def server_transfer_s(size_bytes: float, nodes: int, bits_per_s: float, shards: int = 1) -> float:
     """Return the time of one direction between all nodes and a parameter server: pn/(SB).
 
-    `bits_per_s`: the link of each of the server's `shards`. Leaves out the latency and the nodes' own links.
+    Each of the server's shards has a link of `bits_per_s`. The estimate ignores latency and the nodes' own links.
     """
     return 8 * nodes * size_bytes / (shards * bits_per_s)
 

@@ -26,10 +26,11 @@ EVERY = (8, 32, 128, 496)
 
 
 class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """The prediction for one choice of settings. `every`: the mean local steps. `price`: None if no machine has one.
+    """The prediction for one choice of settings.
 
-    `bytes`, `energy_j`, `price`: of the whole run. `learner_bytes`, `synchronizer_bytes`: their memory, with Adam, on a CPU,
-    and without activations.
+    `every` is the mean number of local steps between two exchanges. `bytes`, `energy_j` and `price` are totals of the run;
+    `price` is None if no machine has a price. `learner_bytes` and `synchronizer_bytes` are the memory of these processes,
+    with Adam, on a CPU, and without activations.
     """
 
     strategy: str

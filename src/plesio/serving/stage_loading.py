@@ -79,7 +79,10 @@ def _edges(sizes: list[int], settings: ReplicaSettings, say: Callable[[str], Non
 
 
 def _read_stage(model_class: Any, config: Any, folder: str, start: int, stop: int, settings: ReplicaSettings) -> Any:
-    """`from_pretrained` builds an empty model, and reads only the weights that this has. So the class cuts itself."""
+    """Load only the layers `start:stop`, and return their stage.
+
+    `from_pretrained` reads weights only for the modules that exist, so a subclass drops the other layers in `__init__`.
+    """
     from transformers import logging
 
     stages, tied = list[DecoderStage](), bool(getattr(config, "tie_word_embeddings", False))

@@ -255,7 +255,7 @@ class Ranks:
             await left.wait()
 
 
-SAME_CALLS = "all ranks must get the same batches and take the same steps, so do neither under `if run.first`"
+SAME_CALLS = "all ranks must get the same batches and take the same steps, so do not train under `if run.first`"
 current: Ranks | None = None  # the group of this process, after `enter`
 
 

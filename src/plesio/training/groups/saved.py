@@ -129,7 +129,7 @@ class SavedFragments:
         return found
 
     def model_files(self, prefix: str = "") -> Iterator[tuple[str, Parts]]:
-        """Yield the files that users load, as transformers names them. `prefix`: for the names of the weights' files."""
+        """Yield the model's files, named as in transformers. The names of the weight files begin with `prefix`."""
         first = self.files[0]
         for name in config_names(first):
             yield name, [first.view(FILE + name)]

@@ -198,7 +198,7 @@ class UserOptimizers:
         return (stand_in(optimizer), *args[1:]), kwargs
 
     def _watch(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """Return a closure that stores its loss. If steps are `paused`, run it now, because the run needs its gradients."""
+        """Wrap `closure` to store its loss. If steps are `paused`, call `closure` now: the run needs the gradients."""
         if not self.paused:
             calls = itertools.count(1)
 

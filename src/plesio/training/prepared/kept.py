@@ -190,7 +190,7 @@ class KeptState:
         if kind != type(kept.value).__name__:
             raise UserError(
                 f"the run has saved a {kind} where the script now registers a {type(kept.value).__name__}; register the "
-                f"objects in the same order as before, or delete {kept.path.parent}"
+                f"objects in the same order as before, or delete {kept.path.parent} to discard all their saved states"
             )
         return int(steps), state
 
