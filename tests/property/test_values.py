@@ -6,13 +6,14 @@ import datetime
 import random
 import tracemalloc
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import hypothesis.extra.numpy as hnp
 import msgspec
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from plesio.errors import ValueRefused
@@ -216,3 +217,10 @@ def test_buffers_that_overlap_are_refused() -> None:
     head = msgspec.msgpack.encode(layout.EncodedHead(layout.VERSION, (), "", ((False, 0, 1 << 16),) * 1000))
     data = layout.PREFIX.pack(layout.ESCAPE, len(head), 1) + head + b"\0"
     assert not bounded(data + bytes(-len(data) % layout.ALIGNMENT + (1 << 16)))
+
+
+@given(st.datetimes(timezones=st.sampled_from(["Europe/Berlin", "America/Argentina/Salta"]).map(ZoneInfo)))
+@example(datetime.datetime(2026, 3, 29, 2, 30, tzinfo=ZoneInfo("Europe/Berlin")))  # this time does not exist
+@example(datetime.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")))  # this one exists twice
+def test_a_datetime_keeps_its_time_zone(value: datetime.datetime) -> None:
+    assert repr(decode(encode(value))) == repr(value)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import date, datetime, timedelta
+from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -11,7 +11,7 @@ from uuid import UUID
 import msgspec
 
 from plesio.errors import ValueRefused
-from plesio.values import arrays, layout
+from plesio.values import arrays, datetimes, layout
 from plesio.values.layout import Buffer, Ref, SegmentStore
 
 _read_array = msgspec.msgpack.Decoder(layout.EncodedArray).decode
@@ -91,7 +91,7 @@ class _Reader:
 
 _READERS: dict[int, Callable[[memoryview], Any]] = {
     layout.TUPLES: _read_tuples,
-    layout.DATETIME: lambda data: _read_datetime(str(data, "ascii")),
+    layout.DATETIME: lambda data: datetimes.read(str(data, "ascii")),
     layout.DATE: lambda data: date.fromisoformat(str(data, "ascii")),
     layout.TIMEDELTA: lambda data: timedelta(*_read_timedelta(data)),
     layout.DECIMAL: lambda data: Decimal(str(data, "ascii")),
@@ -100,10 +100,6 @@ _READERS: dict[int, Callable[[memoryview], Any]] = {
 }
 _plain_reader = _Reader()  # all threads can share it, because it has neither buffers nor results
 _idle_readers: list[_Reader] = []  # each thread takes one while it decodes
-
-
-def _read_datetime(text: str) -> datetime:
-    return datetime.fromisoformat(text.removesuffix("F")).replace(fold=text.endswith("F"))
 
 
 def _buffers(head: layout.EncodedHead, tail: memoryview, shares: SegmentStore | None) -> list[bytes | memoryview]:

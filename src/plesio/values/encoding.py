@@ -4,8 +4,7 @@ msgspec would silently write a tuple as a list, and a set, a Decimal or a datacl
 the type of every value. This is fast for containers of scalars and for lists of tuples of scalars: there, one pass of
 `map(type, ...)` checks all scalars.
 
-Aliases are not kept: an object that occurs twice comes back as two objects. A datetime keeps its offset from UTC, but not
-the name of its time zone.
+Aliases are not kept: an object that occurs twice comes back as two objects.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from plesio.errors import CannotSend
-from plesio.values import arrays, layout
+from plesio.values import arrays, datetimes, layout
 from plesio.values.layout import THRESHOLD_BYTES, Ref, SegmentStore
 
 INLINE_BYTES = 4096  # larger buffers are appended after the encoded value, so that they are copied only once
@@ -131,7 +130,7 @@ def _reference_or_array(value: Any, extras: _Extras) -> Ext:
 
 
 _WRITERS: dict[type, Callable[[Any], tuple[int, bytes]]] = {
-    datetime: lambda value: (layout.DATETIME, value.isoformat().encode() + b"F" * value.fold),
+    datetime: lambda value: (layout.DATETIME, datetimes.write(value).encode()),
     date: lambda value: (layout.DATE, value.isoformat().encode()),
     timedelta: lambda value: (layout.TIMEDELTA, _pack((value.days, value.seconds, value.microseconds))),
     Decimal: lambda value: (layout.DECIMAL, str(value).encode()),

@@ -22,9 +22,10 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+from dateutil import tz
 
 from plesio.errors import CannotSend, ValueRefused
-from plesio.values import Ref, decode, decode_call, encode, encode_call, encoding, refs, segments
+from plesio.values import Ref, decode, decode_call, encode, encode_call, encoding, layout, refs, segments
 from plesio.values.encoding import INLINE_BYTES
 
 HOUR_AHEAD = timezone(timedelta(hours=1))
@@ -349,3 +350,23 @@ for dtype in ("M8[s/0]", "i4,m8[D/0]", "(2,)M8[s/0]", "M8", "O"):
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
     assert done.stdout.count("dtype must be a type of number") == 5
+
+
+def noon_in(zone: str) -> Any:
+    return decode(msgspec.msgpack.encode(msgspec.msgpack.Ext(layout.DATETIME, f"2026-01-01T12:00+05:00 {zone}".encode())))
+
+
+@pytest.mark.parametrize("zone", ["../../../etc/localtime", "/etc/localtime", "Europe", "Mars/Olympus", "leapseconds"])
+def test_a_datetime_with_a_false_time_zone_is_refused(zone: str) -> None:
+    with pytest.raises(ValueRefused):
+        noon_in(zone)
+
+
+def test_a_datetime_keeps_its_instant_if_the_sender_has_other_rules_for_its_zone() -> None:
+    assert noon_in("Europe/Berlin").isoformat() == "2026-01-01T08:00:00+01:00"
+
+
+def test_another_librarys_time_zone_is_refused_only_if_its_offset_changes() -> None:
+    assert decode(encode(datetime(2026, 1, 1, tzinfo=tz.tzoffset("", 3600)))) == datetime(2026, 1, 1, tzinfo=HOUR_AHEAD)
+    with pytest.raises(CannotSend, match="daylight saving time"):
+        encode([datetime(2026, 1, 1, tzinfo=tz.tzstr("EST5EDT"))])
