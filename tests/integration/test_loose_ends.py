@@ -65,3 +65,34 @@ def test_a_program_learns_of_unread_failures_and_unfinished_tasks(tmp_path: Path
     assert "unfinished tasks (2)" in stranded and "plesio up" in stranded
     assert "failed (1)" in kept and "abs: TypeError" in kept
     assert said == {"handled": [], "keep_results": [], "kept": [], "not the last client": []}
+
+
+UNREAD_MAPS = """
+import plesio
+
+def fan_out():
+    client = plesio.connect()
+    client.map(abs, range(25), window=2, queue="from a task")
+    client.flush()
+
+if __name__ == "__main__":
+    client = plesio.connect(workers=1)
+    for name in ("from a task", "from a loop", "assigned"):
+        client.set_queue(name, paused=True)
+    client.submit(fan_out).result(120)
+    for _ in range(100):  # Python rewrites the instructions of a loop
+        client.map(abs, iter(range(4)), window=3, queue="from a loop")
+    never_read = client.map(abs, range(25), window=4, queue="assigned")
+    assert next(client.map(abs, iter(int, 1), window=5)) == 0  # an endless input stays lazy
+    with plesio.connect() as other:
+        submitted_at_the_end = other.map(abs, range(25), window=6)
+    client.flush()
+    print(sorted(row["waiting"] for row in client.ask("queues", timeout=120) if row["paused"]))
+"""
+
+
+def test_an_unread_map_submits_all_its_calls_or_warns(tmp_path: Path) -> None:
+    (tmp_path / "maps.py").write_text(UNREAD_MAPS)
+    done = subprocess.run([sys.executable, "maps.py"], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.stdout == "[4, 25, 400]\n", done.stderr
+    assert done.stderr.count("results of client.map") == 1 and "only the first 4 calls" in done.stderr

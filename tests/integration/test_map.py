@@ -166,6 +166,16 @@ def test_dead_records_are_listed_with_their_errors_and_the_others_have_results(
     assert by[7]["error"] == "result" and "cannot be written as JSON" in by[7]["message"]
 
 
+def test_a_call_from_python_warns_of_dead_records_and_of_old_results(
+    client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source = make(tmp_path / "in.jsonl", 4)
+    for is_old in (False, True):
+        map_records(fn("picky"), source, tmp_path / "out", pool=client)
+        said = capsys.readouterr().err
+        assert "1 of 4 records have failed" in said and ("nothing was computed" in said) == is_old
+
+
 def test_a_function_that_exits_does_not_end_its_worker(client: Client, tmp_path: Path) -> None:
     map_records(fn("leaves"), make(tmp_path / "in.jsonl", 3), tmp_path / "out", pool=client)
     assert [row["message"].partition(" (")[0] for row in dead(tmp_path / "out")] == [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,10 +18,10 @@ from plesio.batch.inputs import Input, Position
 from plesio.batch.output import Header, Output
 from plesio.batch.pace import Pace
 from plesio.batch.spans import cut
-from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, TaskFailed, UserError
 from plesio.pool.client import Client, connect
 from plesio.pool.client.functions import from_anywhere, name_of
+from plesio.pool.client.notices import say
 from plesio.pool.core import failures
 
 BATCH, PART_RECORDS = 64, 100_000
@@ -74,6 +73,9 @@ def map_records(
     A call with the same arguments continues an interrupted run. A record goes to out/dead.jsonl if it is damaged, if `fn`
     raises for it, or if it ends its worker's process. Raises UserError if an argument is wrong, OutputFailed if `out` cannot
     be written, TaskFailed if a task fails for a reason other than a bad record, and WireError if the pool does not answer.
+
+    The result counts all `records`, the `dead` ones, and those of earlier calls (`resumed_from`). Without `progress`, the
+    call prints a warning if records have failed, or if `out` was complete already.
 
     `fn`: a function or a class at the top of a module, or its name: 'package.module:name' or 'path/to/script.py:name'.
     If `fn` is a class, each worker process creates a new instance for this call, and calls its method setup(), if it has
@@ -127,7 +129,17 @@ def map_records(
     seconds = time.monotonic() - began_s
     done = output.completed
     rate = (done.records - resumed_from) / seconds
-    return Summary(done.records, done.dead, done.parts, round(seconds, 3), round(rate, 1), resumed_from)
+    summary = Summary(done.records, done.dead, done.parts, round(seconds, 3), round(rate, 1), resumed_from)
+    if progress is None:
+        _warn(summary, Path(out))
+    return summary
+
+
+def _warn(summary: Summary, out: Path) -> None:
+    if summary.records == summary.resumed_from > 0:
+        say(f"nothing was computed, because {out} has the results of an earlier map; restart=True replaces them")
+    if summary.dead:
+        say(f"{summary.dead:,} of {summary.records:,} records have failed; see {out / 'dead.jsonl'}")
 
 
 def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str], object]) -> work.Versions:
@@ -154,7 +166,7 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
     if problem:
         raise UserError(problem)
     if warning:
-        print(f"plesio: {printable_lines(warning)}", file=sys.stderr)
+        say(warning)
     return dict(versions)
 
 

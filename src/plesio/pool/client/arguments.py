@@ -16,6 +16,12 @@ from plesio.values import Ref
 CELERY_OPTIONS = {
     "countdown": "delay_s", "eta": "delay_s", "max_retries": "retries", "retry": "retries", "time_limit": "timeout_s",
 }  # fmt: skip
+OTHER_WAYS = {  # advice for keywords that no option replaces
+    **dict.fromkeys(("every_s", "cron"), "use client.schedule for periodic tasks"),
+    "args": "write client.submit(function, *args)",
+    "depends_on": "to wait for another task, pass its Future as an argument",
+    "rate_limit": "limit the queue with client.set_queue(name, rate_per_s=...)",
+}
 
 
 def ids_of(names: Sequence[str]) -> list[int]:
@@ -30,10 +36,13 @@ def ids_of(names: Sequence[str]) -> list[int]:
 
 def results_of(futures: Iterable[Future], timeout: float | None) -> list[Any]:
     """Return the results for `gather`. Raises UserError if its argument contains something else than futures."""
+    if isinstance(futures, Future):
+        raise UserError("gather needs a list of futures, but got a single one; write future.result()")
     found = list(futures)  # a generator must submit all its tasks before `result` waits for one
     if others := [item for item in found if not hasattr(item, "result")]:
         kind = type(others[0]).__name__
-        raise UserError(f"gather needs futures, but got an object of type {kind}; for a map, write list(client.map(...))")
+        advice = "pass the dict's values()" if isinstance(futures, Mapping) else "for a map, write list(client.map(...))"
+        raise UserError(f"gather needs futures, but got an object of type {kind}; {advice}")
     try:
         return [future.result(timeout) for future in found]
     except TaskFailed:
@@ -92,8 +101,7 @@ def check_keywords(
             advice = (
                 f"did you mean {similar[0]!r}?" if similar else "check its spelling, and that it is given only once"
             )
-            if name in ("every_s", "cron"):
-                advice = "use client.schedule for periodic tasks"
+            advice = OTHER_WAYS.get(name, advice)
             raise UserError(f"{name!r} is neither an option of submit nor a parameter of {fn.__qualname__}; {advice}")
 
 
@@ -104,7 +112,7 @@ def refuse_task_option(name: str) -> NoReturn:
     advice = f"did you mean {similar[0]!r}?" if similar else f"use one of {', '.join(known)}"
     if meant in ("key", "delay_s"):
         advice = f"write client.submit(..., {meant}=...)"
-    raise UserError(f"{name!r} is not an option of plesio.task; {advice}")
+    raise UserError(f"{name!r} is not an option of plesio.task; {OTHER_WAYS.get(name, advice)}")
 
 
 @functools.lru_cache(maxsize=256)

@@ -27,7 +27,7 @@ class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
             raise UserError("a Client is not created directly; write plesio.connect(), or plesio.connect('HOST:PORT', ...)")
         self._connection = connection
         self._recipes: dict[Any, Recipe] = {}  # by function: its name and its default options
-        self._unread: dict[MappedTasks, None] = {}  # maps with unsubmitted items, whose results were never read
+        self._unread: dict[MappedTasks, None] = {}  # see MappedTasks
         self._schedules: list[PeriodicTask] = []
         self._closing = False  # whether `shutdown(wait=False)` has left a thread to close this client
         self._held: set[int] = set()  # the request numbers of the locks that this client holds

@@ -25,7 +25,7 @@ from plesio.pool.client.error_texts import CLOSED, NOT_A_KEY
 from plesio.pool.client.functions import ExceptionClasses, imported, recipe_of
 from plesio.pool.client.future import Future
 from plesio.pool.client.locks import Lock, ReadWriteLock
-from plesio.pool.client.map_results import MappedTasks, combine_all
+from plesio.pool.client.map_results import MappedTasks, combine_all, discards_result
 from plesio.pool.client.periodic import PeriodicTask, check_call, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
@@ -237,8 +237,8 @@ class Client(AsyncExecutor):
         """Like the built-in `map`, but each call of `fn` is a task. Return an iterator over the results.
 
         `ordered`: with ordered=False, yield each result when it arrives. `timeout`: seconds for all results together.
-        `window`: how many tasks to submit ahead of the last yielded result. If the program never reads the iterator,
-        `shutdown` or the end of the `with` block submits the other tasks.
+        `window`: how many tasks to submit ahead of the last yielded result. A call whose result is not even assigned submits
+        all tasks. If the program never reads an assigned iterator, only `shutdown` or the end of `with` submits the rest.
         `chunksize` is ignored, because the pool groups short tasks itself. `options`: those of `submit`, except `key`.
         If a task fails, the iterator raises the task's error and cancels the remaining tasks.
         """
@@ -248,10 +248,10 @@ class Client(AsyncExecutor):
         check_timeout(timeout)
         until_s = None if timeout is None else time.monotonic() + timeout
         futures = (self.submit(fn, *items, **options) for items in zip(*iterables, strict=False))
-        tasks = MappedTasks(self._submitter, futures, max(1, window))
-        if tasks.fill():
-            self._unread[tasks] = None
-        return tasks.results(ordered, until_s, lambda: self._unread.pop(tasks, None))
+        tasks = MappedTasks(self._submitter, futures, max(1, window), self._unread)
+        if discards_result(sys._getframe(1)):
+            tasks.submit_unread()
+        return tasks.start(ordered, until_s)
 
     def schedule(
         self, fn: str | Callable[..., Any], /, *args: Any, every_s: float | None = None, cron: str | None = None,

@@ -5,25 +5,66 @@ from __future__ import annotations
 import functools
 import itertools
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
+from opcode import opmap
+from types import FrameType
 from typing import Any
 
 from plesio.errors import UserError
+from plesio.pool.client import forks, notices
 from plesio.pool.client.future import Future
 from plesio.pool.client.submitter import TaskSubmitter
 
+UNREAD = (
+    "the program has not read the results of client.map, so only the first {:,} calls are submitted. Further calls are lost "
+    "unless shutdown() or the end of the client's `with` block follows; read the results, or call submit in a loop"
+)
+
+
+def discards_result(caller: FrameType) -> bool:
+    """Return whether the call under way in this frame is a statement of its own.
+
+    A finalizer of the result would notice that, too. But it could not raise an error, or let Ctrl-C end the program.
+    """
+    following = (code for code in caller.f_code.co_code[caller.f_lasti + 2 :: 2] if code != opmap["CACHE"])
+    return next(following, None) == opmap["POP_TOP"]
+
 
 class MappedTasks:
-    """Submits the tasks of a map as its results are read. Taking a future from `futures` submits its task."""
+    """Submits the tasks of a map as its results are read. Taking a future from `futures` submits its task.
 
-    def __init__(self, submitter: TaskSubmitter, futures: Iterator[Future], window: int) -> None:
+    `unread`: the client's maps that have unsubmitted items, and whose results were never read.
+    """
+
+    def __init__(
+        self, submitter: TaskSubmitter, futures: Iterator[Future], window: int, unread: dict[MappedTasks, None]
+    ) -> None:
         self._submitter = submitter
         self._futures = futures
         self._window = window
         self._pending: deque[Future] = deque()
+        self._unread = unread
+        self._forget_warning: Callable[[], object] = lambda: None
 
-    def fill(self) -> bool:
+    def start(self, ordered: bool, until_s: float | None) -> Iterator[Any]:
+        """Submit the first tasks, and return an iterator over all results."""
+        results = self._results(ordered, until_s)
+        if self._fill():
+            self._unread[self] = None
+            self._forget_warning = weakref.finalize(results, self._warn).detach
+        return results
+
+    def _warn(self) -> None:
+        if self in self._unread and not forks.program_has_failed():
+            notices.say(UNREAD.format(self._window))
+
+    def _end_unread(self) -> None:
+        self._unread.pop(self, None)
+        self._forget_warning()
+
+    def _fill(self) -> bool:
         """Submit tasks until the window is full. Return whether more items may follow."""
         if self._submitter.inherited is not None:
             raise self._submitter.inherited
@@ -32,15 +73,20 @@ class MappedTasks:
 
     def submit_rest(self) -> None:
         """Submit all remaining tasks."""
+        self._end_unread()
         self._pending.extend(self._futures)
 
-    def results(self, ordered: bool, until_s: float | None, on_start: Callable[[], object]) -> Iterator[Any]:
+    def submit_unread(self) -> None:
+        """Submit all tasks, and keep none of their results."""
+        deque(self._futures, maxlen=0)
+
+    def _results(self, ordered: bool, until_s: float | None) -> Iterator[Any]:
         """Yield the results. If the caller stops early, or after an error, cancel the remaining tasks."""
-        on_start()
+        self._end_unread()
         try:
             while self._pending:
                 yield self._next(ordered, None if until_s is None else max(0.0, until_s - time.monotonic())).result()
-                self.fill()
+                self._fill()
         finally:
             if self._pending:
                 self._submitter.cancel([future.id for future in self._pending])
