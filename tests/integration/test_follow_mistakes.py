@@ -107,6 +107,14 @@ def test_a_normal_end_is_no_trouble(run: HandRun, tmp_path: Path, monkeypatch: p
         assert said == [""]
 
 
+def test_a_refusal_does_not_end_the_next_downloader(run: HandRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, _, said = run.follow(), run.follow(), list[str]()
+    monkeypatch.setattr(downloader.Downloader, "_say", lambda self, text: said.append(text))
+    monkeypatch.setattr(server, "proof", lambda *_: b"of a stranger")
+    first.close()
+    wait_for(lambda: sum("refused the token" in text for text in said) > 1, "the second follower tries again")
+
+
 def test_a_server_says_once_that_its_trouble_is_over() -> None:
     said, unused = list[str](), cast(Any, None)
 

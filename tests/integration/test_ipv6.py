@@ -20,6 +20,7 @@ from plesio.cli.listeners import open_listener
 from plesio.errors import PortInUse
 from plesio.pool.address import running_pool
 from plesio.training.launch.supervisor import bind
+from tests import background
 
 PLESIO = [sys.executable, "-m", "plesio"]
 SCRIPT = Path(__file__).parents[1] / "scripts" / "tiny.py"
@@ -60,6 +61,15 @@ def test_no_other_program_can_listen_in_the_other_address_family(own: str, other
             socket.create_server((other, 7710), family=family).close()
         with socket.create_server((other, 7710), family=family), pytest.raises(PortInUse):
             start().close()
+
+
+@pytest.mark.parametrize(
+    ("words", "ready"),
+    [("up --workers 0 --web --web-listen", "listens on"), ("metrics runs . --listen", "metrics are at")],
+)
+def test_the_page_and_the_metrics_reserve_the_other_address_family(tmp_path: Path, words: str, ready: str) -> None:
+    with background.plesio(tmp_path, f"{words} 0.0.0.0:7780", ready), pytest.raises(OSError, match="in use"):
+        socket.create_server(("::1", 7780), family=socket.AF_INET6).close()
 
 
 def test_a_run_trains_on_an_ipv6_address(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -19,6 +20,7 @@ from plesio.training.protocol import Status
 from plesio.training.remote.owners import is_shared
 from plesio.training.reports.follow import RunFolder
 from plesio.training.viewer import Target, Viewer
+from plesio.wire.addresses import reserve_other_family
 from plesio.wire.reconnect import is_final
 
 POLL_S = 1.0
@@ -33,6 +35,7 @@ class Exporter:
         self.say = say
         self._now_s = now_s
         self._newest: tuple[float, list[Reading], list[Reading]] = (0.0, [], [])
+        self._reserved: socket.socket | None = None
 
     def listen(self, host: str, port: int) -> None:
         """Serve /metrics until this process ends. Raises UserError if the address cannot be used."""
@@ -40,6 +43,8 @@ class Exporter:
         registry.register(self)
         try:
             server, _ = start_http_server(port, host, registry)
+            if server.server_address[0] != "::":  # with this address, the server listens in both families
+                self._reserved = reserve_other_family(server.socket, port)
         except OSError as error:
             raise UserError(f"cannot listen on {host}:{port}: {error.strerror}; choose another --listen") from error
         server.RequestHandlerClass.timeout = STALE_S  # type: ignore[attr-defined]  # closes silent connections

@@ -36,7 +36,7 @@ from plesio.pool.core.transaction import Policies, PoolState
 from plesio.pool.outbox import Outbox
 from plesio.pool.queries import answer
 from plesio.pool.segments import Segments, shares_in
-from plesio.pool.standby import STANDBYS_S, record_token
+from plesio.pool.standby import STANDBYS_S, id_of_journal, record_token
 from plesio.pool.transfers.service import SegmentService
 from plesio.pool.transfers.stored import StoredShares
 from plesio.wire import channel as wire
@@ -88,6 +88,7 @@ class PoolCoordinator:
         self.peers: dict[str, dict[str, wire.Channel]] = {role: {} for role in LIMITS}  # by role, then by name
         self.identities: dict[wire.Channel, tuple[str, str]] = {}  # (name, incarnation) of each channel's peer
         self.shared = self.journal.store.shared  # whether the journal is in a database
+        self.journal_id = ""  # only a journal in a database has one
         self.stored = StoredShares(shares_in(folder), self.journal) if self.shared else None
         self.segments = Segments(self.stored or shares_in(folder))
         self.programs: set[wire.Channel] = set()  # channels of the clients that are not tasks of this pool
@@ -122,7 +123,7 @@ class PoolCoordinator:
             server = await serving.serve(
                 listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
                 on_close=self._on_close, on_refused=self._on_refused, tls=self.tls, epoch=self.journal.epoch,
-                no_lists="" if self.shared else NO_LISTS,
+                no_lists="" if self.shared else NO_LISTS, journal_id=self.journal_id,
             )  # fmt: skip
             if local is not None:
                 await server.listen_also(local)
@@ -153,6 +154,7 @@ class PoolCoordinator:
             return
         if self.stored is not None:
             await record_token(self.journal, self.token)
+            self.journal_id = await id_of_journal(self.journal)
             await self.stored.recover()
         # All hosts share the database's clock. With its own clock, a standby could start delayed tasks days early.
         date_s = await self.journal.store.now_s() if self.shared else 0.0

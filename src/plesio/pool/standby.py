@@ -28,7 +28,7 @@ from plesio.wire.addresses import LeaderFile, is_loopback
 from plesio.wire.tls import Tls, expired
 
 JOURNAL = "pool"  # the name of a pool's journal if its URL names none
-TOKEN_NOTE = "token"
+TOKEN_NOTE, ID_NOTE = "token", "id"
 STANDBYS_S = 2.0  # how often a leader asks the database for its standbys
 SKEW_S = 10.0  # a host warns if its clock differs more from the clock of the database
 
@@ -92,6 +92,14 @@ async def record_token(journal: Journal[Any, Any], token: str) -> None:
     """As the leader, let later hosts check their tokens. Errors: see `check_token`."""
     if not await check_token(journal.store, token):
         await journal.store.put_note(journal.epoch, TOKEN_NOTE, derived(token, TOKEN_NOTE).encode())
+
+
+async def id_of_journal(journal: Journal[Any, Any]) -> str:
+    """As the leader, return the random id that tells this pool from others with the same token. Create it if needed."""
+    if (found := await journal.store.get_note(ID_NOTE)) is None:
+        found = secrets.token_hex(8).encode()
+        await journal.store.put_note(journal.epoch, ID_NOTE, found)
+    return found.decode()
 
 
 def candidate_at(folder: Path, host: str, port: int, standby: bool, tls: Tls | None) -> Candidate:

@@ -37,6 +37,7 @@ TOKEN_BYTES = 1 << 14  # no token is longer
 # The first line of a key in PEM format, and the beginning of its content. The key may be indented, in a string, or in XML.
 PRIVATE_KEY = re.compile(
     rb"PRIVATE KEY-----(?:\\[rn]|b['\"]|&#\w{1,4};|<br ?/?>|\W){1,80}(?:Proc-Type:|(?:\\?[A-Za-z0-9+/](?:\r?\n)?){40})"
+    rb"|PRIVATE KEY-----[\s\S]{1,200}?(?:M|b3Bl)[A-Za-z0-9+/]{60}"  # DER or OpenSSH, after code or markup
 )
 
 

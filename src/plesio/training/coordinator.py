@@ -133,6 +133,7 @@ class RunCoordinator:
             listener, token=self.token, on_channel=self._on_channel, on_message=self._on_message,
             on_close=self._on_close, on_refused=self._on_refused, tls=self.tls, ticket_secret=self.leader.secret,
             role_tokens=dict.fromkeys(m.TRUSTED_ROLES, secret) | {"standby": self.leader.secret}, epoch=self.journal.epoch,
+            journal_id=f"run {self.spec.started_unix_s}",
         )  # fmt: skip
         self._carry_out(effects)
         try:

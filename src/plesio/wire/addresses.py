@@ -72,20 +72,33 @@ class Listener(socket.socket):
 
 def listen(host: str, port: int, backlog: int | None = None) -> Listener:
     """Listen on a TCP port. Raises OSError, also if `host` means all addresses, and the other family has a listener."""
-    family, other = (socket.AF_INET6, socket.AF_INET) if ":" in host else (socket.AF_INET, socket.AF_INET6)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = Listener(fileno=socket.create_server((host, port), family=family, backlog=backlog).detach())
     try:
-        listener.reserved = reserved = socket.socket(other)
-        if other == socket.AF_INET6:
+        listener.reserved = reserve_other_family(listener, port)
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+def reserve_other_family(listener: socket.socket, named_port: int) -> socket.socket | None:
+    """Return the socket for `Listener.reserved`. `named_port`: 0 if the system has chosen the port. Errors: see `listen`."""
+    host, port = listener.getsockname()[:2]
+    reserved = None
+    try:
+        reserved = socket.socket(socket.AF_INET if listener.family == socket.AF_INET6 else socket.AF_INET6)
+        if reserved.family == socket.AF_INET6:
             reserved.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # closed connections may still have the port
-        reserved.bind(("", listener.getsockname()[1]))
+        reserved.bind(("", port))
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
     except OSError as error:  # a machine may have no IPv6; two addresses of one machine may use the same port
-        if error.errno == errno.EADDRINUSE and port and host in ("0.0.0.0", "::"):  # noqa: S104  it is only compared
-            listener.close()
+        if reserved is not None:
+            reserved.close()
+        if error.errno == errno.EADDRINUSE and named_port and host in ("0.0.0.0", "::"):  # noqa: S104  it is only compared
             raise
-    return listener
+    return reserved
 
 
 def stop_listening(listener: socket.socket) -> None:

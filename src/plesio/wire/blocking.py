@@ -43,7 +43,7 @@ class BlockingChannel:
     def __init__(self, sock: socket.socket, limits: Limits = BEFORE_AUTH) -> None:
         self.sock = sock
         self.limits = limits
-        self.epoch = 0  # of the server
+        self.epoch, self.journal_id = 0, ""  # of the server
         self.recv_times_out = False  # does the system end a `recv` after RECEIVE_S?
         self._polls = False  # true after a short message: `wait` then polls first, because another may follow
         self._poller = AdaptivePoller()
@@ -185,18 +185,18 @@ class BlockingChannel:
 
 def connect(
     host: str, port: int, token: str | Ticket, role: str, tls: Tls | None = None, answer_s: float = AUTH_DEADLINE_S,
-    kind: str = "control",
+    kind: str = "control", journal_id: str = "",
 ) -> BlockingChannel:  # fmt: skip
     """Connect and authenticate. Raises the same exceptions as `channel.connect`.
 
     `host`: a name, an address, a list (see addresses.py), or the path of a Unix socket (then without TLS).
     `role`: what this client is, such as "slot". `answer_s`: how many seconds to wait for the server's reply.
-    `kind`: "control", or "bulk" for a channel that is read with `receive_frame`.
+    `kind`: "control", or "bulk" for a channel that is read with `receive_frame`. `journal_id`: see Greeting.
     """
     if is_list(host):
-        search = leader_search(host, port, token, role, tls, answer_s)
-        leader = search.find()
+        leader = leader_search(host, port, token, role, tls, answer_s).find()
         channel = connect(*leader, token, role, tls, answer_s, kind)
+        search = leader_search(host, port, token, role, tls, answer_s, channel.journal_id)
         link = weakref.ref(channel.sock)  # the owner may drop a channel without closing it
         search.watch(leader, channel.epoch, lambda: (s := link()) is None or s.fileno() < 0, lambda: _interrupt(link()))
         return channel
@@ -212,12 +212,12 @@ def connect(
             sock = _wrapped(sock, tls, where)
         sock.settimeout(answer_s)
         channel = BlockingChannel(sock)
-        handshake = ClientHandshake(token, role, kind, where, binding_of(None if tls is None or local else sock))
+        handshake = ClientHandshake(token, role, kind, where, binding_of(None if tls is None or local else sock), journal_id)
         frame: bytes | None = handshake.greeting
         while frame is not None:
             channel.send(frame)
             frame = handshake.answer(_next_message(channel, where, answer_s))
-        channel.limits, channel.epoch = LIMITS, handshake.epoch
+        channel.limits, channel.epoch, channel.journal_id = LIMITS, handshake.epoch, handshake.journal_id
         sock.settimeout(SEND_S)
         if kind == "control" and (tls is None or local):
             sock.settimeout(None)
@@ -231,12 +231,13 @@ def connect(
 
 
 def leader_search(
-    host: str, port: int, token: str | Ticket, role: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S
-) -> LeaderSearch | LeaderFile:
+    host: str, port: int, token: str | Ticket, role: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S,
+    journal_id: str = "",
+) -> LeaderSearch | LeaderFile:  # fmt: skip
     """Return a search for the leader in a list of addresses. The arguments are those of `connect`."""
 
     def probe(address: HostPort) -> int:
-        with contextlib.closing(connect(*address, token, role, tls, answer_s, PROBE)) as channel:
+        with contextlib.closing(connect(*address, token, role, tls, answer_s, PROBE, journal_id)) as channel:
             return channel.epoch
 
     return LeaderFile(Path(host[1:])) if host.startswith("@/") else LeaderSearch(split(host, port), probe)

@@ -59,7 +59,7 @@ class Channel(IncomingConnection):
         self.after_read: Callable[[], None] | None = None  # called after each read, when its frames have been handled
         self.opening = None
         self.version = PROTOCOL_VERSION  # the protocol version that both sides agreed on
-        self.epoch = 0  # of the server
+        self.epoch, self.journal_id = 0, ""  # of the server
         self.role = ""
         self.kind = ""
         self.peer = ""
@@ -323,7 +323,7 @@ async def connect(
             fail(error)
             channel.abort()
             return
-        channel.version, channel.epoch = handshake.version, handshake.epoch
+        channel.version, channel.epoch, channel.journal_id = handshake.version, handshake.epoch, handshake.journal_id
         channel.on_message, channel.on_close = on_message, on_close
         channel.accept_frames(Limits())
         if not accepted.done():
@@ -359,7 +359,7 @@ def leave_for_successor(
 ) -> None:
     """Close the channel when an address of this list answers with a higher epoch. `leader`: the channel's own address."""
     loop = asyncio.get_running_loop()
-    leader_search(host, port, token, channel.role, tls).watch(
+    leader_search(host, port, token, channel.role, tls, journal_id=channel.journal_id).watch(
         leader, channel.epoch, lambda: channel._closed.is_set() or loop.is_closed(),
         lambda: loop.call_soon_threadsafe(channel.abort),
     )  # fmt: skip

@@ -53,6 +53,7 @@ class Greeting(msgspec.Struct, frozen=True):
     kind: str
     oldest: int = OLDEST_VERSION
     ticket: str = ""  # the name of the client's Ticket, if it has one
+    journal_id: str = ""  # if given, only a leader of this journal may answer; both proofs cover it
 
 
 class GreetingVersion(msgspec.Struct, frozen=True):
@@ -96,6 +97,7 @@ class GreetingReply(msgspec.Struct, frozen=True):
     challenge: bytes = b""
     proof: bytes = b""
     epoch: int = 0  # the epoch of a coordinator, see addresses.py
+    journal_id: str = ""  # of the coordinator's journal; epochs of different journals cannot be compared
 
 
 def binding_of(tls_connection: Any) -> bytes:
@@ -120,12 +122,12 @@ class ClientHandshake:
     `kind`: one of KINDS, or PROBE. `server`: the server's address, for error messages. `binding`: see `binding_of`.
     """
 
-    def __init__(self, token: str | Ticket, role: str, kind: str, server: str, binding: bytes) -> None:
+    def __init__(self, token: str | Ticket, role: str, kind: str, server: str, binding: bytes, journal_id: str = "") -> None:
         self._ticket, self._token = token if isinstance(token, Ticket) else ("", token)
-        greeting = Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind, OLDEST_VERSION, self._ticket)
+        greeting = Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind, OLDEST_VERSION, self._ticket, journal_id)
         self.greeting = msgspec.msgpack.encode(greeting)
         self.version = PROTOCOL_VERSION
-        self.epoch = 0
+        self.epoch, self.journal_id = 0, ""
         self._server = server
         self._binding = binding
         self._challenge: bytes | None = None
@@ -143,7 +145,7 @@ class ClientHandshake:
             raise TokenRefused(
                 f"{self._server} does not have the token, so it is not your run or pool; check the address"
             )
-        self.version, self.epoch = reply.v, reply.epoch
+        self.version, self.epoch, self.journal_id = reply.v, reply.epoch, reply.journal_id
         return None
 
 

@@ -48,7 +48,7 @@ class Server:
         self.token = token
         self.role_tokens: dict[str, str] = {}
         self.ticket_secret = ""
-        self.epoch = 0
+        self.epoch, self.journal_id = 0, ""
         self.no_lists = ""
         self.on_channel = on_channel
         self.on_message = on_message
@@ -108,7 +108,8 @@ class Server:
             token = Ticket.issue(self.ticket_secret, token, greeting.ticket).key
         expected = proof(token, "client", body, challenge, channel.binding)
         own_proof = proof(token, "server", body, challenge, channel.binding, channel.version, self.epoch)
-        own = msgspec.msgpack.encode(GreetingReply(True, v=channel.version, proof=own_proof, epoch=self.epoch))
+        reply = GreetingReply(True, v=channel.version, proof=own_proof, epoch=self.epoch, journal_id=self.journal_id)
+        own = msgspec.msgpack.encode(reply)
         channel.on_message = lambda channel, given, _: self._on_proof(channel, greeting, given, expected, own)
         channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, challenge=challenge)))
 
@@ -119,6 +120,8 @@ class Server:
         elif not proved:
             reason = "the token does not match the coordinator's; pass the token with which the coordinator was started"
             self._refuse(channel, reason, wrong_token=True)
+        elif greeting.journal_id not in ("", self.journal_id):
+            self._refuse(channel, "the client looks for another run or pool with the same token; give each its own token")
         elif greeting.kind == PROBE and self.no_lists and greeting.role != FOLLOWER:
             self._refuse(channel, self.no_lists)
         elif greeting.kind == PROBE:
@@ -223,6 +226,7 @@ async def serve(
     tls: Tls | None = None,
     role_tokens: dict[str, str] | None = None,
     epoch: int = 0,
+    journal_id: str = "",
     ticket_secret: str = "",
     no_lists: str = "",
 ) -> Server:
@@ -232,7 +236,7 @@ async def serve(
     connections must use TLS. `on_refused(peer, reason)` is called when a client is refused, and when its connection
     ends with a WireError. The reason never contains the token.
     `role_tokens`: role -> the token that this role needs instead of `token`.
-    `epoch`: the epoch of a coordinator. Peers leave a coordinator with a lower epoch for this one.
+    `epoch`: the epoch of a coordinator. Peers leave a coordinator with the same `journal_id` and a lower epoch for this one.
     `ticket_secret`: the secret of the tickets that this server accepts; see `Ticket`.
     `no_lists`: if given, clients that search a list of addresses are refused with this reason, and go on searching.
 
@@ -240,7 +244,7 @@ async def serve(
     """
     server = Server(token, on_channel, on_message, on_close, on_refused, max_connections, auth_deadline_s)
     server.role_tokens, server.epoch, server.ticket_secret = role_tokens or {}, epoch, ticket_secret
-    server.no_lists = no_lists
+    server.no_lists, server.journal_id = no_lists, journal_id
     if isinstance(where, socket.socket):
         start_listening(where)
     sock, loop = server.guarded(where if isinstance(where, socket.socket) else _bind(*where)), asyncio.get_running_loop()

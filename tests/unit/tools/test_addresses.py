@@ -31,8 +31,10 @@ def ignore(*_: object) -> None:
     pass
 
 
-async def lead(listener: socket.socket, epoch: int, token: str = TOKEN) -> Server:
-    return await serve(listener, token=token, on_channel=ignore, on_message=ignore, on_close=ignore, epoch=epoch)
+async def lead(listener: socket.socket, epoch: int, token: str = TOKEN, journal_id: str = "own") -> Server:
+    return await serve(
+        listener, token=token, on_channel=ignore, on_message=ignore, on_close=ignore, epoch=epoch, journal_id=journal_id
+    )
 
 
 def test_a_list_is_split_into_addresses() -> None:
@@ -41,7 +43,8 @@ def test_a_list_is_split_into_addresses() -> None:
         addresses.split("a,b", 7710)
 
 
-def test_peers_leave_a_leader_with_an_open_connection_only_for_a_higher_epoch() -> None:
+@pytest.mark.parametrize(("epoch", "journal_id"), [(1, "own"), (9, "another"), (9, "")])
+def test_peers_leave_a_leader_with_an_open_connection_only_for_a_higher_epoch(epoch: int, journal_id: str) -> None:
     async def scenario() -> None:
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
         host, _, port = ",".join(f"127.0.0.1:{s.getsockname()[1]}" for s in listeners).rpartition(":")
@@ -54,7 +57,7 @@ def test_peers_leave_a_leader_with_an_open_connection_only_for_a_higher_epoch() 
             await channel.connect(host, int(port), "wrong", "client", "control", ignore, ignore)
         first = await channel.connect(host, int(port), TOKEN, "client", "control", ignore, ignore)
         second = await asyncio.to_thread(blocking.connect, host, int(port), TOKEN, "client")
-        servers.append(await lead(listeners[0], 1))
+        servers.append(await lead(listeners[0], epoch, journal_id=journal_id))
         probes: asyncio.Queue[object] = asyncio.Queue()
         accept = servers[-1]._on_proof
         servers[-1]._on_proof = lambda *proof: probes.put_nowait(accept(*proof))  # type: ignore[method-assign]

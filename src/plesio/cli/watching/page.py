@@ -135,10 +135,10 @@ def beside(listener: socket.socket | None, folder: Path, tls: str, **shown: Any)
     log, process, link, failure = folder / "logs" / "page.log", None, "", ""
     if listener is not None:
         try:
-            with listener:
-                settings = settings_of(listener, folder, tls, **shown)
+            with socket.socket(fileno=listener.detach()) as shared:  # `listener` still reserves the other address family
+                settings = settings_of(shared, folder, tls, **shown)
                 process = _start(settings, log)
-                link = announce(listener, folder, settings, process.pid, access.OPERATE)
+                link = announce(shared, folder, settings, process.pid, access.OPERATE)
         except (OSError, UnicodeError, UserError) as error:
             say(f"the live page cannot start ({error}); everything else goes on")
     try:
@@ -149,6 +149,8 @@ def beside(listener: socket.socket | None, folder: Path, tls: str, **shown: Any)
     finally:
         if process is not None:
             _stop(process, log, failure, settings.open_s)
+        if listener is not None:
+            listener.close()
 
 
 def beside_run(listener: socket.socket | None, run_dir: Path, tls: str) -> contextlib.AbstractContextManager[str]:

@@ -52,7 +52,7 @@ class Downloader(threading.Thread):
         self._incoming = Assembler(STATE_BYTES)
         self._images: dict[m.Stream, tuple[m.WeightsLabel, memoryview]] = {}  # the newest weights of this connection
         self._published_s = 0.0
-        self._accepted = False  # whether this thread has ever been connected
+        self._accepted = False  # whether the run has accepted this thread, or the downloader before it
         self._probed = False  # whether this thread has asked if the address is a pool's
         self._over = False  # whether the synchronizer has said that the run is finished
         self._files = RunFolder(followed.folder or Path())
@@ -108,6 +108,7 @@ class Downloader(threading.Thread):
 
     async def _receive(self, wanted: list[m.Stream], pauses: ReconnectPauses) -> None:
         """Connect, and receive weights until the connection ends."""
+        self._accepted = self._accepted or any(map(self.shared.label, wanted))
         try:
             to = self.followed.synchronizer()
             channel = await wire.connect(
