@@ -83,6 +83,20 @@ def test_the_large_values_of_dead_letters_are_bounded(monkeypatch: pytest.Monkey
     assert [pool.task(number).ended for number in (4, 6, 8)] == [True, False, False]
 
 
+def test_a_shared_value_above_the_limit_displaces_no_other(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(retention, "DEAD_LETTER_BYTES", 5 * MB)
+    pool, values = Bench("x"), [task_id(1, number) for number in range(1, 4)]
+    for number, size in enumerate((6, 2, 2), 1):
+        pool.submit(number)
+        pool.handle(s.Finished("x", "1", (values[number - 1],), (encode(bytes(size * MB), shares_in(tmp_path)),), 1.0))
+    for number, value in enumerate(values[1:], 4):
+        pool.submit(number, needs=(values[0], value))
+        pool.fail("x", number)
+    pool.handle(s.AckResults(ANN, tuple(values), ()))
+    pool.wait(1.0)
+    assert set(values) <= set(pool.state.durable.tasks.records)
+
+
 def test_a_value_that_all_dead_letters_share_stays_with_the_newest(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(retention, "DEAD_LETTER_BYTES", 7 * MB)
     pool, large = Bench("x"), encode(bytes(2 * MB), shares_in(tmp_path))

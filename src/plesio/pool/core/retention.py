@@ -108,18 +108,19 @@ def forget_large(tx: PoolTransaction) -> None:
 def trim_for_dead_letters(tx: PoolTransaction) -> None:
     """Limit the large results that only dead letters need. Keep those of the newest dead letters.
 
-    The newest dead letter keeps all its results, even above the limit.
+    The newest dead letter keeps all its results. If these alone exceed the limit, they do not count towards it.
     """
     tasks = tx.tasks
     only_dead = [id for id in tx.volatile.delivered_large if 0 < tasks.dead_pins[id] == tasks.pins[id]]
     sizes = {x.id: len(x.result) + segment_bytes(x.result) for x in map(tasks.records.get, only_dead) if x}
     if sum(sizes.values()) <= DEAD_LETTER_BYTES:
         return
-    kept_bytes = 0
-    for letter in sorted(tasks.dead_needs, key=lambda id: -tasks.records[id].order):
+    kept_bytes, is_newest = 0, True
+    for letter in sorted(tasks.dead_needs, key=lambda id: (-tasks.records[id].ended_s, -tasks.records[id].order)):
         more = sizes.keys() & tasks.dead_needs[letter]
-        if not kept_bytes or kept_bytes + sum(sizes[id] for id in more) <= DEAD_LETTER_BYTES:
-            kept_bytes += sum(sizes.pop(id) for id in more)
+        if more and (is_newest or kept_bytes + sum(sizes[id] for id in more) <= DEAD_LETTER_BYTES):
+            more_bytes, is_newest = sum(sizes.pop(id) for id in more), False
+            kept_bytes += more_bytes if more_bytes <= DEAD_LETTER_BYTES else 0
     if sizes:
         tx.volatile.delivered_large.difference_update(sizes)
         tx.emit(f.TasksForgotten(tuple(sorted(sizes))))
