@@ -69,6 +69,16 @@ def test_an_own_learner_uploads_the_state_rather_than_a_guest() -> None:
     assert run.state.durable.merging is not None and run.state.durable.merging.donor == OWN
 
 
+@pytest.mark.parametrize("steps", [0, 1])
+def test_a_due_snapshot_waits_for_the_last_optimizer_of_an_iteration(steps: int) -> None:
+    run = Members((OWN, "a"))
+    run.give(*(s.ReportBase(name, 1, Version(1, 1)) for name in (OWN, "a")))
+    run.state.volatile.snapshot_s = -1000.0
+    for name in (OWN, "a"):
+        run.give(s.PushArrived("y", Contribution("r", name, 1, 2, (Version(1, 1),), 8 * steps, steps, weight=8.0)))
+    assert run.state.durable.merging is not None and run.state.durable.merging.donor == OWN * steps
+
+
 def test_an_own_learner_uploads_the_state_between_rounds() -> None:
     tx = RunTransaction(Members((OWN, "a")).state, 0.0)
     commits.commit_now(tx)

@@ -74,6 +74,7 @@ class PushLog(msgspec.Struct):
     cut: int = 1  # the number of fragments to which `owed` refers
     exchange: tuple[str, int] | None = None  # the codec of the last merged push, and the steps taken until its version came
     momentum: float = 0.0  # see Contribution
+    in_iteration: bool = False  # whether a further optimizer steps on the batch of the newest push
 
     def add_step(
         self, tokens: int, units: Iterable[UnitId] = (), ends: bool = False, loss: float | None = None
@@ -171,7 +172,7 @@ class PushLog(msgspec.Struct):
         `weight`: see Contribution.
         """
         assert self.base is not None
-        self.seq += 1
+        self.seq, self.in_iteration = self.seq + 1, weight > 0
         work, self.unsent, self.merged_at = self.unsent, UnsentWork(), 0
         self.in_flight[self.seq], work.codec = work, codec
         self._defer_ends(work, fragment)

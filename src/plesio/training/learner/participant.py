@@ -56,8 +56,7 @@ class Participant:
         self.final_version: Version | None = None  # the run's last version, once the run is over
         self.first = FirstRole(settings.name, lambda: self.meter.steps)
         self.came_late = False  # whether the run had begun before this learner joined
-        self.leaving = False
-        self.may_exit = False  # whether the coordinator has allowed this learner to leave
+        self.leaving = self.may_exit = False  # `may_exit`: whether the coordinator has allowed this learner to leave
         self.rejoins = 0
         self.connection: LearnerConnection = (connect or LearnerConnection)(
             settings.coordinator, settings.token, self._identity(), self._on_event, self._metrics, settings.tls, self.meter
@@ -321,6 +320,8 @@ class Participant:
             self.replica.load(flat, tensors, action.keep_work, self.packets_in_flight())
         if not action.keep_work:
             self.replica.kind = None
+            if action.rolled_back and self.push_log.in_iteration:  # the steps of the earlier optimizers are undone
+                self.units.repeat()
         self._set_base(version)
         identity = self.connection.identity
         self.connection.send(s.ReportBase(identity.name, identity.generation, version, identity.incarnation, identity.proof))
@@ -379,8 +380,7 @@ class Participant:
         return m.Metrics(
             self.settings.name, self.push_log.generation, x.tokens, x.steps, x.busy_s, x.wait_s, x.tokens_per_s, x.loss,
             x.phase, self.push_log.base, up, down, report((self.spans, self.codec_thread.spans, self.connection.spans)),
-            x.step_s, x.backwards, x.epoch, x.logged.newest, *self.connection.standstill(),
-            self.connection.bytes_per_s(),
+            x.step_s, x.backwards, x.epoch, x.logged.newest, *self.connection.standstill(), self.connection.bytes_per_s(),
         )  # fmt: skip
 
     _HANDLERS: dict[type, Callable[[Participant, Any, Any], None]] = {

@@ -73,6 +73,12 @@ class LeasedUnits:
         """Let these units be the next ones. A unit of several batches can be named repeatedly, or wait already."""
         self.waiting = deque(dict.fromkeys([*units, *self.waiting]))
 
+    def repeat(self) -> None:
+        """Let the remaining steps on the loop's current batches not count, and give the loop these batches again."""
+        if self.working and not self.lost:
+            self.put_back(self.working)
+            self.lost = True
+
     def restore_empty(self) -> None:
         """Let the units without a batch wait again, because they may have a batch now."""
         self.put_back(self.empty)
