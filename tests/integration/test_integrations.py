@@ -212,6 +212,12 @@ def test_lightning_validates_with_several_loaders_and_a_restarted_learner_skips_
 
 
 @pytest.mark.slow
+def test_a_restarted_lightning_script_with_several_loaders_trains_its_later_epochs_in_full(tmp_path: Path) -> None:
+    (output,) = train(tmp_path, "counted_lightning.py", "dict", "kill", strategy="localsgd(every=1)", learners=1)
+    assert re.search(r"steps \[0, 0, (9|10|11), 12\]", output), output
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("layer", ["norm", "plain"])
 def test_lightning_ends_with_the_average_of_stochastic_weight_averaging(tmp_path: Path, layer: str) -> None:
     assert "not the average" in "".join(train(tmp_path, "averaged_lightning.py", layer))

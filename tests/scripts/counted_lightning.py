@@ -1,6 +1,6 @@
 """Train with Lightning, which counts 12 batches in each epoch. Argument: `dict` for two loaders, or `limit`.
 
-With `kill`, the second learner kills itself in the third epoch. The first one waits before its last step until it is back.
+With `kill`, the last learner kills itself in the third epoch. Another one waits before its last step until it is back.
 With `rollback`, there is one loader, and the learner kills the synchronizer in the first epoch.
 """
 
@@ -32,10 +32,11 @@ class Model(lightning.LightningModule):
         self.steps, self.validations = [0] * 4, 0
 
     def training_step(self, batch, index):
-        if "kill" in sys.argv and run.index == 1 and (self.current_epoch, index) == (2, 2) and not Path("killed").exists():
+        is_last = run.index == run.script.learners - 1
+        if "kill" in sys.argv and is_last and (self.current_epoch, index) == (2, 2) and not Path("killed").exists():
             Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        if "kill" in sys.argv and run.index == 0 and (self.current_epoch, index) == (3, 5):
+        if "kill" in sys.argv and not is_last and (self.current_epoch, index) == (3, 5):
             events = Path("runs/run/events.jsonl")
             wait_for(lambda: events.read_text().count('"MemberJoined","name":"learner-1"') > 1, "the other learner", 120)
         if "rollback" in sys.argv and (self.current_epoch, index) == (0, 8):

@@ -221,8 +221,10 @@ class PlesioStrategy(SingleDeviceStrategy):
         if len(self._loaders) == 1 and not is_stream and batches == length_hint(loader.used()):
             return None
         share = -(-batches // script.learners)
-        steps_left = (trainer.current_epoch + 1) * -(-share // accumulated) - self._missed_steps
-        return int(max(0, min(share, steps_left * accumulated)))
+        steps = -(-share // accumulated)
+        missed = int(max(0, self._missed_steps - trainer.current_epoch * steps))
+        script.missed = min(script.missed, missed)  # the loaders must not skip the batches of earlier epochs, too
+        return int(max(0, min(share, (steps - missed) * accumulated)))
 
     def pre_backward(self, closure_loss: Any) -> None:
         if not self.lightning_module.automatic_optimization:  # else the run gets the loss from the optimizer's closure

@@ -305,6 +305,7 @@ NOT_IN_MODEL = "the run's model.safetensors lacks this change"
 NOT_TRAINED = "These batches are not in the model"  # likewise, if a script has not stepped on its last batches
 WRONG_EPSILON = "the epsilon that Opacus reports is not valid for this run"  # likewise
 TOO_EARLY = "end too early"  # likewise, if a restarted script may skip epochs twice
+TOO_LONG = "train more epochs than planned"  # likewise
 MODELS_DIFFER = "their models stay different"  # likewise
 TRAINS_REST = "the model is also trained on the later batches"  # likewise
 OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise

@@ -136,6 +136,16 @@ def with_index(learner: Learner, dealer: Dealer, start: int, stop: int) -> list[
     return [one_pass(learner, dealer) for _index, epoch in enumerate(range(start, stop))]
 
 
+@pytest.mark.parametrize(("start", "warnings"), [(2, 1), (4, 0), (0, 0)])  # 0: as with `range(epochs - start)`
+def test_a_loop_that_begins_before_its_checkpoint_gets_a_warning(
+    start: int, warnings: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
+    with_for(first := Learner(dealer := Dealer(), 0, loader()), dealer, 0, 4)
+    with_for(restarted(dealer, first.optimizer.state_dict(), 2 * BATCHES, loader()), dealer, start, 6)
+    assert capsys.readouterr().err.count("more epochs than planned") == warnings
+
+
 @pytest.mark.parametrize("loop", [with_for, with_while, with_numpy, with_enumerate, with_index])
 @pytest.mark.parametrize("start", [0, 2, 4])
 def test_a_script_that_skips_epochs_without_its_optimizer_trains_all_others(

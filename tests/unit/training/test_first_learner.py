@@ -10,7 +10,7 @@ import torch
 from plesio.cli.script_output import FirstLearnerOutput
 from plesio.training.core.effects import SetFirst
 from plesio.training.learner.first import TOO_LATE, FirstRole
-from plesio.training.prepared.queues import warn_of_queues
+from plesio.training.prepared.changes import warn_of_queues
 from plesio.training.protocol import TAKES_OVER
 
 

@@ -159,10 +159,12 @@ def test_only_a_schedule_with_an_end_can_end_halfway(
     learner, succeeded = Learner(Dealer(), 0, loader()), Event()
     engine: Any = learner.script.engine
     engine.exit_requested, scheduler = False, make(learner.optimizer)
+    of_another_optimizer = LambdaLR(type(learner.optimizer)([learner.model.bias]), lambda _: 1.0)
     for _ in learner.loaders[0]:
         learner.train()
         engine.arrivals.steps += 1
         scheduler.step()
+        of_another_optimizer.step()
     del scheduler  # as at the end of a script's function `main`
     succeeded.set()
     for module in (dealt, script):

@@ -23,7 +23,8 @@ from tests.unit.training.test_prepared_loader import BATCH, Dealer, Engine, Lear
 def test_a_prepared_loader_is_a_dataloader_for_the_script_but_not_for_libraries() -> None:
     (loader,) = Learner(Dealer(), 0, DataLoader(numbers(), BATCH)).loaders
     assert isinstance(loader, DataLoader)
-    assert not eval(compile("isinstance(*pair)", "/lib/site-packages/x.py", "eval"), {"pair": (loader, DataLoader)})
+    in_library, names = compile("isinstance(*pair)", "/lib/site-packages/x.py", "eval"), {"pair": (loader, DataLoader)}
+    assert not eval(in_library, names) and eval(in_library, names | {"__name__": "speechbrain.core"})
 
 
 @pytest.mark.parametrize("prepared", [True, False], ids=["of the prepared loader", "of the original"])

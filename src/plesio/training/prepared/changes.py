@@ -2,13 +2,14 @@
 
 If a buffer replaces one of the same kind, its values go into the run's buffer. A warning names all other tensors.
 A new parameter is not copied: the outer optimizer would treat its change as training, which harms a moving average.
+The module also warns of buffers that hold samples, such as the queue of MoCo, because their mean has no meaning.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -28,6 +29,11 @@ CHANGED = (
 COPIED = (
     "the script assigns new tensors to {}. plesio copies their values into the run's buffers, and averages them between the "
     "learners. If such a buffer holds samples, as a queue does, register it with `register_buffer(..., persistent=False)`"
+)
+AVERAGED = (
+    "a step changes only a part of the buffer {!r}, as in a queue or a memory bank. plesio averages buffers between the "
+    "learners, so its entries become blends of unrelated samples. Register this buffer and its pointer with "
+    "`register_buffer(..., persistent=False)`; then each learner keeps its own"
 )
 
 
@@ -111,3 +117,12 @@ class ModelChanges:
         if new is old or type(old) not in (Tensor, nn.Parameter):  # FSDP exchanges its sharded parameters itself
             return False
         return type(new) is not type(old) or not torch.equal(new.to(old), old)
+
+
+def warn_of_queues(buffers: Mapping[str, Tensor], before: Mapping[str, Tensor]) -> None:
+    """Warn of each table of which one step has changed at most half. Statistics, as of batch norm, change as a whole."""
+    for name, old in before.items():
+        if old.is_floating_point() and old.ndim > 1:
+            changed = int((buffers[name].nan_to_num() != old.nan_to_num()).sum())
+            if 0 < changed <= old.numel() // 2:
+                logs.warn(AVERAGED.format(name))

@@ -24,7 +24,7 @@ from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.optimizer_objects import hookable, with_inner
 from plesio.training.prepared import bookmarks, notes, place
 from plesio.training.prepared.bookmarks import Bookmark
-from plesio.training.protocol import TOO_EARLY
+from plesio.training.protocol import TOO_EARLY, TOO_LONG
 from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
@@ -41,6 +41,11 @@ NO_BOOKMARK = (
     "this learner was restarted or joined late, and its script has loaded an optimizer's state without the entry 'plesio'. "
     "plesio assumes that this state is from before the run, and replays all of the run's epochs. If the script saved it "
     f"during this run, this learner will {TOO_EARLY}; then save and load `optimizer.state_dict()` as a whole"
+)
+EARLIER_EPOCH = (
+    "the script's checkpoint was saved after {} epochs, but the variable of its loop is where it was after {}. So the "
+    f"script will probably {TOO_LONG}. Save the number of the next epoch in the checkpoint; do not compute it from the "
+    "steps, because each learner takes only a part of them"
 )
 NO_POSITION = (
     "this learner was restarted or joined late, and its script has read {}, which was saved during this run. plesio cannot "
@@ -176,7 +181,7 @@ class Resumption:
             notes.add("begun", self.run)
         self._counters = place.loop_counters() if self._notes_due else []
         self._path = place.call_path() if self._counters else ""
-        if self._counters and self._of_run is None and not self._script.optimizer_steps:
+        if self._counters and self._of_run is not False and not self._script.optimizer_steps:
             self._find_by_counters()
         self._steps_before = self._steps()
         if self._counters:
@@ -198,12 +203,14 @@ class Resumption:
             notes.add("ends", (self.run, [(name, value + 1), *outer]), (self._steps(), self._exact_epoch(), self._path))
 
     def _find_by_counters(self) -> None:
-        """Notice a script that skips epochs without loading its optimizer: its loop variables are those of a later pass."""
+        """Find the earlier pass with the same loop variables. It replaces a missing bookmark, or checks a loaded one."""
         begun, ended = (notes.find(kind, (self.run, self._counters)) for kind in ("passes", "ends"))
         if any(self._path in note for note in (*begun, *ended)):  # otherwise, a resumed script may take another branch
             begun, ended = ([note for note in found if self._path in note] for found in (begun, ended))
         steps, epoch, *_ = min(begun) if begun else max(ended, default=(0, 0))
-        if steps > 0:
+        if self._of_run and 0 < epoch < self.epoch and all(note[1] != self.epoch for note in (*begun, *ended)):
+            logs.warn(EARLIER_EPOCH.format(self.epoch, epoch))
+        elif steps > 0 and not self._of_run:
             self._on_bookmark(Bookmark(self.run, epoch, steps))
 
     def _exact_epoch(self) -> int:

@@ -221,7 +221,7 @@ class DealtLoader(PreparedLoader):
                 if self._counted and not script.equal_parts:  # also with one learner, because others can join
                     self._order.compare(script.engine, self._epoch)
                 self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
-                script.missed = min(script.missed, self._missed - self._share)
+                self._leave_missed(self._missed - self._share)
                 return
             script.put_back([], untrained=True)
             rest = [samples for index, samples in enumerate(self._batches(self._epoch)) if index not in seen]

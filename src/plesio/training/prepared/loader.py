@@ -5,29 +5,28 @@ from __future__ import annotations
 import copy
 import gc
 import itertools
+import math
 import sys
-from collections import deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from contextlib import closing
 from types import FrameType
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
+from plesio.training.prepared.accumulation import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
-from plesio.training.prepared.order import BatchOrder, is_endless, load
+from plesio.training.prepared.order import BatchOrder, is_endless
 from plesio.training.prepared.place import ScriptPlace, is_library
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.prepared.seeds import mix
 
 # A script sees this text if it calls `next` more often than its loader has batches.
 ENDED = (
     "this learner has no further batch in this epoch. A slow or restarted learner gets fewer batches than len(loader), so "
     "loop with `for batch in loader`, or catch StopIteration and call iter(loader) again"
 )
-READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, because the run has passed them"
 
 
 class LoaderProxy:
@@ -55,7 +54,9 @@ class LoaderProxy:
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         """The wrapped class, but only for the user's code. Libraries would rebuild a DataLoader, with all its batches."""
-        return type(self) if is_library(sys._getframe(1)) else self._loader.__class__
+        caller = sys._getframe(1)
+        keeps_it = str(caller.f_globals.get("__name__")).startswith("speechbrain.")  # it takes other objects for data sets
+        return type(self) if is_library(caller) and not keeps_it else self._loader.__class__
 
 
 class LoaderIterator(map):  # type: ignore[type-arg]
@@ -101,6 +102,7 @@ class PreparedLoader(LoaderProxy):
         self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
         self._order = BatchOrder(loader)
         self._missed = script.missed  # how many batches a late learner skips
+        self._per_step, self._measured = 1.0, BatchesPerStep(script, self._number)  # `_per_step`: batches of a missed step
         self._ended_steps = 0  # the value of `PreparedScript.optimizer_steps` when the last pass ended
         self.trains = False  # whether the script is known to train with this loader
         self.explains_replay = True  # whether this loader prints a message when a replay begins
@@ -203,14 +205,15 @@ class PreparedLoader(LoaderProxy):
     def _divided_pass(self) -> Generator[Any, None, None]:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
-        if self._ended_steps != self._script.optimizer_steps or self._ended_at is None:
-            # Other loaders have passed over some of the missed steps, or a checkpoint has.
-            self._missed = min(self._missed, self._script.missed if self._script.replaying else 0)
+        may_skip = self._script.main is None or self._script.loaders > 1  # a single dealt loader never skips
+        self._update_missed(may_skip)
         with self._script.passing(), closing(self._part()) as part:
             try:
                 for batch in part:
                     self._script.sources.add(self)
                     self._at_batch, self._early = (self._script.activity, self._script.own_steps), set()
+                    if may_skip:
+                        self._measured.add_batch()
                     yield batch
             finally:
                 self._script.sources.discard(self)
@@ -218,6 +221,22 @@ class PreparedLoader(LoaderProxy):
                 self._passing, self._ended_at, self._ended_steps = False, ScriptPlace(), self._script.optimizer_steps
                 if self._script.activity == before:
                     self._divided, self._got = former
+                    self._measured.pending = 0
+
+    def _update_missed(self, may_skip: bool) -> None:
+        """Before a pass, compute how many batches a late learner must still skip."""
+        script = self._script
+        steps = script.missed if script.replaying else 0
+        if self._ended_at is None and may_skip and steps > 0:
+            self._per_step = self._measured.of_earlier_learners()
+            self._missed = round(self._missed * self._per_step)
+        if self._ended_steps != script.optimizer_steps or self._ended_at is None:
+            # Other loaders have passed over some of the missed steps, or a checkpoint has.
+            self._missed = min(self._missed, round(steps * self._per_step))
+
+    def _leave_missed(self, batches: int) -> None:
+        """Tell the other loaders that only this many missed batches remain."""
+        self._script.missed = min(self._script.missed, math.ceil(batches / self._per_step))
 
     def is_cycled(self) -> bool:
         """Return whether `itertools.cycle` loops over this loader now. It then repeats the batches of this one pass."""
@@ -234,114 +253,6 @@ class PreparedLoader(LoaderProxy):
         self._script.engine.check_batch(batch)
         parts = max(1, samples // size_of(batch)) if self._script.engine.data_part[1] > 1 else 1
         self._script.count(parts * tokens_in(batch) or samples)
-
-
-class SplitLoader(PreparedLoader):
-    """A loader that gives each learner every n-th batch or record.
-
-    It is used for data that can only be read in order, and for a loader that a loop uses beside the dealt one.
-    """
-
-    def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
-        super().__init__(loader, script)
-        self._told = self._told_of_reading = False
-        self._loops = 0
-
-    def _part(self) -> Generator[Any, None, None]:
-        script, before = self._script, self._script.activity
-        if self._missed > 0 and script.late and self.is_cycled():
-            self._missed = 0
-        epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
-        for part in self._parts(epoch):
-            for batch in self._after_missed(part):
-                self._count(self._loader.batch_size or 1, batch)
-                yield batch
-                if not self._told and script.activity != before:
-                    self._tell()
-            if script.activity != before or self.trains:
-                script.missed = min(script.missed, self._missed)
-                break  # a script that trains must not get the other learners' parts
-
-    def _after_missed(self, part: DataLoader[Any]) -> Iterator[Any]:
-        """Yield the batches of `part`. A learner that joins late skips one batch for each step that it has missed."""
-        if not any(model.training for model in self._script.models):
-            yield from part
-            return
-        batch = None
-        for batch in self._without_loading(part) if self._missed > 1 else part:
-            if self._missed <= 0:
-                yield batch
-            self._missed -= 1
-        if self._missed >= 0 and batch is not None:  # all batches were skipped, but code after the loop may need one
-            with self._script.ignoring_steps():
-                yield batch
-
-    def _without_loading(self, part: DataLoader[Any]) -> DataLoader[Any]:
-        """Return `part` without its missed batches, except the last of them. Return a stream or a subclass unchanged."""
-        if isinstance(part.dataset, IterableDataset) or type(part).__iter__ is not DataLoader.__iter__:
-            if not self._told_of_reading:
-                self._told_of_reading = True
-                print(f"plesio: {READS_AGAIN.format(self._missed)}", file=sys.stderr)
-            return part
-        samples = part.sampler if part.batch_sampler is None else part.batch_sampler
-        rest = iter(samples)
-        for skipped, last in deque(enumerate(itertools.islice(rest, self._missed)), maxlen=1):
-            self._missed -= skipped
-            return load(part, samples[skipped:] if isinstance(samples, list) else itertools.chain([last], rest))
-        return part
-
-    def _tell(self) -> None:
-        """Warn the user that data can be lost if a learner dies. Only the learner with index 0 prints this, once."""
-        self._told = True
-        if self._script.index == 0 and self._script.learners > 1:
-            in_order = isinstance(self._loader.dataset, IterableDataset)
-            why = (
-                "a DataLoader can only read its data in order"
-                if in_order
-                else "a DataLoader draws its samples without end"
-                if is_endless(self._loader)
-                else "plesio cannot track the batches of one of the script's DataLoaders"
-            )
-            print(
-                f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, no other "
-                "learner trains on its part in this epoch; see docs/guides/port-a-script.md",
-                file=sys.stderr,
-            )
-
-    def _parts(self, epoch: int) -> Iterator[DataLoader[Any]]:
-        """Yield a loader for this learner's part of the data, and then loaders for the parts of the other learners."""
-        loader, index, count = self._loader, self._script.index % self._script.learners, self._script.learners
-        if isinstance(loader.dataset, IterableDataset):
-            for turn in range(count):
-                part = load(loader, loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
-                part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count)
-                yield part
-            return
-        if is_endless(loader):
-            yield load(loader, self._order.endless(index, count))
-            return
-        found = self._order.batches(mix(self._script.engine.participant.units.seed, self._number), epoch)
-        own = [(index + turn) % len(found) for turn in range(0, len(found), count)]  # the same length for each learner
-        yield load(loader, [found[n] for n in own])
-        yield load(loader, [samples for n, samples in enumerate(found) if n not in own])
-
-
-class EveryNth(IterableDataset[Any]):
-    """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset."""
-
-    def __init__(self, records: Any, index: int, count: int) -> None:
-        self.__dict__.update(records=records, index=index, count=count)
-
-    def __iter__(self) -> Iterator[Any]:
-        return itertools.islice(iter(self.records), self.index, None, self.count)
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or "records" not in self.__dict__:
-            raise AttributeError(name)
-        return getattr(self.records, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self.records, name, value)
 
 
 class PartOf:

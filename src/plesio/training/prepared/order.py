@@ -155,9 +155,20 @@ class BatchOrder:
         if self._repeatable:
             self._batches = None
 
-    def endless(self, index: int, count: int) -> Iterator[Any]:
-        """Yield the samples of the batches index, index + count and so on, for a loader that `is_endless`."""
-        return itertools.islice(self._sampler(), index, None, count)
+    def endless(self, index: int, count: int, seed: int) -> Iterator[Any]:
+        """Yield the samples of the batches index, index + count and so on, for a loader that `is_endless`.
+
+        The sampler gets the same random numbers on all learners, so that they divide the same sequence of batches.
+        """
+        batches = itertools.chain(self._sampler())
+        if count == 1:
+            yield from batches
+        for number in itertools.count(seed):
+            with shared(number % 2**32):
+                drawn = [copy.copy(batch) for batch in itertools.islice(batches, count)]  # a sampler may reuse its list
+            if len(drawn) <= index:
+                return
+            yield drawn[index]
 
     def checksum(self) -> int:
         """Return a checksum of two samples. It is equal on all learners if their data are; 0 if it is unknown or random."""

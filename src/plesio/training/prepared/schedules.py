@@ -44,7 +44,7 @@ class RunProgress(Protocol):
     late: bool
     replaying: bool
     loads: bool
-    stepped_schedules: dict[type, tuple[dict[str, Any], int]]
+    stepped_schedules: dict[object, tuple[dict[str, Any], int]]
     activity: int
     resumption: Resumption
 
@@ -365,7 +365,8 @@ def _class_of(kind: type) -> type:
         inner = _stepping or self not in _following  # another scheduler steps this one
         if not inner and not (following := _following[self]).script.between_passes:
             learners = following.scale if following.for_share and not (args or kwargs) else 1
-            following.script.stepped_schedules[kind] = vars(self), learners  # the script may drop the scheduler
+            key = kind, *map(id, self.optimizer.param_groups[0]["params"][:1])
+            following.script.stepped_schedules[key] = vars(self), learners  # the script may drop the scheduler
         if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
             return
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position

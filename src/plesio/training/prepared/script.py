@@ -18,12 +18,11 @@ from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import FirstInputs, refuse_undivided
 from plesio.training.prepared.bookmarks import Bookmark
-from plesio.training.prepared.changes import ModelChanges
+from plesio.training.prepared.changes import ModelChanges, warn_of_queues
 from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
 from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
-from plesio.training.prepared.queues import warn_of_queues
 from plesio.training.prepared.rates import EpochRates, Plateaus, RateChecks
 from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow
@@ -83,7 +82,7 @@ class PreparedScript:
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = self._ignoring = False
         self.handles_end = False  # whether the script itself checks that the run is over
-        self.stepped_schedules: dict[type, tuple[dict[str, Any], int]] = {}  # see `StepReads.is_unscaled`
+        self.stepped_schedules: dict[object, tuple[dict[str, Any], int]] = {}  # see `StepReads.is_unscaled`
         self.ends_alone = False  # whether its own steps have ended the script, so that a slower learner must go on
         self._holds_ignored = 0  # how many steps must still be ignored, because the script holds batches of an ended loop
         self._first_step = engine.arrivals.steps  # how many steps all learners had taken when this learner joined

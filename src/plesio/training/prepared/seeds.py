@@ -47,6 +47,12 @@ def separate_unused() -> None:
         np.random.seed()
 
 
+def has_generator(owner: Any) -> bool:
+    """Return whether an attribute of this object, or of its class, is a random-number generator."""
+    values = *getattr(owner, "__dict__", {}).values(), *vars(type(owner)).values()
+    return any(isinstance(x, (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)) for x in values)
+
+
 def reseed(owners: Iterable[Any], seed: int) -> None:
     """Seed all random-number generators that are attributes of these objects."""
     for owner in owners:

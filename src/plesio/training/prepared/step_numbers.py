@@ -176,11 +176,11 @@ class StepReads:
         """Record that this line of the script reads the length of a prepared loader."""
         (self._lengths.discard if own_steps else self._lengths.add)(line)
 
-    def is_unscaled(self, own_steps: int, schedules: dict[type, tuple[dict[str, Any], int]]) -> bool:
+    def is_unscaled(self, own_steps: int, schedules: dict[object, tuple[dict[str, Any], int]]) -> bool:
         """Return whether a schedule counts one learner's steps, but the script has computed no length after run.prepare.
 
-        `schedules`: by class, the attributes of the newest scheduler that the script steps within its epochs, and how many
-        steps of the run make one step of it.
+        `schedules`: by class and first parameter, the attributes of the newest scheduler that the script steps within its
+        epochs, and how many steps of the run make one step of it.
         """
         unscaled = any(_ends_later(*x) for x in schedules.values()) if schedules else 2 * self.count > own_steps
         return unscaled and not self._lengths

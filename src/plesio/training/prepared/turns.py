@@ -12,9 +12,10 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from plesio.training.prepared.dealt import DealtLoader
-from plesio.training.prepared.loader import LoaderIterator, SplitLoader
+from plesio.training.prepared.loader import LoaderIterator
 from plesio.training.prepared.order import is_in_order
 from plesio.training.prepared.script import PreparedScript
+from plesio.training.prepared.split import SplitLoader
 
 
 class TurnLoader(DealtLoader, SplitLoader):

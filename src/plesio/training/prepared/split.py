@@ -1,0 +1,156 @@
+"""The DataLoader that gives each learner a fixed part of the data, because the coordinator cannot deal its batches."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections import deque
+from collections.abc import Generator, Iterator
+from typing import Any
+from zlib import crc32
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from plesio.training.prepared.loader import PreparedLoader
+from plesio.training.prepared.order import is_endless, load
+from plesio.training.prepared.script import PreparedScript
+from plesio.training.prepared.seeds import has_generator, mix
+
+READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, because the run has passed them"
+
+
+class SplitLoader(PreparedLoader):
+    """A loader that gives each learner every n-th batch or record.
+
+    It is used for data that can only be read in order, and for a loader that a loop uses beside the dealt one.
+    """
+
+    def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
+        super().__init__(loader, script)
+        self._told = self._told_of_reading = False
+        self._loops = 0
+        self._began = -1, 0  # the script's activity, and `_missed`, when the newest pass began
+
+    def _part(self) -> Generator[Any, None, None]:
+        script, before = self._script, self._script.activity
+        if self._began[0] == before and script.late and not self.trains:  # the script has only looked at the last pass
+            self._missed = min(self._began[1], round(script.missed * self._per_step))
+        self._began = before, self._missed
+        if self._missed > 0 and script.late and self.is_cycled():
+            self._missed = 0
+        epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
+        for turn, part in enumerate(self._parts(epoch)):
+            missed, got = self._missed, self._got[0]
+            for batch in part if turn else self._after_missed(part):
+                self._count(self._loader.batch_size or 1, batch)
+                if script.late and not script.ignores_steps:  # a replay ends only with an ignored step
+                    script.ignore_next(1)
+                yield batch
+                if not self._told and script.activity != before:
+                    self._tell()
+            skipped = missed - self._missed - (self._got[0] - got)
+            if skipped > 0 and script.activity == before and not self.trains:
+                yield from self._skipped_batches(epoch, skipped)
+            if script.activity != before or self.trains:
+                self._leave_missed(self._missed)
+                break  # a script that trains must not get the other learners' parts
+
+    def _skipped_batches(self, epoch: int, count: int) -> Iterator[Any]:
+        """Yield the first batches of this learner's part after all, for as long as the script only reads them."""
+        script, before, held = self._script, self._script.activity, 0
+        with script.ignoring_steps():
+            for number, batch in enumerate(itertools.islice(next(self._parts(epoch)), count), 1):
+                yield batch
+                if script.activity != before:  # the script trains, but reads ahead
+                    held = number
+                    break
+        script.ignore_next(held)
+
+    def _after_missed(self, part: DataLoader[Any]) -> Iterator[Any]:
+        """Yield the batches of `part`. A learner that joins late skips those of the steps that it has missed."""
+        if not any(model.training for model in self._script.models):
+            yield from part
+            return
+        batch = None
+        self._measured.skipped |= self._missed > 0
+        for batch in self._without_loading(part) if self._missed > 1 else part:
+            if self._missed <= 0:
+                yield batch
+            self._missed -= 1
+        if self._missed >= 0 and batch is not None:  # all batches were skipped, but code after the loop may need one
+            with self._script.ignoring_steps():
+                yield batch
+
+    def _without_loading(self, part: DataLoader[Any]) -> DataLoader[Any]:
+        """Return `part` without its missed batches, except the last of them. Return it unchanged if loading matters."""
+        has_state = isinstance(part.dataset, IterableDataset) or (is_endless(self._loader) and has_generator(part.dataset))
+        if has_state or type(part).__iter__ is not DataLoader.__iter__:
+            if not self._told_of_reading:
+                self._told_of_reading = True
+                print(f"plesio: {READS_AGAIN.format(self._missed)}", file=sys.stderr)
+            return part
+        samples = part.sampler if part.batch_sampler is None else part.batch_sampler
+        rest = iter(samples)
+        for skipped, last in deque(enumerate(itertools.islice(rest, self._missed)), maxlen=1):
+            if part.generator is not None and part.num_workers:  # the workers must not repeat their random numbers
+                part.generator = torch.Generator().manual_seed(mix(torch.initial_seed(), self._number))
+            self._missed -= skipped
+            return load(part, samples[skipped:] if isinstance(samples, list) else itertools.chain([last], rest))
+        return part
+
+    def _tell(self) -> None:
+        """Warn the user that data can be lost if a learner dies. Only the learner with index 0 prints this, once."""
+        self._told = True
+        if self._script.index == 0 and self._script.learners > 1:
+            in_order = isinstance(self._loader.dataset, IterableDataset)
+            why = (
+                "a DataLoader can only read its data in order"
+                if in_order
+                else "a DataLoader has no length, or draws its samples without end"
+                if is_endless(self._loader)
+                else "plesio cannot track the batches of one of the script's DataLoaders"
+            )
+            print(
+                f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, no other "
+                "learner trains on its part in this epoch. After a restart or a resume, a fast learner repeats batches, and "
+                "a slow one skips some; see docs/guides/port-a-script.md",
+                file=sys.stderr,
+            )
+
+    def _parts(self, epoch: int) -> Iterator[DataLoader[Any]]:
+        """Yield a loader for this learner's part of the data, and then loaders for the parts of the other learners."""
+        loader, index, count = self._loader, self._script.index % self._script.learners, self._script.learners
+        if isinstance(loader.dataset, IterableDataset):
+            for turn in range(count):
+                part = load(loader, loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+                part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count)
+                yield part
+            return
+        if is_endless(loader):
+            seed = mix(crc32(self._script.resumption.run.encode()), self._number, epoch, self._script.index // count)
+            for turn in range(count):  # a sampler without a length may end nevertheless
+                yield load(loader, self._order.endless((index + turn) % count, count, seed))
+            return
+        found = self._order.batches(mix(self._script.engine.participant.units.seed, self._number), epoch)
+        own = [(index + turn) % len(found) for turn in range(0, len(found), count)]  # the same length for each learner
+        yield load(loader, [found[n] for n in own])
+        yield load(loader, [samples for n, samples in enumerate(found) if n not in own])
+
+
+class EveryNth(IterableDataset[Any]):
+    """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset."""
+
+    def __init__(self, records: Any, index: int, count: int) -> None:
+        self.__dict__.update(records=records, index=index, count=count)
+
+    def __iter__(self) -> Iterator[Any]:
+        return itertools.islice(iter(self.records), self.index, None, self.count)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or "records" not in self.__dict__:
+            raise AttributeError(name)
+        return getattr(self.records, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self.records, name, value)

@@ -1,0 +1,105 @@
+"""Loaders whose batches the coordinator cannot deal: what each learner gets, and where a late learner continues."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from plesio.processes import logs
+from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
+
+OWN = list(range(0, SAMPLES, 2))  # the samples of learner 0 in each epoch of a stream
+
+
+class Stream(IterableDataset[Any]):
+    def __iter__(self) -> Iterator[tuple[int]]:
+        return ((n,) for n in range(SAMPLES))
+
+
+def with_stream(dealer: Dealer, base: int = 0) -> Learner:
+    return Learner(dealer, 0, DataLoader(Stream()), base=base)
+
+
+def counted_samples(learner: Learner, group: int = 1, reads_ahead: bool = False) -> list[int]:
+    """Train for four epochs with `group` batches in a step. Return the samples of the steps that count."""
+    found = []
+    for _ in range(4):
+        batches, samples = learner.loaders[0], []
+        if reads_ahead:
+            batches = (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
+        for (batch,) in batches:
+            samples.append(int(batch))
+            learner.model(torch.ones(1, 1)).sum().backward()
+            if len(samples) % group == 0:
+                found += [] if learner.script.ignores_steps else samples[-group:]
+                learner.train()
+    return found
+
+
+@pytest.mark.parametrize("source", ["the coordinator", "a note"])
+def test_a_late_learner_skips_all_batches_of_each_step(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if source == "a note":
+        monkeypatch.setenv(logs.LOG_VARIABLE, str(tmp_path / "log"))
+    counted_samples(with_stream(dealer := Dealer()), 4)
+    late = with_stream(Dealer() if source == "a note" else dealer, base=12)
+    assert counted_samples(late, 4) == (4 * OWN)[4 * 13 :]  # a late learner's first step is ignored
+    assert not late.script.late
+
+
+@pytest.mark.parametrize(("group", "shared", "warnings"), [(1, (), 0), (4, (), 1), (4, (1e18,), 1), (4, (float("nan"),), 1)])
+def test_a_late_learner_warns_if_it_has_skipped_too_few_batches(
+    group: int, shared: tuple[float, ...], warnings: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (dealer := Dealer()).shared["newest batches 1"] = shared
+    counted_samples(with_stream(dealer, base=12), group)
+    assert capsys.readouterr().err.count("were trained twice") == warnings
+
+
+def test_a_late_learner_that_reads_ahead_skips_its_epochs() -> None:
+    assert counted_samples(with_stream(Dealer(), base=45), reads_ahead=True) == (4 * OWN)[45:]
+
+
+@pytest.mark.parametrize("base", [7, 20, 45])
+@pytest.mark.parametrize("looks_at", [1, SAMPLES])
+def test_a_look_at_the_data_changes_nothing_for_a_late_learner(base: int, looks_at: int) -> None:
+    late = with_stream(Dealer(), base)
+    seen = values(late.loaders[0] if looks_at == SAMPLES else itertools.islice(late.loaders[0], 1))
+    assert len(seen) == len(set(seen)) == looks_at
+    assert counted_samples(late) == counted_samples(with_stream(Dealer(), base))
+
+
+class WithoutLength:
+    def __iter__(self) -> Iterator[list[int]]:
+        return iter(torch.randperm(SAMPLES).view(-1, BATCH).tolist())
+
+
+def test_a_shuffling_sampler_without_a_length_is_divided() -> None:
+    both = learners(lambda: [DataLoader(numbers(), batch_sampler=WithoutLength())])
+    epochs = [[value for learner in both for value in trained(learner)] for _ in range(2)]
+    assert epochs[0] != epochs[1]
+    assert all(sorted(seen) == list(range(SAMPLES)) for seen in (*epochs, values(both[0].loaders[0])))
+
+
+class Crops(list[Any]):
+    def __init__(self, generator: Any) -> None:
+        self.generator = generator
+
+    def __getitem__(self, _: Any) -> Any:
+        return (self.generator.getrandbits(60),)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_late_learner_does_not_repeat_the_random_numbers_of_skipped_batches(workers: int) -> None:
+    def first_five(base: int) -> set[int]:
+        data: Any = Crops(random if workers else random.Random(0))
+        loader = DataLoader(data, sampler=range(10**9), num_workers=workers, generator=torch.Generator().manual_seed(0))
+        return set(values(itertools.islice(Learner(Dealer(), 0, loader, base=base).loaders[0], 5)))
+
+    assert not first_five(0) & first_five(5)
