@@ -18,7 +18,7 @@ import pytest
 
 import plesio
 from chaos.pool_verdict import read_facts
-from chaos.postgres import Postgres
+from chaos.postgres import PASSWORD, Postgres
 from chaos.processes import send_signal, with_environment
 from chaos.run_processes import Command, EventWatcher
 from chaos.waiting import free_port, wait_for
@@ -139,7 +139,7 @@ def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_ro
     says(leader, "standbys of this run: 127.0.0.1")
     small.fill()
     small.says("is too full for this standby to take over")
-    says(leader, "cannot take over; check its disk and its shared folder")
+    says(leader, "cannot take over; check its disk, its shared folder and")
     leader.process.terminate()
     assert "no standby can take over yet" in ended(leader, 0)
     small.says("the leader does not answer, but the disk")
@@ -149,6 +149,22 @@ def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_ro
     assert small.process.wait(WAIT_S) == 0, small.output.read_text()
     units = json.loads((tmp_path / "shared/room/summary.json").read_text())["units"]
     assert [units[key] for key in ("applied", "lost", "duplicated")] == [600, 0, 0]
+
+
+def test_a_standby_that_the_database_does_not_answer_does_not_count_as_protection(
+    postgres: Postgres, tmp_path: Path, small: SmallMachine, start: Callable[[str], Command]
+) -> None:
+    leader = start(f"run --store {postgres.url} --dir shared/cut {HELD}")
+    wait_for(lambda: list(tmp_path.glob("shared/cut/snapshots/snapshot-*")), "the first snapshot", WAIT_S)
+    pin_lease(postgres, "cut")
+    postgres.sql(f"CREATE ROLE spare SUPERUSER LOGIN PASSWORD '{PASSWORD}'")
+    small.start(f"run --standby --runs disk --store {postgres.url}?user=spare --dir shared/cut {HELD}")
+    says(leader, "standbys of this run: 127.0.0.1")
+    postgres.sql("ALTER ROLE spare NOLOGIN")
+    postgres.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'spare'")
+    says(leader, "cannot take over")
+    postgres.sql("ALTER ROLE spare LOGIN")
+    small.says("this standby can take over again")
 
 
 def test_a_standby_that_has_lost_the_shared_folder_does_not_count_as_protection(
@@ -163,7 +179,7 @@ def test_a_standby_that_has_lost_the_shared_folder_does_not_count_as_protection(
     says(leader, "standbys of this run: 127.0.0.1")
     link.unlink()
     small.says("it sees no snapshot in the folder of --dir")
-    says(leader, "cannot take over; check its disk and its shared folder")
+    says(leader, "cannot take over; check its disk, its shared folder and")
     link.symlink_to("shared")
     small.says("this standby can take over again")
 

@@ -57,6 +57,7 @@ class FailoverSupervisor(Supervisor):
         self.standbys: tuple[HostPort, ...] = ()
         self.blocked: tuple[HostPort, ...] = ()  # the standbys that cannot take over
         self.room_bytes = 0  # see ROOM_VARIABLE
+        self._asked_store_s = float("inf")  # when a standby's open request to the database began
         self.displaced = False
         self.reports = False
         self.gathers = leader is None
@@ -137,7 +138,9 @@ class FailoverSupervisor(Supervisor):
         self._expect(leader)
         while not self.leads() and not self.ending:
             await asyncio.sleep(HEAD_S)
+            self._asked_store_s = time.monotonic()
             note = await read_note(self.store)
+            self._asked_store_s = float("inf")
             if note is not None and note.name != self.name:
                 if note.name != leader.name:
                     self._expect(leader := note)
@@ -182,6 +185,8 @@ class FailoverSupervisor(Supervisor):
                 self.stop_requested.set()
 
     def _obstacle(self) -> str:
+        if time.monotonic() - self._asked_store_s > IDLE_S:
+            return "this standby cannot take over: the database does not answer it"
         return obstacle(self.plan.run_dir, self.room_bytes, self.tls)
 
     def _offer(self) -> None:
@@ -210,7 +215,8 @@ class FailoverSupervisor(Supervisor):
             super().on_standbys(channel, message)
         elif m.Standbys(self.standbys, self.blocked) != message and not self.ending and not self.finished.is_set():
             self.standbys, self.blocked = message.addresses, message.blocked
-            note = f" (cannot take over; check its disk{', its certificate' if self.tls else ''} and its shared folder)"
+            certificate = ", its certificate" if self.tls else ""
+            note = f" (cannot take over; check its disk{certificate}, its shared folder and its link to the database)"
             names = ("{}:{}".format(*x) + note * (x in self.blocked) for x in self.standbys)
             self.say(f"standbys of this run: {', '.join(names) or 'none'}")
 
