@@ -68,6 +68,7 @@ def test_a_program_learns_of_unread_failures_and_unfinished_tasks(tmp_path: Path
 
 
 UNREAD_MAPS = """
+import itertools
 import plesio
 
 def fan_out():
@@ -84,6 +85,8 @@ if __name__ == "__main__":
         client.map(abs, iter(range(4)), window=3, queue="from a loop")
     never_read = client.map(abs, range(25), window=4, queue="assigned")
     assert next(client.map(abs, iter(int, 1), window=5)) == 0  # an endless input stays lazy
+    (found := []).extend(itertools.chain.from_iterable(map(client.map, [abs], [[-1, -2]])))
+    assert found == [1, 2]
     with plesio.connect() as other:
         submitted_at_the_end = other.map(abs, range(25), window=6)
     client.flush()

@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.processes import logs
+from plesio.training.prepared.accelerated import AcceleratedLoader
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
 
 OWN = list(range(0, SAMPLES, 2))  # the samples of learner 0 in each epoch of a stream
@@ -75,16 +76,46 @@ def test_a_look_at_the_data_changes_nothing_for_a_late_learner(base: int, looks_
     assert counted_samples(late) == counted_samples(with_stream(Dealer(), base))
 
 
+def test_a_look_at_the_data_in_each_epoch_does_not_use_up_the_missed_batches() -> None:
+    late, lengths = with_stream(Dealer(), base=65), []
+    for _ in range(4):
+        next(iter(late.loaders[0]))
+        lengths.append(len(list(trained(late))))
+    assert lengths == [1, 1, 1, 15]
+
+
+def test_a_late_trainer_skips_all_finished_epochs_of_a_stream() -> None:
+    late, counted = with_stream(Dealer(), base=65), []
+    late.loaders[0].trains = True
+    for _ in range(4):
+        for (batch,), _last in AcceleratedLoader(None, late.loaders[0], late.script)._marked():
+            counted += [] if late.script.ignores_steps else [int(batch)]
+            late.train()
+    assert counted == OWN[5:]
+
+
+def test_a_late_learner_knows_of_groups_that_have_become_smaller() -> None:
+    first = with_stream(dealer := Dealer())
+    for group in (4, 4, 4, 4, 2):  # 400 batches in 120 steps
+        counted_samples(first, group)
+    assert dealer.shared["newest batches 1"][0] == pytest.approx(400 / 120, rel=0.02)
+
+
 class WithoutLength:
+    def __init__(self, order: Any) -> None:
+        self.order = order
+
     def __iter__(self) -> Iterator[list[int]]:
-        return iter(torch.randperm(SAMPLES).view(-1, BATCH).tolist())
+        return iter(self.order(SAMPLES).view(-1, BATCH).tolist())
 
 
-def test_a_shuffling_sampler_without_a_length_is_divided() -> None:
-    both = learners(lambda: [DataLoader(numbers(), batch_sampler=WithoutLength())])
-    epochs = [[value for learner in both for value in trained(learner)] for _ in range(2)]
-    assert epochs[0] != epochs[1]
-    assert all(sorted(seen) == list(range(SAMPLES)) for seen in (*epochs, values(both[0].loaders[0])))
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_a_sampler_without_a_length_is_divided_or_causes_a_warning(shuffles: bool, capsys: Any) -> None:
+    sampler = WithoutLength(torch.randperm if shuffles else torch.arange)
+    both = learners(lambda: [DataLoader(numbers(), batch_sampler=sampler)])
+    loops = [value for learner in both for value in trained(learner)], values(both[0].loaders[0])
+    assert shuffles or all(sorted(seen) == list(range(SAMPLES)) for seen in loops)
+    assert capsys.readouterr().err.count("were trained twice") == shuffles * len(both)
 
 
 class Crops(list[Any]):

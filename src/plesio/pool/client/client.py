@@ -249,9 +249,7 @@ class Client(AsyncExecutor):
         until_s = None if timeout is None else time.monotonic() + timeout
         futures = (self.submit(fn, *items, **options) for items in zip(*iterables, strict=False))
         tasks = MappedTasks(self._submitter, futures, max(1, window), self._unread)
-        if discards_result(sys._getframe(1)):
-            tasks.submit_unread()
-        return tasks.start(ordered, until_s)
+        return tasks.start(ordered, until_s, at_once=discards_result(sys._getframe(1)))
 
     def schedule(
         self, fn: str | Callable[..., Any], /, *args: Any, every_s: float | None = None, cron: str | None = None,

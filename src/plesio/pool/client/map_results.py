@@ -27,6 +27,7 @@ def discards_result(caller: FrameType) -> bool:
     """Return whether the call under way in this frame is a statement of its own.
 
     A finalizer of the result would notice that, too. But it could not raise an error, or let Ctrl-C end the program.
+    The answer can wrongly be true if C code lies between that call and ours.
     """
     following = (code for code in caller.f_code.co_code[caller.f_lasti + 2 :: 2] if code != opmap["CACHE"])
     return next(following, None) == opmap["POP_TOP"]
@@ -48,10 +49,12 @@ class MappedTasks:
         self._unread = unread
         self._forget_warning: Callable[[], object] = lambda: None
 
-    def start(self, ordered: bool, until_s: float | None) -> Iterator[Any]:
-        """Submit the first tasks, and return an iterator over all results."""
+    def start(self, ordered: bool, until_s: float | None, at_once: bool) -> Iterator[Any]:
+        """Submit the first tasks, or all if `at_once`. Return an iterator over all results."""
         results = self._results(ordered, until_s)
-        if self._fill():
+        if at_once:
+            self.submit_rest()
+        elif self._fill():
             self._unread[self] = None
             self._forget_warning = weakref.finalize(results, self._warn).detach
         return results
@@ -75,10 +78,6 @@ class MappedTasks:
         """Submit all remaining tasks."""
         self._end_unread()
         self._pending.extend(self._futures)
-
-    def submit_unread(self) -> None:
-        """Submit all tasks, and keep none of their results."""
-        deque(self._futures, maxlen=0)
 
     def _results(self, ordered: bool, until_s: float | None) -> Iterator[Any]:
         """Yield the results. If the caller stops early, or after an error, cancel the remaining tasks."""

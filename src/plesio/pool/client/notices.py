@@ -24,7 +24,7 @@ STRANDED_S = 2.0  # how long a closing client waits for the number of unfinished
 IN_COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 GATHER = "write `await asyncio.gather(*futures)`, with futures from submit"
 MENDS = {
-    "result": "write `await future`", "exception": "write `await future`", "gather": GATHER, "results": GATHER,
+    "result": "write `await future`", "exception": "write `await future`", "gather": GATHER, "_results": GATHER,
     "__enter__": "write `async with`", "__exit__": "write `async with`", "__iter__": "write `async for`",
 }  # fmt: skip
 
@@ -66,7 +66,7 @@ def note_blocking(waited_s: float) -> None:
     name, place = call.f_code.co_name, f"{call.f_back.f_code.co_filename}:{call.f_back.f_lineno}"
     kind = call.f_globals.get(call.f_code.co_qualname.partition(".")[0])
     mend = f"await {name}_async instead" if hasattr(kind, f"{name}_async") else "run it with `await asyncio.to_thread(...)`"
-    what = "map" if name == "results" else call.f_code.co_qualname
+    what = "map" if name == "_results" else call.f_code.co_qualname
     _say_once(place, f"{what} at {place} blocks the event loop, so no other coroutine runs; {MENDS.get(name, mend)}")
 
 

@@ -66,7 +66,7 @@ class AcceleratedLoader(LoaderProxy):
         batches = iter(self.divided)
         batch = next(batches, _END)
         while batch is not _END:
-            last = getattr(self.divided, "last", None)  # only a dealt pass has this attribute
+            last = getattr(self.divided, "last", self.divided.has_one_batch or None)  # only a dealt pass has `last`
             following = next(batches, _END) if last is None else _END
             yield batch, following is _END if last is None else last
             batch = following if last is None else next(batches, _END)

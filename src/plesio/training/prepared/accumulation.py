@@ -35,6 +35,7 @@ LEFT_OVER = (
 )
 ACCUMULATES = 1.5  # a smaller mean counts as 1, because a few batches without a step are no accumulation
 MOST_BATCHES = 4096.0  # any learner can share a value, and a huge one would keep a late learner skipping for ever
+NOTE_GROWTH = 1.01  # a learner notes the mean again when its steps have grown by this factor, because groups can change
 SHARE_STEPS = 64  # the first learner repeats the value this often, because a restarted coordinator forgets it
 TOO_FEW = (
     "this learner has skipped one batch for each step of the run, but the script takes {:.3g} batches for a step. So "
@@ -172,7 +173,7 @@ class BatchesPerStep:
         self._own_steps: int | None = None  # of the script, at its last batch
         self._batches, self._steps = 0, -1  # without the first step, whose batches include those that are read ahead
         self._is_guess = self.skipped = False
-        self.pending = 0
+        self.pending = self._noted_steps = 0
 
     def add_batch(self) -> None:
         """Record that the script gets a batch."""
@@ -187,10 +188,11 @@ class BatchesPerStep:
         self._own_steps, self.pending = self._script.own_steps, self.pending + 1
 
     def _publish(self, mean: float) -> None:
-        engine, has_doubled = self._script.engine, self._steps.bit_count() == 1
-        if has_doubled:
+        engine, has_grown = self._script.engine, self._steps >= NOTE_GROWTH * self._noted_steps
+        if has_grown:
+            self._noted_steps = self._steps
             notes.add("batches", self._key, (self._steps, mean))
-        if (has_doubled or not self._steps % SHARE_STEPS) and engine.participant.first.held:
+        if (has_grown or not self._steps % SHARE_STEPS) and engine.participant.first.held:
             engine.share(self._name, (mean,))
         if mean >= ACCUMULATES and self._is_guess and self.skipped:
             self._is_guess = False

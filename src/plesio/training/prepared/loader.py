@@ -105,6 +105,7 @@ class PreparedLoader(LoaderProxy):
         self._per_step, self._measured = 1.0, BatchesPerStep(script, self._number)  # `_per_step`: batches of a missed step
         self._ended_steps = 0  # the value of `PreparedScript.optimizer_steps` when the last pass ended
         self.trains = False  # whether the script is known to train with this loader
+        self.has_one_batch = False  # whether the pass under way is a replay that is sure to end after its first batch
         self.explains_replay = True  # whether this loader prints a message when a replay begins
         self.move: Callable[[Any], Any] | None = None  # moves a batch to the device, for a loader of Lightning's Fabric
 

@@ -19,7 +19,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.core.evaluations import RATES
 from plesio.training.learner.loop import LearnerEngine
-from plesio.training.prepared.seeds import mix, reseed, shared
+from plesio.training.prepared.seeds import mix, reseed, restored, shared
 
 MANY_SAMPLES = 10_000_000
 COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch
@@ -29,6 +29,10 @@ OTHER_ORDER = (
     "this learner's DataLoader has had other batches than another learner's in the same epoch. So some samples were trained "
     "twice, and others not at all. Each learner has its own random numbers. If the script shuffles or draws its data "
     "between epochs, use a generator that depends only on the epoch, such as `random.Random(epoch)`, or use `shuffle=True`"
+)
+NO_LENGTH = (
+    "a DataLoader's sampler shuffles, but has no length, so each learner has taken its part from its own order. In each "
+    "epoch, some samples were trained twice, and others not at all. Give the sampler a `__len__`; an estimate is enough"
 )
 OTHER_SAMPLES = (
     "in the second epoch, the same index has given another sample in this learner than in another one. Each learner changes "
@@ -155,20 +159,14 @@ class BatchOrder:
         if self._repeatable:
             self._batches = None
 
-    def endless(self, index: int, count: int, seed: int) -> Iterator[Any]:
-        """Yield the samples of the batches index, index + count and so on, for a loader that `is_endless`.
-
-        The sampler gets the same random numbers on all learners, so that they divide the same sequence of batches.
-        """
-        batches = itertools.chain(self._sampler())
-        if count == 1:
-            yield from batches
-        for number in itertools.count(seed):
-            with shared(number % 2**32):
-                drawn = [copy.copy(batch) for batch in itertools.islice(batches, count)]  # a sampler may reuse its list
-            if len(drawn) <= index:
-                return
-            yield drawn[index]
+    def endless(self, index: int, count: int) -> Iterator[Any]:
+        """Yield the samples of the batches index, index + count and so on, for a loader that `is_endless`."""
+        yield from itertools.islice(self._sampler(), index, None, count)
+        if count > 1 and self._repeatable and not self._warned:  # the sampler has no length, but it has epochs
+            with restored():
+                self._warned = len({_describe(list(itertools.islice(self._sampler(), COMPARED))) for _ in range(2)}) > 1
+            if self._warned:
+                logs.warn(NO_LENGTH)
 
     def checksum(self) -> int:
         """Return a checksum of two samples. It is equal on all learners if their data are; 0 if it is unknown or random."""

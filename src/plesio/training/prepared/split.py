@@ -7,7 +7,6 @@ import sys
 from collections import deque
 from collections.abc import Generator, Iterator
 from typing import Any
-from zlib import crc32
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -34,9 +33,9 @@ class SplitLoader(PreparedLoader):
 
     def _part(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity
-        if self._began[0] == before and script.late and not self.trains:  # the script has only looked at the last pass
+        if self._began[0] == before and script.replaying and not self.trains:  # the script has only read the last pass
             self._missed = min(self._began[1], round(script.missed * self._per_step))
-        self._began = before, self._missed
+        self._began, self.has_one_batch = (before, self._missed), False
         if self._missed > 0 and script.late and self.is_cycled():
             self._missed = 0
         epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
@@ -79,6 +78,7 @@ class SplitLoader(PreparedLoader):
                 yield batch
             self._missed -= 1
         if self._missed >= 0 and batch is not None:  # all batches were skipped, but code after the loop may need one
+            self.has_one_batch = self.trains
             with self._script.ignoring_steps():
                 yield batch
 
@@ -128,9 +128,8 @@ class SplitLoader(PreparedLoader):
                 yield part
             return
         if is_endless(loader):
-            seed = mix(crc32(self._script.resumption.run.encode()), self._number, epoch, self._script.index // count)
             for turn in range(count):  # a sampler without a length may end nevertheless
-                yield load(loader, self._order.endless((index + turn) % count, count, seed))
+                yield load(loader, self._order.endless((index + turn) % count, count))
             return
         found = self._order.batches(mix(self._script.engine.participant.units.seed, self._number), epoch)
         own = [(index + turn) % len(found) for turn in range(0, len(found), count)]  # the same length for each learner
