@@ -239,6 +239,14 @@ def test_a_standby_does_not_ask_for_the_lease_until_its_expired_certificate_is_r
     assert not candidate.obstacle()
 
 
+def test_a_standby_whose_clock_is_before_its_certificate_does_not_ask_for_the_lease(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    candidate = candidate_at(tmp_path, "a", 1, True, tls.load(files(made(tmp_path, 0), "a"), serves=True))
+    monkeypatch.setattr(tls, "time", SimpleNamespace(time=lambda: time.time() - 2 * DAY_S))
+    assert "a.pem is not valid yet; check this machine's clock" in candidate.obstacle()
+
+
 def test_the_leader_of_a_run_says_that_a_standby_with_an_expired_certificate_cannot_take_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

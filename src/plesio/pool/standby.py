@@ -25,7 +25,7 @@ from plesio.journal.urls import open_store, own_host, remember_store, store_of, 
 from plesio.pool.address import LEADER, disk_problem
 from plesio.wire import token_file
 from plesio.wire.addresses import LeaderFile, is_loopback
-from plesio.wire.tls import Tls, expired
+from plesio.wire.tls import Tls, why_invalid
 
 JOURNAL = "pool"  # the name of a pool's journal if its URL names none
 TOKEN_NOTE, ID_NOTE = "token", "id"
@@ -105,7 +105,7 @@ async def id_of_journal(journal: Journal[Any, Any]) -> str:
 def candidate_at(folder: Path, host: str, port: int, standby: bool, tls: Tls | None) -> Candidate:
     """Return the candidate of a host that listens at this address. Its name begins with its address."""
     host = own_host(url_of(folder)) if host in ("0.0.0.0", "::") else host
-    return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby, obstacle=lambda: expired(tls))
+    return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby, obstacle=lambda: why_invalid(tls))
 
 
 def join_command(addresses: str, with_tls: bool) -> str:

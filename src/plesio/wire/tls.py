@@ -116,11 +116,14 @@ def load(text: str, *, serves: bool = False) -> Tls:
     return Tls(text, client, server, pinned, first_expiry(cert, ca), serves, content)
 
 
-def expired(tls: Tls | None) -> str:
-    """Return a message if the current certificates have expired, so that no peer could connect; otherwise ''."""
-    if tls is None or time.time() < (expiry := tls.current().expiry).ends_s:
+def why_invalid(tls: Tls | None) -> str:
+    """Return a message if the certificates have expired or are not valid yet, so that no peer could connect; else ''."""
+    if tls is None:
         return ""
-    return f"{expiry.describe(time.time())}; {RENEW}"
+    expiry, now_s = tls.current().expiry, time.time()
+    if now_s < expiry.begins_s:
+        return f"the certificate {expiry.path} is not valid yet; {check_clock(now_s)}"
+    return "" if now_s < expiry.ends_s else f"{expiry.describe(now_s)}; {RENEW}"
 
 
 def watch(text: str) -> None:

@@ -29,7 +29,7 @@ from plesio.training.remote.uploads import database_behind
 from plesio.training.reports.events import last_seq
 from plesio.wire.channel import Channel
 from plesio.wire.handshake import Ticket
-from plesio.wire.tls import Tls, expired
+from plesio.wire.tls import Tls, why_invalid
 
 NAME_VARIABLE = "PLESIO_CANDIDATE"  # the name under which a command's coordinators hold the lease
 UNREACHABLE = "unreachable"  # a standby's working copy has this file while the shared folder is out of reach
@@ -70,7 +70,7 @@ def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
         return f"the disk of {run_dir} is too full for this standby to take over; {needs}"
     if room_bytes and (run_dir / UNREACHABLE).exists():
         return "this standby cannot take over: it sees no snapshot in the folder of --dir; check that it can be reached"
-    return f"this standby cannot take over: {why}" if (why := expired(tls)) else ""
+    return f"this standby cannot take over: {why}" if (why := why_invalid(tls)) else ""
 
 
 class RunLeader:
