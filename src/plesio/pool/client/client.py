@@ -237,7 +237,7 @@ class Client(AsyncExecutor):
         """Like the built-in `map`, but each call of `fn` is a task. Return an iterator over the results.
 
         `ordered`: with ordered=False, yield each result when it arrives. `timeout`: seconds for all results together.
-        `window`: how many tasks to submit ahead of the last yielded result. A call whose result is not even assigned submits
+        `window`: how many tasks to submit ahead of the last yielded result. As a statement of its own, the call submits
         all tasks. If the program never reads an assigned iterator, only `shutdown` or the end of `with` submits the rest.
         `chunksize` is ignored, because the pool groups short tasks itself. `options`: those of `submit`, except `key`.
         If a task fails, the iterator raises the task's error and cancels the remaining tasks.
