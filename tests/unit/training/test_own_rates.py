@@ -146,6 +146,7 @@ def test_an_error_after_a_replayed_epoch_gets_a_hint(tmp_path: Path) -> None:
     ("make", "warnings"),
     [
         (lambda x: LambdaLR(x, lambda step: min(1, (step + 1) / 6)), 0),
+        (lambda x: LambdaLR(x, lambda step: max(0, 1 - step / BATCHES)), 1),
         (lambda x: lr_scheduler.ExponentialLR(x, 0.995), 0),
         (lambda x: lr_scheduler.CosineAnnealingWarmRestarts(x, 2 * BATCHES), 0),
         (lambda x: lr_scheduler.CosineAnnealingLR(x, BATCHES), 1),
