@@ -57,6 +57,12 @@ def says(command: Command, text: str) -> None:
     assert text in command.errors.read_text()
 
 
+def has_joined(leader: coordinator.RunCoordinator, name: str) -> bool:
+    """Return whether the join is committed. The leader's state shows a member earlier."""
+    is_written = leader.events.written == leader.journal.seq
+    return is_written and any(x["type"] == "MemberJoined" and x["name"] == name for x in read_events(leader.run_dir))
+
+
 def pin_lease(postgres: Postgres, run: str) -> None:
     """Let the lease last until its holder releases it, so that a busy machine causes no take-over."""
     postgres.sql(f"UPDATE plesio_heads SET expires_s = 1e12 WHERE starts_with(name, 'run-{run}-')")
@@ -260,7 +266,7 @@ def test_a_take_over_by_a_machine_with_a_wrong_clock_does_not_change_how_long_a_
         async with leading(postgres, tmp_path / name) as (leader, _):
             monkeypatch.setattr(time, "time", lambda: true_s() + skews_s[-1])
             leader.inbox.put_nowait(s.Join(name, "x", "model", 1))
-            await until(lambda: name in leader.state.durable.members and leader.events.written == leader.journal.seq)
+            await until(lambda: has_joined(leader, name))
 
     asyncio.run(lead("a", -86400.0, 0.0))  # the clock of the first leader is set while it leads
     asyncio.run(lead("b", skew_s))
@@ -278,7 +284,7 @@ def test_a_database_whose_clock_is_set_back_does_not_shorten_a_run(
         monkeypatch.setattr(PostgresStore, "now_s", now_s)
         async with leading(postgres, tmp_path / name) as (leader, _):
             leader.inbox.put_nowait(s.Join(name, "x", "model", 1))
-            await until(lambda: name in leader.state.durable.members and leader.events.written == leader.journal.seq)
+            await until(lambda: has_joined(leader, name))
 
     asyncio.run(lead("a", 0.0))
     asyncio.run(lead("b", -7200.0))
@@ -311,7 +317,7 @@ def test_after_a_resume_a_learner_that_has_survived_must_join_again(postgres: Po
     async def check() -> None:
         async with leading(postgres, tmp_path / "a") as (leader, _):
             leader.inbox.put_nowait(s.Join("guest", "x", "model", 1))
-            await until(lambda: "guest" in leader.state.durable.members and leader.events.written == leader.journal.seq)
+            await until(lambda: has_joined(leader, "guest"))
         for resumed in (False, True):
             if resumed:
                 await check_resume(f"{postgres.url}?journal={tmp_path.name}", leader.spec, tmp_path / "a", False, print)
@@ -416,7 +422,7 @@ def test_events_of_batches_that_the_database_has_lost_are_removed(postgres: Post
 
     async def join(leader: coordinator.RunCoordinator, name: str) -> int:
         leader.inbox.put_nowait(s.Join(name, "x", "model", 1))
-        await until(lambda: name in leader.state.durable.members and leader.events.written == leader.journal.seq)
+        await until(lambda: has_joined(leader, name))
         await leader.leader.save()
         return leader.journal.seq
 

@@ -130,8 +130,8 @@ def test_a_standby_with_tls_keeps_values_and_delays_and_shows_no_secret(
                 client.submit("builtins:len", np.zeros(1025 << 20, np.uint8))
             with pytest.raises(UserError, match="cannot host training runs"):
                 requests.rows(client)
-        notes = "SELECT string_agg(key, ' ') FROM plesio_notes WHERE name = 'tls'"
-        wait_for(lambda: postgres.sql(notes) == "token", "the large values are deleted from the database")
+        notes = "SELECT string_agg(key, ' ' ORDER BY key) FROM plesio_notes WHERE name = 'tls'"
+        wait_for(lambda: postgres.sql(notes) == "id token", "the large values are deleted from the database")
         standby.send_signal(signal.SIGINT)
         assert standby.wait(WAIT_S) == 0
     times_s = [fact.at_s for fact in read_facts(tmp_path / "b") if isinstance(fact, TasksSubmitted)]
@@ -139,7 +139,8 @@ def test_a_standby_with_tls_keeps_values_and_delays_and_shows_no_secret(
     texts = {path: path.read_text(errors="replace") for path in tmp_path.rglob("*") if path.is_file()}
     assert {(path.name, path.stat().st_mode & 0o777) for path in texts if PASSWORD in texts[path]} == {("store", 0o600)}
     assert not [text for text in texts.values() if "Traceback" in text]
-    assert token_file.read(tmp_path / "token") not in str(postgres.sql("SELECT blob FROM plesio_notes WHERE name = 'tls'"))
+    blobs = postgres.sql("SELECT array_agg(blob) FROM plesio_notes WHERE name = 'tls'")
+    assert token_file.read(tmp_path / "token") not in str(blobs)
     with pytest.raises(UserError, match="start it with `plesio up"):
         plesio.connect(folder=tmp_path / "b")
 
