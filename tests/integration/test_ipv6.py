@@ -65,7 +65,7 @@ def test_no_other_program_can_listen_in_the_other_address_family(own: str, other
 
 @pytest.mark.parametrize(
     ("words", "ready"),
-    [("up --workers 0 --web --web-listen", "listens on"), ("metrics runs . --listen", "metrics are at")],
+    [("up --workers 0 --web --web-listen", "#token="), ("metrics runs . --listen", "metrics are at")],
 )
 def test_the_page_and_the_metrics_reserve_the_other_address_family(tmp_path: Path, words: str, ready: str) -> None:
     with background.plesio(tmp_path, f"{words} 0.0.0.0:7780", ready), pytest.raises(OSError, match="in use"):

@@ -11,7 +11,7 @@ _ZONE = r"[A-Za-z][A-Za-z0-9_+-]{0,31}(/[A-Za-z][A-Za-z0-9_+-]{0,31}){0,3}"  # z
 
 
 def write(value: datetime) -> str:
-    """Return the text. Raises CannotSend if the receiver would compute other times from it."""
+    """Return the datetime as text. Raises CannotSend if its zone has daylight saving time, but no name."""
     text, zone = value.isoformat() + "F" * value.fold, value.tzinfo
     if zone is None:
         return text

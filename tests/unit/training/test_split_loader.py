@@ -84,6 +84,14 @@ def test_a_look_at_the_data_in_each_epoch_does_not_use_up_the_missed_batches() -
     assert lengths == [1, 1, 1, 15]
 
 
+@pytest.mark.parametrize("base", [7, 45])
+def test_a_kept_iterator_does_not_use_up_the_missed_batches(base: int) -> None:
+    late = with_stream(Dealer(), base)
+    next(kept := iter(late.loaders[0]))
+    assert counted_samples(late) == (4 * OWN)[base:]
+    kept.close()
+
+
 def test_a_late_trainer_skips_all_finished_epochs_of_a_stream() -> None:
     late, counted = with_stream(Dealer(), base=65), []
     late.loaders[0].trains = True

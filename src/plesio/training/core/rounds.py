@@ -263,7 +263,7 @@ def _choose_donor(tx: RunTransaction, after: Timeline, number: int, names: list[
         return ""
     waiting = tx.learners_without_state()
     due = tx.now_s - volatile.snapshot_s >= max(2.0, 2 * SNAPSHOT_SHARE * volatile.snapshot_cost_s)
-    due &= any(push.steps for push in tx.durable.held)  # otherwise further optimizers must still step on these batches
+    due &= any(push.steps for push in tx.durable.held)  # a round without a counted step lies within an iteration
     if not (waiting or due or final or after.changes_at(number)):
         return ""
     volatile.admitting |= waiting

@@ -74,7 +74,7 @@ class LeasedUnits:
         self.waiting = deque(dict.fromkeys([*units, *self.waiting]))
 
     def repeat(self) -> None:
-        """Let the remaining steps on the loop's current batches not count, and give the loop these batches again."""
+        """Give the loop its current batches again. Its remaining steps on these batches do not count."""
         if self.working and not self.lost:
             self.put_back(self.working)
             self.lost = True

@@ -39,7 +39,7 @@ NOTE_GROWTH = 1.01  # a learner notes the mean again when its steps have grown b
 SHARE_STEPS = 64  # the first learner repeats the value this often, because a restarted coordinator forgets it
 TOO_FEW = (
     "this learner has skipped one batch for each step of the run, but the script takes {:.3g} batches for a step. So "
-    f"{TRAINED_TWICE}. To prevent this, resume on the same machine and without --ranks, or use a single "
+    f"{TRAINED_TWICE}. This happens after a resume on another machine or with --ranks. To prevent it, use a single "
     "DataLoader whose data set has `__getitem__` and `__len__`"
 )
 

@@ -43,7 +43,7 @@ NO_BOOKMARK = (
     f"during this run, this learner will {TOO_EARLY}; then save and load `optimizer.state_dict()` as a whole"
 )
 EARLIER_EPOCH = (
-    "the script's checkpoint was saved after {} epochs, but the variable of its loop is where it was after {}. So the "
+    "the script's checkpoint was saved after {} epochs, but the script's loop continues as if only {} were done. So the "
     f"script will probably {TOO_LONG}. Save the number of the next epoch in the checkpoint; do not compute it from the "
     "steps, because each learner takes only a part of them"
 )
@@ -203,7 +203,7 @@ class Resumption:
             notes.add("ends", (self.run, [(name, value + 1), *outer]), (self._steps(), self._exact_epoch(), self._path))
 
     def _find_by_counters(self) -> None:
-        """Find the earlier pass with the same loop variables. It replaces a missing bookmark, or checks a loaded one."""
+        """Find the earlier pass with the same loop variables. Use it as the bookmark, or to check a loaded bookmark."""
         begun, ended = (notes.find(kind, (self.run, self._counters)) for kind in ("passes", "ends"))
         if any(self._path in note for note in (*begun, *ended)):  # otherwise, a resumed script may take another branch
             begun, ended = ([note for note in found if self._path in note] for found in (begun, ended))

@@ -55,8 +55,9 @@ class LoaderProxy:
     def __class__(self) -> type:
         """The wrapped class, but only for the user's code. Libraries would rebuild a DataLoader, with all its batches."""
         caller = sys._getframe(1)
-        keeps_it = str(caller.f_globals.get("__name__")).startswith("speechbrain.")  # it takes other objects for data sets
-        return type(self) if is_library(caller) and not keeps_it else self._loader.__class__
+        # SpeechBrain does not rebuild a DataLoader, and treats any other object as a data set.
+        is_speechbrain = str(caller.f_globals.get("__name__")).startswith("speechbrain.")
+        return type(self) if is_library(caller) and not is_speechbrain else self._loader.__class__
 
 
 class LoaderIterator(map):  # type: ignore[type-arg]
@@ -102,6 +103,7 @@ class PreparedLoader(LoaderProxy):
         self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
         self._order = BatchOrder(loader)
         self._missed = script.missed  # how many batches a late learner skips
+        self._began = -1, 0  # the script's activity, and `_missed`, when the newest pass of a SplitLoader began
         self._per_step, self._measured = 1.0, BatchesPerStep(script, self._number)  # `_per_step`: batches of a missed step
         self._ended_steps = 0  # the value of `PreparedScript.optimizer_steps` when the last pass ended
         self.trains = False  # whether the script is known to train with this loader
@@ -199,6 +201,8 @@ class PreparedLoader(LoaderProxy):
             else:
                 return None
             self._open.close()
+            if self._began[0] == activity:  # the script has only read the old pass, so the new pass must skip again
+                self._began = self._script.activity, self._began[1]
         self._open = self._divided_pass()
         yield from self._open
         return ENDED

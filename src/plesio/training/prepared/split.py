@@ -29,7 +29,6 @@ class SplitLoader(PreparedLoader):
         super().__init__(loader, script)
         self._told = self._told_of_reading = False
         self._loops = 0
-        self._began = -1, 0  # the script's activity, and `_missed`, when the newest pass began
 
     def _part(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity
@@ -56,7 +55,7 @@ class SplitLoader(PreparedLoader):
                 break  # a script that trains must not get the other learners' parts
 
     def _skipped_batches(self, epoch: int, count: int) -> Iterator[Any]:
-        """Yield the first batches of this learner's part after all, for as long as the script only reads them."""
+        """Yield the `count` skipped batches to a loop that only reads. Stop as soon as the script trains."""
         script, before, held = self._script, self._script.activity, 0
         with script.ignoring_steps():
             for number, batch in enumerate(itertools.islice(next(self._parts(epoch)), count), 1):
@@ -83,7 +82,10 @@ class SplitLoader(PreparedLoader):
                 yield batch
 
     def _without_loading(self, part: DataLoader[Any]) -> DataLoader[Any]:
-        """Return `part` without its missed batches, except the last of them. Return it unchanged if loading matters."""
+        """Return `part` without its missed batches, except the last of them.
+
+        Return `part` unchanged if loading can change its later batches, as with a stream.
+        """
         has_state = isinstance(part.dataset, IterableDataset) or (is_endless(self._loader) and has_generator(part.dataset))
         if has_state or type(part).__iter__ is not DataLoader.__iter__:
             if not self._told_of_reading:
