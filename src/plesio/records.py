@@ -36,6 +36,21 @@ class Fragment(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 WHOLE = Fragment(None, 1)
 
+MOST_LOADERS = 16  # in a DataPosition, all further loaders share the last entry
+MOST_BATCHES = 4096.0  # in one step; a false, huge number would keep a late learner skipping for ever
+BatchCount = Annotated[float, msgspec.Meta(ge=0, le=MOST_BATCHES)]
+
+
+class DataPosition(msgspec.Struct, frozen=True, array_like=True):
+    """How far a learner has read loaders that the coordinator does not deal, such as a stream.
+
+    `steps`: how many optimizer steps lie before the position. None: continue at the mean of all learners' steps.
+    `batches`: for each of the script's loaders, the mean number of batches in a step; 0: unknown.
+    """
+
+    steps: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)] | None = None
+    batches: Annotated[tuple[BatchCount, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
+
 
 class Contribution(msgspec.Struct, frozen=True, array_like=True):
     """Describes a push: a learner sends an update of the model. The update's bytes follow in the same message."""
@@ -59,6 +74,7 @@ class Contribution(msgspec.Struct, frozen=True, array_like=True):
     loss: float | None = None  # the mean training loss of the steps; None: the script has reported none
     seen: int = 0  # how many steps of all learners the base contains
     momentum: float = 0.0  # with a delta: the highest momentum of the learner's optimizers
+    position: DataPosition | None = None  # after the push's last step; None if the script needs none
 
     @property
     def id(self) -> PushId:

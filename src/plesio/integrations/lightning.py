@@ -143,7 +143,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             raise UserError("trainer.fit() was called twice, but a learner can train only once in a run")
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
-        self._missed_steps = self.run.step
+        self._missed_steps = self.run.script.missed if self.run.script.position.is_own else self.run.step
         _ignore_checkpoint(trainer._checkpoint_connector, self.run.script.resumption.may_ignore)
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(
@@ -224,6 +224,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         steps = -(-share // accumulated)
         missed = int(max(0, self._missed_steps - trainer.current_epoch * steps))
         script.missed = min(script.missed, missed)  # the loaders must not skip the batches of earlier epochs, too
+        if not trainer.current_epoch and missed < steps:
+            missed -= script.position.repeated
         return int(max(0, min(share, (steps - missed) * accumulated)))
 
     def pre_backward(self, closure_loss: Any) -> None:

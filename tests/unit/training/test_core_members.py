@@ -6,12 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from plesio.records import Contribution, Dataset, Version
+from plesio.records import Contribution, DataPosition, Dataset, Version
 from plesio.training.core import coordinator as core
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
+from plesio.training.core.arrivals import Arrivals
+from plesio.training.core.push_log import PushLog
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.transaction import RunState
+from plesio.training.core.versions import VersionMade
 from plesio.training.run import Run
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
@@ -143,3 +146,25 @@ def test_the_first_round_waits_for_all_learners_also_after_a_slow_import_of_torc
     joins = [s.SynchronizerUp("y", None), s.Join("learner-1", "x", "m", 10), s.SnapshotWritten("y", Version(1, 0), "f", "d")]
     core.handle_all(state, 100.0, [*joins, s.ReportBase("learner-1", 1, Version(1, 0)), s.PushArrived("y", push)])
     assert state.durable.held and state.durable.merging is None
+
+
+@pytest.mark.parametrize(
+    ("name", "roll_back", "steps"),
+    [("learner-1", "never", 3), ("learner-1", "before", 2), ("learner-1", "after", 2), ("laptop", "never", None)],
+)
+def test_a_learner_continues_after_its_last_step_that_the_run_has_kept(name: str, roll_back: str, steps: int | None) -> None:
+    members, arrivals = Members(), Arrivals(PushLog("r", name))
+    for seq in (2, 3):
+        for sender, position in (("learner-0", DataPosition(90, (4.0,))), ("learner-1", DataPosition(seq, (4.0,)))):
+            push = Contribution("r", sender, 1, seq, (Version(1, seq - 1),), 8, 1, position=position)
+            members.give(s.PushArrived("y", push))
+        members.give(s.Merged("y", Version(1, seq)))
+    members.give(s.SnapshotWritten("y", Version(1, 2), "file", "digest"))
+    if roll_back == "before":
+        members.give(s.SynchronizerUp("z", None))
+    effects = core.handle(members.state, 0.0, s.Join(name, "x2", "m", 10))[1]
+    arrivals.on_welcome(next(effect for effect in effects if isinstance(effect, e.WelcomeLearner)))
+    if roll_back == "after":
+        members.give(s.SynchronizerUp("z", None))
+    arrivals.on_version(VersionMade(members.state.durable.merged, "state", {}), b"")
+    assert arrivals.position == DataPosition(steps, (4.0,))

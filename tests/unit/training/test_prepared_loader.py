@@ -22,6 +22,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 
 from plesio.errors import UserError
+from plesio.records import DataPosition
 from plesio.training.learner import loads
 from plesio.training.learner.first import FirstRole
 from plesio.training.learner.loaded_settings import LoadedSettings
@@ -43,6 +44,7 @@ class Dealer:
         self.free: dict[int, deque[int]] = {}
         self.done: list[tuple[int, int]] = []
         self.shared: dict[str, tuple[float, ...]] = {}
+        self.position = DataPosition()  # for the next learner that joins
 
     def take(self, epoch: int | None, units: int) -> tuple[int, int] | None:
         if epoch is None:
@@ -68,7 +70,7 @@ class Engine:
         )
         self.arrivals = SimpleNamespace(
             spec=SimpleNamespace(learners=LEARNERS, epochs=None, started_unix_s=dealer.started_unix_s),
-            steps=base * LEARNERS, run_over=False,
+            steps=base * LEARNERS, run_over=False, position=dealer.position,
         )  # fmt: skip
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
         optimizers.searching, optimizers.loaded = "", LoadedSettings()

@@ -5,14 +5,15 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset
 
-from plesio.processes import logs
+from plesio.records import DataPosition
 from plesio.training.prepared.accelerated import AcceleratedLoader
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
 
@@ -28,8 +29,8 @@ def with_stream(dealer: Dealer, base: int = 0) -> Learner:
     return Learner(dealer, 0, DataLoader(Stream()), base=base)
 
 
-def counted_samples(learner: Learner, group: int = 1, reads_ahead: bool = False) -> list[int]:
-    """Train for four epochs with `group` batches in a step. Return the samples of the steps that count."""
+def counted_samples(learner: Learner, group: int = 1, reads_ahead: bool = False, steps: int = 999) -> list[int]:
+    """Train for four epochs or `steps` steps, with `group` batches in a step. Return the samples that count."""
     found = []
     for _ in range(4):
         batches, samples = learner.loaders[0], []
@@ -41,26 +42,45 @@ def counted_samples(learner: Learner, group: int = 1, reads_ahead: bool = False)
             if len(samples) % group == 0:
                 found += [] if learner.script.ignores_steps else samples[-group:]
                 learner.train()
+                if len(found) == steps * group:
+                    return found
     return found
 
 
-@pytest.mark.parametrize("source", ["the coordinator", "a note"])
-def test_a_late_learner_skips_all_batches_of_each_step(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if source == "a note":
-        monkeypatch.setenv(logs.LOG_VARIABLE, str(tmp_path / "log"))
-    counted_samples(with_stream(dealer := Dealer()), 4)
-    late = with_stream(Dealer() if source == "a note" else dealer, base=12)
+def restarted(learner: Learner, base: int, *, own: bool = True) -> Learner:
+    """Return a learner that gets the position of `learner`. Without `own`, it is a new learner, which gets no steps."""
+    dealer, position = Dealer(), learner.script.engine.push_log.position
+    dealer.position = position if own else DataPosition(None, position.batches)
+    return Learner(dealer, 0, learner.loaders[0]._loader, base=base)
+
+
+def test_a_new_learner_skips_all_batches_of_each_step() -> None:
+    counted_samples(first := with_stream(Dealer()), 4)
+    late = restarted(first, base=12, own=False)
     assert counted_samples(late, 4) == (4 * OWN)[4 * 13 :]  # a late learner's first step is ignored
     assert not late.script.late
 
 
-@pytest.mark.parametrize(("group", "shared", "warnings"), [(1, (), 0), (4, (), 1), (4, (1e18,), 1), (4, (float("nan"),), 1)])
-def test_a_late_learner_warns_if_it_has_skipped_too_few_batches(
-    group: int, shared: tuple[float, ...], warnings: int, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (dealer := Dealer()).shared["newest batches 1"] = shared
-    counted_samples(with_stream(dealer, base=12), group)
-    assert capsys.readouterr().err.count("were trained twice") == warnings
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.integers(3, 25), max_size=3), st.sampled_from([1, 4]), st.booleans(), st.booleans())
+def test_restarts_neither_skip_nor_repeat_a_record(lives: list[int], group: int, reads_ahead: bool, stream: bool) -> None:
+    loader = DataLoader(Stream()) if stream else DataLoader(numbers(), batch_sampler=WithoutLength(torch.arange, 1))
+    learner, found = Learner(Dealer(), 0, loader), []
+    for steps in lives:
+        found += (new := counted_samples(learner, group, reads_ahead, steps))
+        if not new:
+            break
+        learner = restarted(learner, base=30)  # the mean of all learners' steps does not matter
+    else:
+        found += counted_samples(learner, group, reads_ahead)
+    assert found == 4 * OWN
+
+
+def test_a_learner_that_trains_on_dealt_batches_continues_at_the_mean_step() -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True), DataLoader(Stream()))
+    for _ in zip(*learner.loaders, strict=False):
+        learner.train()
+    assert learner.script.engine.push_log.position == DataPosition(None, (1.0, 1.0))
 
 
 def test_a_late_learner_that_reads_ahead_skips_its_epochs() -> None:
@@ -103,18 +123,18 @@ def test_a_late_trainer_skips_all_finished_epochs_of_a_stream() -> None:
 
 
 def test_a_late_learner_knows_of_groups_that_have_become_smaller() -> None:
-    first = with_stream(dealer := Dealer())
+    first = with_stream(Dealer())
     for group in (4, 4, 4, 4, 2):  # 400 batches in 120 steps
         counted_samples(first, group)
-    assert dealer.shared["newest batches 1"][0] == pytest.approx(400 / 120, rel=0.02)
+    assert first.script.engine.push_log.position.batches[0] == pytest.approx(400 / 120, rel=0.02)
 
 
 class WithoutLength:
-    def __init__(self, order: Any) -> None:
-        self.order = order
+    def __init__(self, order: Any, size: int = BATCH) -> None:
+        self.order, self.size = order, size
 
     def __iter__(self) -> Iterator[list[int]]:
-        return iter(self.order(SAMPLES).view(-1, BATCH).tolist())
+        return iter(self.order(SAMPLES).view(-1, self.size).tolist())
 
 
 @pytest.mark.parametrize("shuffles", [False, True])

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from plesio.records import Version
+from plesio.records import DataPosition, Version
 from plesio.training.core import effects as e
 from plesio.training.core import link_settings
 from plesio.training.core.push_log import PushLog
@@ -91,11 +91,18 @@ class Arrivals(msgspec.Struct):
     stashed: Stashed = []  # versions that follow a roll-back, but arrived before its announcement
     created: str = ""  # digest of the state that the script has created; '' once the learner has loaded a version
     uploads: int = 0  # how often the coordinator has asked this learner for a state file
+    welcome: e.WelcomeLearner | None = None
 
     @property
     def steps(self) -> int:
         """How many optimizer steps of all learners the base contains."""
         return self.push_log.seen
+
+    @property
+    def position(self) -> DataPosition:
+        """Where the learner continues in its data. Read this when the learner has loaded its first version."""
+        assert self.welcome is not None
+        return self.welcome.position if self.lineage == self.welcome.lineage else self.welcome.committed_position
 
     def pull(self) -> float:
         """Return `Strategy.pull` for the next push."""
@@ -130,7 +137,7 @@ class Arrivals(msgspec.Struct):
         """
         if message.generation == self.push_log.generation or self.push_log.base is not None:
             return False
-        self.spec = message.spec
+        self.spec, self.welcome = message.spec, message
         self.push_log.run = message.spec.run
         self.push_log.restart(message.generation)
         self.lineage, self.roll_back, self.last_gradient = message.lineage, None, 0

@@ -165,7 +165,7 @@ def _join(tx: RunTransaction, stimulus: s.Join) -> None:
     beats.beat(tx.now_s)
     beats.base = None  # a learner that joins has not loaded a version yet
     tx.order(e.Admit(name, member.generation, member.incarnation))
-    tx.order(e.WelcomeLearner(name, member.generation, durable.spec, durable.lineage))
+    tx.order(e.WelcomeLearner(name, member.generation, durable.spec, durable.lineage, *durable.positions_of(name)))
     recovery.tell_first(tx, member)
 
 

@@ -6,7 +6,7 @@ The driver may carry out an effect more than once without harm. "You" in a docst
 from __future__ import annotations
 
 from plesio.core.shared_messages import Effect as Effect
-from plesio.records import SharedEntry, Span, Version
+from plesio.records import DataPosition, SharedEntry, Span, Version
 from plesio.training.core.spec import RunSpec
 
 
@@ -22,6 +22,8 @@ class WelcomeLearner(ToLearner, frozen=True):
 
     spec: RunSpec
     lineage: int
+    position: DataPosition = DataPosition()  # where you continue in your data
+    committed_position: DataPosition = DataPosition()  # replaces `position` if the run rolls back before you begin
 
 
 REWOUND = "the run has continued from an earlier state"

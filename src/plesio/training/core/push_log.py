@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from plesio.records import WHOLE, Contribution, Fragment, Version
+from plesio.records import WHOLE, Contribution, DataPosition, Fragment, Version
 from plesio.training.core.units import UnitId, to_spans
 from plesio.training.strategies.base import MAX_IN_FLIGHT, Strategy
 
@@ -73,7 +73,8 @@ class PushLog(msgspec.Struct):
     owed: list[OwedWork] = []  # oldest first. A unit ends for the run only when all fragments contain its steps.
     cut: int = 1  # the number of fragments to which `owed` refers
     exchange: tuple[str, int] | None = None  # the codec of the last merged push, and the steps taken until its version came
-    momentum: float = 0.0  # see Contribution
+    momentum: float = 0.0  # this field and the next one: see Contribution
+    position: DataPosition | None = None
     in_iteration: bool = False  # whether a further optimizer steps on the batch of the newest push
 
     def add_step(
@@ -182,7 +183,7 @@ class PushLog(msgspec.Struct):
         return Contribution(
             self.run, self.name, self.generation, self.seq, (self.base,), work.tokens, work.steps, to_spans(work.ended),
             to_spans(work.begun), codec, step_s=step_s, continued=continued, weight=weight, last=last,
-            loss=work.loss, seen=self.seen, momentum=self.momentum,
+            loss=work.loss, seen=self.seen, momentum=self.momentum, position=self.position,
         )  # fmt: skip
 
     def advance(self, version: Version, merged_seq: int) -> list[int]:

@@ -14,9 +14,10 @@ from plesio.core.failure_detector import process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.core.task_states import TaskState
 from plesio.journal.fold import Fold
-from plesio.records import Contribution, Dataset, PushId, Span, Version
+from plesio.records import Contribution, DataPosition, Dataset, PushId, Span, Version
 from plesio.training.core import facts as f
 from plesio.training.core.losses import Losses
+from plesio.training.core.positions import PushedPositions
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.units import UnitRecord, UnitTable, ids_in
 from plesio.training.strategies.base import Strategy
@@ -42,6 +43,7 @@ class Member(msgspec.Struct):
     granted: tuple[Span, ...] = ()  # the units in the answer to request number `request`
     joined: int = 0  # number of the run's newest version when the process first joined
     ended_at: int = 0  # the run's `fact_count` when the member ended
+    positions: PushedPositions = msgspec.field(default_factory=PushedPositions)  # of all its generations
 
     def void(self, seq: int) -> None:
         """Record that push number `seq` was refused or rolled back."""
@@ -131,6 +133,10 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
         assert self.committed is not None
         return self.timeline.as_of(self.committed.number).at(self.committed.number + 1)
 
+    def positions_of(self, name: str) -> tuple[DataPosition, DataPosition]:
+        """Return where a learner continues in its data: now, and after a roll-back."""
+        return self.members[name].positions.for_welcome(member.positions for member in self.members.values())
+
 
 def apply(state: DurableRun, fact: Fact) -> None:
     """Update the state with one fact."""
@@ -154,7 +160,8 @@ def _member_joined(state: DurableRun, fact: f.MemberJoined) -> None:
     former = state.members.get(fact.name)
     if former is not None and process_of(former.incarnation) == process_of(fact.incarnation):
         joined = former.joined  # so that the same learner goes on saving for the run; see `DurableRun.first`
-    state.members[fact.name] = Member(fact.name, fact.generation, fact.incarnation, joined=joined)
+    positions = PushedPositions() if former is None else former.positions
+    state.members[fact.name] = Member(fact.name, fact.generation, fact.incarnation, joined=joined, positions=positions)
     if fact.owner:
         state.owners[fact.name] = fact.owner
     _forget_ended_members(state)
@@ -219,6 +226,7 @@ def _units_leased(state: DurableRun, fact: f.UnitsLeased) -> None:
 def _contribution_accepted(state: DurableRun, fact: f.ContributionAccepted) -> None:
     push = fact.contribution
     state.members[push.contributor].seq = push.seq
+    state.members[push.contributor].positions.add(push)
     state.held.append(push)
     for unit_id in ids_in(push.ended):
         unit = state.unit_table.units[unit_id]
@@ -271,6 +279,7 @@ def _version_committed(state: DurableRun, fact: f.VersionCommitted) -> None:
     state.steps = committed[-1].steps if committed else state.steps
     for name, generation, seq in (push for closed in committed for push in closed.pushes):
         member = state.members[name]
+        member.positions.commit(generation, seq)
         if member.generation == generation:
             member.committed_seq = max(member.committed_seq, seq)
     state.provisional = [closed for closed in state.provisional if closed.version.number > number]
@@ -299,6 +308,8 @@ def _rolled_back(state: DurableRun, fact: f.RolledBack) -> None:
     for name, generation, seq in fact.voided:
         if state.members[name].generation == generation:
             state.members[name].void(seq)
+    for member in state.members.values():
+        member.positions.uncommitted.clear()
     state.held, state.provisional, state.merging, state.clocks = [], [], None, {}
     state.losses.candidates = {}
     state.lineage, state.ends = fact.lineage, state.timeline.as_of(fact.to.number).ends

@@ -6,8 +6,6 @@ step, with its own clipping and loss scaling.
 
 A script may also *cache* a group's batches, and compute all gradients at its last one. It gets whole groups, too, but no
 fillers, because plesio could not tell a filler's gradient from the others.
-
-The run counts only steps. So a late learner needs the size of a group, too, if it must skip batches; see BatchesPerStep.
 """
 
 from __future__ import annotations
@@ -21,10 +19,8 @@ import torch
 from torch import Tensor
 
 from plesio.processes import logs
-from plesio.training.core.evaluations import NEWEST
-from plesio.training.prepared import notes
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.protocol import NOT_TRAINED, TRAINED_TWICE
+from plesio.training.protocol import NOT_TRAINED
 from plesio.training.tensors.shards import local_gradient
 
 MAX_FILLERS = 64  # the most fillers in a row, unless the script is known to have larger groups
@@ -32,15 +28,6 @@ LEFT_OVER = (
     "the script has got the last batches of an epoch, but went on without an optimizer step for them. "
     f"{NOT_TRAINED}, even if the run's summary counts them as applied. Step on the last batch, too: "
     '`if (step + 1) % accumulated == 0 or getattr(loader, "last", step + 1 == len(loader))`'
-)
-ACCUMULATES = 1.5  # a smaller mean counts as 1, because a few batches without a step are no accumulation
-MOST_BATCHES = 4096.0  # any learner can share a value, and a huge one would keep a late learner skipping for ever
-NOTE_GROWTH = 1.01  # a learner notes the mean again when its steps have grown by this factor, because groups can change
-SHARE_STEPS = 64  # the first learner repeats the value this often, because a restarted coordinator forgets it
-TOO_FEW = (
-    "this learner has skipped one batch for each step of the run, but the script takes {:.3g} batches for a step. So "
-    f"{TRAINED_TWICE}. This happens after a resume on another machine or with --ranks. To prevent it, use a single "
-    "DataLoader whose data set has `__getitem__` and `__len__`"
 )
 
 
@@ -159,50 +146,3 @@ class Accumulation:
                 if not (self._left_over and self._has_gradients()):
                     return
         self.fills = False
-
-
-class BatchesPerStep:
-    """Measures how many batches of one loader a step takes, and leaves the mean for late learners.
-
-    `pending`: the batches since the last step. `skipped`: whether this learner has skipped batches of the loader.
-    """
-
-    def __init__(self, script: PreparedScript, loader_number: int) -> None:
-        self._script = script
-        self._key, self._name = (script.resumption.run, loader_number), f"{NEWEST}batches {loader_number}"
-        self._own_steps: int | None = None  # of the script, at its last batch
-        self._batches, self._steps = 0, -1  # without the first step, whose batches include those that are read ahead
-        self._is_guess = self.skipped = False
-        self.pending = self._noted_steps = 0
-
-    def add_batch(self) -> None:
-        """Record that the script gets a batch."""
-        if self._script.replaying:
-            return
-        if self._own_steps not in (None, self._script.own_steps):
-            self._steps += 1
-            if self._steps:
-                self._batches += self.pending
-                self._publish(self._batches / self._steps)
-            self.pending = 0
-        self._own_steps, self.pending = self._script.own_steps, self.pending + 1
-
-    def _publish(self, mean: float) -> None:
-        engine, has_grown = self._script.engine, self._steps >= NOTE_GROWTH * self._noted_steps
-        if has_grown:
-            self._noted_steps = self._steps
-            notes.add("batches", self._key, (self._steps, mean))
-        if (has_grown or not self._steps % SHARE_STEPS) and engine.participant.first.held:
-            engine.share(self._name, (mean,))
-        if mean >= ACCUMULATES and self._is_guess and self.skipped:
-            self._is_guess = False
-            logs.warn(TOO_FEW.format(mean))
-
-    def of_earlier_learners(self) -> float:
-        """Return the mean that earlier learners have measured; 1 if it is unknown. Handles messages."""
-        engine = self._script.engine
-        noted = [] if engine.replica.layout.places else notes.find("batches", self._key)  # all ranks need the same value
-        found = max(noted)[1:] if noted else getattr(engine.ask_part(self._name, 1), "sums", ())
-        mean = float(found[0]) if found else -1.0
-        self._is_guess = not 0 <= mean <= MOST_BATCHES
-        return mean if ACCUMULATES <= mean <= MOST_BATCHES else 1.0

@@ -22,6 +22,7 @@ from plesio.processes import logs
 from plesio.training.learner import loads
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.optimizer_objects import hookable, with_inner
+from plesio.training.learner.position import PositionTracker
 from plesio.training.prepared import bookmarks, notes, place
 from plesio.training.prepared.bookmarks import Bookmark
 from plesio.training.protocol import TOO_EARLY, TOO_LONG
@@ -62,7 +63,9 @@ class ScriptPosition(Protocol):
     optimizers: list[Optimizer]
     dealt: Any
     late: bool
+    replaying: bool
     missed: int
+    position: PositionTracker
     own_steps: int
     optimizer_steps: int
     passes: int
@@ -217,7 +220,10 @@ class Resumption:
         return -1 if self._script.dealt is None else int(self._script.dealt.exact_epoch())
 
     def _steps(self) -> int:
-        return self._joined_steps - max(0, self._script.missed) + self._script.own_steps
+        script = self._script
+        if script.position.is_own:
+            return script.position.steps - (max(0, script.missed) if script.replaying else 0)
+        return self._joined_steps - max(0, script.missed) + script.own_steps
 
     def _bookmark(self) -> Bookmark | None:
         script = self._script
@@ -232,6 +238,7 @@ class Resumption:
             self._of_run = bookmark.run == self.run
             self.epoch = bookmark.epoch if self._of_run else -1
             self._script.missed = max(0, self._joined_steps - bookmark.steps * self._of_run)
+            self._script.position.steps = max(self._joined_steps, bookmark.steps * self._of_run)
 
 
 def _call_before_loads(model: nn.Module, hook: Callable[..., Any]) -> None:

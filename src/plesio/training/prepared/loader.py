@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from plesio.training.prepared.accumulation import BatchesPerStep
+from plesio.training.learner.position import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
 from plesio.training.prepared.order import BatchOrder, is_endless
@@ -102,9 +102,10 @@ class PreparedLoader(LoaderProxy):
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
         self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
         self._order = BatchOrder(loader)
+        self._measured = BatchesPerStep(script.position, self._number)
+        self._per_step = 1.0  # how many batches a missed step has
         self._missed = script.missed  # how many batches a late learner skips
         self._began = -1, 0  # the script's activity, and `_missed`, when the newest pass of a SplitLoader began
-        self._per_step, self._measured = 1.0, BatchesPerStep(script, self._number)  # `_per_step`: batches of a missed step
         self._ended_steps = 0  # the value of `PreparedScript.optimizer_steps` when the last pass ended
         self.trains = False  # whether the script is known to train with this loader
         self.has_one_batch = False  # whether the pass under way is a replay that is sure to end after its first batch
@@ -217,8 +218,8 @@ class PreparedLoader(LoaderProxy):
                 for batch in part:
                     self._script.sources.add(self)
                     self._at_batch, self._early = (self._script.activity, self._script.own_steps), set()
-                    if may_skip:
-                        self._measured.add_batch()
+                    if may_skip and not self._script.ignores_steps:
+                        self._measured.add_batch(self._script.own_steps)
                     yield batch
             finally:
                 self._script.sources.discard(self)
@@ -233,7 +234,7 @@ class PreparedLoader(LoaderProxy):
         script = self._script
         steps = script.missed if script.replaying else 0
         if self._ended_at is None and may_skip and steps > 0:
-            self._per_step = self._measured.of_earlier_learners()
+            self._per_step = self._measured.earlier
             self._missed = round(self._missed * self._per_step)
         if self._ended_steps != script.optimizer_steps or self._ended_at is None:
             # Other loaders have passed over some of the missed steps, or a checkpoint has.

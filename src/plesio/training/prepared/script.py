@@ -15,6 +15,8 @@ from torch.utils.data import DataLoader
 from plesio.processes.launcher import succeeded
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
+from plesio.training.learner.position import PositionTracker
+from plesio.training.prepared import step_numbers
 from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import FirstInputs, refuse_undivided
 from plesio.training.prepared.bookmarks import Bookmark
@@ -26,14 +28,7 @@ from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
 from plesio.training.prepared.rates import EpochRates, Plateaus, RateChecks
 from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow
-from plesio.training.prepared.step_numbers import (
-    LONGEST_ITERATION,
-    Iterations,
-    LateOptimizers,
-    NewOptimizers,
-    StepReads,
-    estimate,
-)
+from plesio.training.prepared.step_numbers import Iterations, LateOptimizers, NewOptimizers, StepReads
 
 
 class BatchSource(Protocol):
@@ -96,7 +91,8 @@ class PreparedScript:
         self._weight = 1  # number of samples (for texts: tokens) in the last step that `own_steps` counts
         self._loss: Any = None
         self.late = self.replaying = engine.participant.came_late
-        self.missed = self.steps // self.learners if self.late else 0  # how many steps a replay has yet to pass over
+        self.position = PositionTracker(engine.arrivals.position, self.steps // self.learners, len(optimizers), self.late)
+        self.missed = self.position.joined  # how many steps a replay has yet to pass over
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)
         self.resumption, self._epoch_edits = Resumption(self, loaded, bookmark), EpochEdits(engine)
@@ -149,7 +145,7 @@ class PreparedScript:
         own = log.unsent.steps + sum(work.steps for work in log.in_flight.values())
         at_most = self._first_step + self.own_steps * self.learners
         at_most = at_most if self.dealt is None else self.dealt.limit_steps(at_most)
-        self._known_steps = max(self._known_steps, estimate(arrivals.steps, own, at_most, self.learners))
+        self._known_steps = max(self._known_steps, step_numbers.estimate(arrivals.steps, own, at_most, self.learners))
         return self._known_steps
 
     @property
@@ -326,7 +322,7 @@ class PreparedScript:
             if not (self.passes or self.between_passes):  # the script has not used a prepared loader yet
                 refuse_undivided(self.originals)
             self.originals = []
-        if len(self._stepped) >= LONGEST_ITERATION:  # the script trains on one batch many times
+        if len(self._stepped) >= step_numbers.LONGEST_ITERATION:  # the script trains on one batch many times
             self._batches_end_iterations = False
         again = self.new_optimizers.on_step(optimizer, self._stepped) or any(optimizer is o for o in self._stepped)
         if again and not (self.passes and self._batches_end_iterations):
@@ -378,6 +374,7 @@ class PreparedScript:
         owed, self._further.owes = self._further.owes, early and (counts or self._further.owes)
         if counts:
             loss, self._loss = self._loss, None
+            self.engine.push_log.position = self.position.add_step(bool(self.engine.participant.units.working))
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True, early=early)
             for watch in (self._early, self._epoch_edits, self.first_inputs):
                 watch.compare()

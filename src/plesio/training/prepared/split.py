@@ -70,19 +70,19 @@ class SplitLoader(PreparedLoader):
         if not any(model.training for model in self._script.models):
             yield from part
             return
-        batch = None
-        self._measured.skipped |= self._missed > 0
-        for batch in self._without_loading(part) if self._missed > 1 else part:
-            if self._missed <= 0:
+        batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._per_step)
+        for batch in self._without_loading(part, max(1, repeated)) if self._missed > max(1, repeated) else part:
+            if self._missed <= (repeated if self._script.late else 0):
+                skips_all = False
                 yield batch
             self._missed -= 1
-        if self._missed >= 0 and batch is not None:  # all batches were skipped, but code after the loop may need one
+        if skips_all and batch is not None:  # all batches were skipped, but code after the loop may need one
             self.has_one_batch = self.trains
             with self._script.ignoring_steps():
                 yield batch
 
-    def _without_loading(self, part: DataLoader[Any]) -> DataLoader[Any]:
-        """Return `part` without its missed batches, except the last of them.
+    def _without_loading(self, part: DataLoader[Any], kept: int) -> DataLoader[Any]:
+        """Return `part` without its missed batches, except the last `kept` of them.
 
         Return `part` unchanged if loading can change its later batches, as with a stream.
         """
@@ -94,7 +94,7 @@ class SplitLoader(PreparedLoader):
             return part
         samples = part.sampler if part.batch_sampler is None else part.batch_sampler
         rest = iter(samples)
-        for skipped, last in deque(enumerate(itertools.islice(rest, self._missed)), maxlen=1):
+        for skipped, last in deque(enumerate(itertools.islice(rest, self._missed - kept + 1)), maxlen=1):
             if part.generator is not None and part.num_workers:  # the workers must not repeat their random numbers
                 part.generator = torch.Generator().manual_seed(mix(torch.initial_seed(), self._number))
             self._missed -= skipped
@@ -115,8 +115,8 @@ class SplitLoader(PreparedLoader):
             )
             print(
                 f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, no other "
-                "learner trains on its part in this epoch. After a restart or a resume, a fast learner repeats batches, and "
-                "a slow one skips some; see docs/guides/port-a-script.md",
+                "learner trains on its part in this epoch. A fault can skip or repeat batches; "
+                "see docs/guides/port-a-script.md",
                 file=sys.stderr,
             )
 

@@ -1,0 +1,35 @@
+"""Remembers where a learner is in data that the coordinator does not deal; see learner/position.py. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from plesio.records import Contribution, DataPosition
+
+
+class PushedPositions(msgspec.Struct):
+    """The positions in one learner's accepted pushes. A part of DurableRun."""
+
+    committed: DataPosition | None = None  # of the newest push that a committed version contains
+    uncommitted: list[tuple[int, int, DataPosition]] = []  # (generation, seq, position) of later pushes, oldest first
+
+    @property
+    def newest(self) -> DataPosition | None:
+        return self.uncommitted[-1][2] if self.uncommitted else self.committed
+
+    def add(self, push: Contribution) -> None:
+        if push.position is not None:
+            self.uncommitted.append((push.generation, push.seq, push.position))
+
+    def commit(self, generation: int, seq: int) -> None:
+        """Record that a committed version contains this push and all earlier ones."""
+        while self.uncommitted and self.uncommitted[0][:2] <= (generation, seq):
+            self.committed = self.uncommitted.pop(0)[2]
+
+    def for_welcome(self, others: Iterable[PushedPositions]) -> tuple[DataPosition, DataPosition]:
+        """Return (newest position, committed position). A new learner gets only another learner's `batches`."""
+        known = self.newest or next((other.newest for other in others if other.newest), DataPosition())
+        without_steps = DataPosition(None, known.batches)
+        return self.newest or without_steps, self.committed or without_steps

@@ -1,0 +1,72 @@
+"""Tracks how far a learner has read loaders that the coordinator does not deal, such as a stream.
+
+Each push carries a DataPosition. The coordinator journals it, and returns it when the learner joins again.
+"""
+
+from __future__ import annotations
+
+from plesio.records import MOST_BATCHES, MOST_LOADERS, DataPosition
+
+ACCUMULATES = 1.5  # a smaller mean of batches in a step counts as 1, because reading ahead can cause it
+
+
+class PositionTracker:
+    """Computes the DataPosition of a script. Owned by the main thread.
+
+    `saved`: the position that the run has kept. `mean_steps`: the mean of all learners' steps; it applies if `saved` has no
+    steps. `optimizers`: how many optimizers the script has. `late`: whether the run had begun before this learner joined.
+    """
+
+    def __init__(self, saved: DataPosition, mean_steps: int, optimizers: int, late: bool) -> None:
+        self.is_own = late and saved.steps is not None  # whether the learner continues at its own position
+        self.joined = late * (mean_steps if saved.steps is None else saved.steps)  # how many steps it must pass over
+        self.steps = self.joined
+        # A late learner's first steps are ignored. So it takes this many steps on batches that it has trained before.
+        self.repeated = min(optimizers, 2) if self.is_own else 0
+        self._saved, self._means = saved.batches, list(saved.batches)
+        self._has_loader = self._has_units = False
+
+    def add_step(self, has_units: bool) -> DataPosition | None:
+        """Count a step, and return the new position; None if no loader needs one. `has_units`: it used a dealt batch."""
+        self.steps += 1
+        self._has_units |= has_units
+        return DataPosition(None if self._has_units else self.steps, tuple(self._means)) if self._has_loader else None
+
+    def saved_mean(self, loader_number: int) -> float:
+        """Return how many batches of this loader a step took before the learner joined; 0 if that is unknown."""
+        index = min(loader_number, MOST_LOADERS) - 1
+        return self._saved[index] if index < len(self._saved) else 0.0
+
+    def set_mean(self, loader_number: int, mean: float) -> None:
+        """Record how many batches of this loader a step takes; 0 means that this is not known yet."""
+        count = min(loader_number, MOST_LOADERS)
+        self._means += [0.0] * (count - len(self._means))
+        self._means[count - 1], self._has_loader = min(mean, MOST_BATCHES) or self._means[count - 1], True
+
+
+class BatchesPerStep:
+    """Measures how many batches of one loader a step takes.
+
+    `earlier`: the mean before this learner joined. `pending`: the batches since the last step.
+    """
+
+    def __init__(self, position: PositionTracker, loader_number: int) -> None:
+        self._position, self._number = position, loader_number
+        mean = position.saved_mean(loader_number)
+        is_whole = abs(mean - round(mean)) * position.joined < 2  # reading ahead shifts a batch at the end of an epoch
+        self.earlier = 1.0 if mean < ACCUMULATES else float(round(mean)) if is_whole else mean
+        self._steps = position.joined if mean else 0
+        self._batches = self.earlier * self._steps
+        self._first_step: int | None = None  # it is not measured, because its batches include those that are read ahead
+        self._last_step = self.pending = 0
+
+    def add_batch(self, own_steps: int) -> None:
+        """Record that the script gets a batch after this many steps."""
+        if self._first_step is None:
+            self._first_step = self._last_step = own_steps
+        if own_steps != self._last_step:
+            if self._last_step != self._first_step and self.pending:
+                self._steps, self._batches = self._steps + 1, self._batches + self.pending
+            self.pending = 0
+        self._last_step, self.pending = own_steps, self.pending + 1
+        self._position.set_mean(self._number, self._batches / max(1, self._steps))
