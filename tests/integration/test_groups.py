@@ -112,7 +112,7 @@ def test_ranks_on_several_commands_wait_for_each_other_and_say_so(tmp_path: Path
     join = f"join {address} --name learner-0 --rank 1"
     words = f"run --name r --learners 1 --ranks 2 --rank 0 --strategy sync --listen {address} {script}"
     with background.plesio(tmp_path, words, "learner-0 waits for rank 1") as command:
-        assert "refused --synchronizer-token-file" in run(tmp_path, f"{join} --synchronizer-token-file token {script}", 2)
+        assert "token in --synchronizer-token-file" in run(tmp_path, f"{join} --synchronizer-token-file token {script}", 2)
         assert "needs --synchronizer-token-file" in run(tmp_path, f"{join} {script}", 2)
         with background.plesio(tmp_path, f"join {address} --name guest {script}", "waits for the synchronizer of rank 1"):
             pass

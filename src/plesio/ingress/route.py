@@ -46,7 +46,7 @@ class AmqpMessage:
 
 @dataclass(frozen=True, kw_only=True)
 class IngressRoute:
-    """What the operator has chosen; see the options of `plesio rabbitmq`. `options`: options of Client.submit."""
+    """The settings of `plesio rabbitmq`. `options`: keyword arguments for `Client.submit`."""
 
     source: str
     fn: str

@@ -236,9 +236,10 @@ async def serve(
     connections must use TLS. `on_refused(peer, reason)` is called when a client is refused, and when its connection
     ends with a WireError. The reason never contains the token.
     `role_tokens`: role -> the token that this role needs instead of `token`.
-    `epoch`: the epoch of a coordinator. Peers leave a coordinator with the same `journal_id` and a lower epoch for this one.
+    `epoch`: this coordinator's epoch. Among coordinators with the same `journal_id`, peers choose the highest epoch.
     `ticket_secret`: the secret of the tickets that this server accepts; see `Ticket`.
     `no_lists`: if given, clients that search a list of addresses are refused with this reason, and go on searching.
+    This does not apply to followers.
 
     Raises PortInUse when the port is in use, and UserError for other problems with the address.
     """

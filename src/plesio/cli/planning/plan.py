@@ -171,7 +171,7 @@ def choose(text: str, script: str, argv: tuple[str, ...], learners: int, tokens:
             raise UserError(f"strategy 'auto' has no setting {pair.strip()!r}; write 'auto(nodes=3, mbps=20, latency_ms=5)'")
         settings[parts[1]] = float(parts[2])
     if over_network and not {"nodes", "mbps"} <= settings.keys():
-        raise UserError("with other machines, strategy 'auto' must know them; write for example 'auto(nodes=3, mbps=20)'")
+        raise UserError("strategy 'auto' needs `nodes` and `mbps` if other machines join, as in 'auto(nodes=3, mbps=20)'")
     _check({name: x for name, x in settings.items() if name != "latency_ms"}, {})
     words = ["-m", script.removeprefix(MODULE)] if script.startswith(MODULE) else [scripts.name_of(script)]
     nodes = int(settings.pop("nodes", 1))

@@ -79,7 +79,7 @@ class TimedLearner(SimLearner):
         return max(0.0, found + (1 - count + done * count if self.stepping else 0.0))
 
     def report_unfinished(self) -> None:
-        """Report the part of the steps under way that is done, because the learner or the simulation ends."""
+        """Report the time already spent on unfinished steps. Called when the learner or the simulation ends."""
         began_s, seconds, script_s, _ = self._batch
         if self.stepping and (done_s := min(seconds, self.world.now_s - began_s - self._stalled_s)) > 0:
             self.tally.on_computed(self.name, began_s, done_s, script_s * done_s / seconds)

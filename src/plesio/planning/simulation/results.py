@@ -30,11 +30,13 @@ class TimedSpan(NamedTuple):
 
 
 class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """`tokens_per_s`, `bytes_per_s`, `goodput`: from the first round on, at `start_s`. The others count from time 0.
+    """The result of `simulate`.
 
+    `tokens_per_s`, `bytes_per_s` and `goodput` are measured from `start_s`, when the first round has closed.
+    The other fields cover the whole simulation.
     `utilisation`: the share of the learners' time in the script. `goodput`: the work that the model keeps, as a share of
     what the learners would do without waits and faults. `staleness_mean`: how many versions a push has missed.
-    `pushes`: for each codec, how many pushes it had, and their mean number of steps. `spans`: the timeline's beginning.
+    `pushes`: for each codec, how many pushes it had, and their mean number of steps. `spans`: the timeline's first entries.
     """
 
     simulated_s: float

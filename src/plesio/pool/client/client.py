@@ -303,7 +303,7 @@ class Client(AsyncExecutor):
         """Return the futures of the tasks with these names ('3-17'). The pool must have stored the tasks; see `flush`.
 
         Waits up to 10 s for the pool. The Future of an ended task is then done, unless it must download a large result.
-        A pool with a new folder or database uses the same names for other tasks. So store a key, and call `follow_key`.
+        A pool with a new folder or database reuses names. To find a task later, use `key=` and `follow_key` instead.
         """
         futures = self._submitter.follow(ids_of(names))
         self._connection.requirements.watch_queue(None)

@@ -18,8 +18,8 @@ from plesio.pool.client.future import Future
 from plesio.pool.client.submitter import TaskSubmitter
 
 UNREAD = (
-    "the program has not read the results of client.map, so only the first {:,} calls are submitted. Further calls are lost "
-    "unless shutdown() or the end of the client's `with` block follows; read the results, or call submit in a loop"
+    "the program has not read the results of client.map, so only the first {:,} calls are submitted. Only shutdown() or "
+    "the end of the client's `with` block submits the rest; read the results, or call submit in a loop"
 )
 
 

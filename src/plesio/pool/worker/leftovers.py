@@ -106,7 +106,7 @@ def _has_ended(holder: Any) -> bool:
 
 
 def watch_folder(plain_task_runs: Callable[[], bool]) -> None:
-    """Wrap `os.chdir` and `os.fchdir`. To read the working folder after each task would slow down short tasks."""
+    """Wrap `os.chdir` and `os.fchdir`, to notice a task's change of folder. Calling `os.getcwd` each time is too slow."""
 
     def watched(change: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(change)

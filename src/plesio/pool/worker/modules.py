@@ -156,7 +156,7 @@ def _find_file(name: str) -> LoadedFile | None:
 
 
 def _entry(name: str, file: LoadedFile) -> bytes:
-    """Return 4 bytes for a module's name, followed by 4 bytes for its content."""
+    """Return 8 bytes: the CRC-32 of the module's name, and then the first 4 bytes of its file's digest."""
     return zlib.crc32(name.encode()).to_bytes(4) + bytes.fromhex(file.digest[:8])
 
 

@@ -122,7 +122,7 @@ class MergedFragment:
     def _add_chunk(self, reader: object, request: m.StoreStateChunk, chunk: Buffer) -> None:
         file = SpooledState() if request.first else self._arriving.get(reader)
         if file is None or len(file) > self.largest_bytes:
-            raise WireError("a state file has no beginning, or is too large")
+            raise WireError("a state file lacks its first chunk" if file is None else "a state file is too large")
         for entry in [x for x in self.stored.get(reader, ()) if request.first and isinstance(x[1], SpooledState)][:-1]:
             self.stored[reader].remove(entry)  # the run has not wanted this upload
         self._arriving[reader] = file
@@ -201,7 +201,7 @@ class FragmentServer:
             except WireError as error:
                 if isinstance(error.__cause__, TokenRefused) and not accepted:  # see wire/reconnect.py
                     raise UserError(
-                        f"the run has refused --synchronizer-token-file; copy {m.TOKEN_FILE} from its folder"
+                        f"the run has refused the token in --synchronizer-token-file; copy the run's {m.TOKEN_FILE}"
                     ) from error
                 if isinstance(error.__cause__, AccessRefused) and not told:
                     told = True

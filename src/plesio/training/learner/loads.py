@@ -1,4 +1,7 @@
-"""Remembers the files with an epoch's number that a script has read with `torch.load`, even before `plesio.join`."""
+"""Remembers which checkpoints a script has read with `torch.load`, even before `plesio.join`.
+
+A file counts as a checkpoint only if it contains an epoch's number.
+"""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ LAYERS = dict.fromkeys(("compute", "evaluate", "apply", "merge"), "computes") | 
 
 
 class SpanBins:
-    """Seconds of work by process, layer and interval. With `whole`, the intervals widen to cover the whole run."""
+    """How long each process computes, waits and sends in each interval. With `whole`, the intervals cover the whole run."""
 
     def __init__(self, whole: bool) -> None:
         self.whole = whole
