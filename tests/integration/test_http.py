@@ -27,6 +27,7 @@ from chaos.processes import in_session, log_file
 from chaos.waiting import wait_for
 from plesio.cli.cert import make as make_certificates
 from plesio.errors import UserError
+from plesio.pool.address import running_pool
 from plesio.pool.client import Client
 from plesio.pool.client.embedded import attach
 from plesio.values import Shares
@@ -733,3 +734,17 @@ def test_the_port_answers_after_a_sigterm_that_systemd_sends_to_all_processes(tm
         for _ in range(3):
             up.post("/v1/tasks", {"fn": "work:held", "args": ["never"], "delay_s": 1000, "wait_s": 0.3}, 201)
         assert up.pid_of("http") == pid
+
+
+@pytest.mark.slow
+def test_a_worker_prefers_its_own_release_to_that_of_the_server(up: Up, tmp_path: Path) -> None:
+    for folder, release in ((up.cwd, "old"), (tmp_path, "new")):
+        (folder / "billing.py").write_text(f"def release(): return {release!r}")
+    assert (pool := running_pool(up.folder)) is not None
+    words = ["--join", f"127.0.0.1:{pool.port}", "--token-file", str(up.folder / "token"), "--slots", "1", "--tag", "new=1"]
+    with subprocess.Popen([*PLESIO, "worker", *words], cwd=tmp_path) as worker:
+        try:
+            assert up.result(up.submit("billing:release", requires={"new": 1})) == "new"
+            assert up.result(up.submit("work:echo", "only the server has it", requires={"new": 1}))
+        finally:
+            worker.terminate()

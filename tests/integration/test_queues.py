@@ -6,6 +6,7 @@ import asyncio
 import os
 import shlex
 import signal
+import socket
 import sys
 import threading
 from collections.abc import Iterator
@@ -15,12 +16,13 @@ from typing import Any
 import pytest
 
 import plesio
-from chaos.processes import children
+from chaos.processes import children, descendants, log_file
 from chaos.waiting import wait_for
 from plesio.errors import LeaseLost, QueueFull, TaskCancelled, UserError, WireError
 from plesio.pool.address import running_pool
 from plesio.pool.client import Client
 from plesio.pool.client.consumer import MessageConsumer
+from plesio.pool.core.queues import MAX_SUBSCRIPTIONS
 from tests.pages import Terminal
 
 WAIT_S = 150.0
@@ -328,3 +330,58 @@ def test_a_timeout_below_the_round_trip_gets_the_messages_in_order(client: Clien
 
     wait_for(poll, "all messages have arrived")
     assert got == [(value, 0) for value in range(40)]
+
+
+def test_commands_outlast_a_crash_of_the_coordinator(client: Client, folder: Path) -> None:
+    assert (host := running_pool(folder)) is not None
+    old = client.submit("math:gcd", 4, 6, delay_s=3600)
+    client.queue("renewed").put_many(["old"])
+    [coordinator] = [pid for pid in descendants(host.pid) if log_file(pid).name == "coordinator.log"]
+    os.kill(coordinator, signal.SIGSTOP)
+    try:
+        client.set_queue("halted", paused=True, capacity=5)
+        new = client.submit("math:gcd", 4, 6, queue="halted")
+        assert old.cancel() and new.cancel()
+    finally:
+        os.kill(coordinator, signal.SIGKILL)
+    client.queue("renewed").remove(WAIT_S)
+    client.queue("renewed").put("new")
+    client.flush(WAIT_S)
+    assert [(row["paused"], row["capacity"]) for row in client.ask("queues") if row["name"] == "halted"] == [(True, 5)]
+    assert all(isinstance(future.exception(WAIT_S), TaskCancelled) for future in (old, new))
+    assert client.queue("renewed").drain() == ["new"]
+
+
+def test_a_subscription_outlasts_a_broken_connection(client: Client) -> None:
+    client._connection._channel.sock.shutdown(socket.SHUT_RDWR)
+    queue = client.topic("broken").subscribe("billing")
+    client.topic("broken").publish("order").result(WAIT_S)
+    assert queue.drain() == ["order"]
+
+
+def test_a_task_that_waits_for_room_can_be_cancelled(client: Client) -> None:
+    client.set_queue("narrow", capacity=1, paused=True)
+    client.submit("math:gcd", 4, 6, queue="narrow")
+    client.flush(WAIT_S)
+    waiting = client.submit("math:gcd", 4, 6, queue="narrow")
+    assert waiting.cancel()
+    client.ask("counts", timeout=WAIT_S)
+    client.set_queue("narrow", capacity=2)
+    assert isinstance(waiting.exception(WAIT_S), TaskCancelled)
+    client.remove_queue("narrow")
+
+
+def test_commands_that_the_pool_would_ignore_raise_an_error(client: Client) -> None:
+    topic, queue = client.topic("crowded"), client.queue("any")
+    for number in range(MAX_SUBSCRIPTIONS):
+        topic.subscribe(str(number))
+    for mistake, text in (
+        (lambda: topic.subscribe(8), "of type str"),
+        (lambda: topic.unsubscribe(""), "need names"),
+        (lambda: topic.subscribe("further"), "the limit"),
+        (lambda: queue.set(paused=1), "of type bool"),
+        (lambda: queue.set(rate_per_s="2"), "rate_per_s from 0"),
+        (lambda: client.queue("").pause(), "1 to 400 characters"),
+    ):
+        with pytest.raises(UserError, match=text):
+            mistake()

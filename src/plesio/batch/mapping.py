@@ -215,12 +215,15 @@ class _Run:
         """Compute the failed records of a finished output again, and insert the results. An error changes nothing."""
         with self.output.replacing():
             try:
-                self.client.remove_queue(call.queue)
+                self.client.queue(call.queue).remove(timeout=None)
                 indices = retries.dead_indices(self.output)
                 retries.merge(self.output, indices, self._outcomes(call, indices, sort_by_length))
             finally:
-                with contextlib.suppress(PlesioError):
-                    self.client.remove_queue(call.queue)
+                self._clean_up(call)
+
+    def _clean_up(self, call: MapCall) -> None:
+        with contextlib.suppress(PlesioError, TimeoutError):
+            self.client.queue(call.queue).remove(timeout=2.0)
 
     def _outcomes(self, call: MapCall, indices: list[int], sort_by_length: bool) -> Iterator[retries.Outcome]:
         tasks, pace, done, dead = TasksInFlight(self.client, call), Pace(time.monotonic(), 0), 0, 0
@@ -240,7 +243,7 @@ class _Run:
         output.begin()
         self._pace = Pace(time.monotonic(), self.resumed_from)  # without the wait for a worker and its setup
         try:
-            self.client.remove_queue(call.queue)  # An earlier, killed run may have left tasks in the pool.
+            self.client.queue(call.queue).remove(timeout=None)  # An earlier, killed run may have left tasks in the pool.
             chunks = self._explained(self.source.read(output.completed.next, call.batch))
             spans = cut(chunks, self.resumed_from, self._position, call.batch, sort_by_length, tasks.batches_per_task)
             for span in tasks.run(spans):
@@ -251,8 +254,7 @@ class _Run:
             self.report(last=True)
         finally:
             output.close()
-            with contextlib.suppress(PlesioError):
-                self.client.remove_queue(call.queue)
+            self._clean_up(call)
 
     def _explained(self, chunks: Iterator[list[Any]]) -> Iterator[list[Any]]:
         """Yield lists of records from the input. Raises UserError if a record cannot be read."""

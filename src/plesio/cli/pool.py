@@ -115,6 +115,7 @@ def worker(
     """Run tasks for a pool on another machine, until Ctrl-C.
 
     On Ctrl-C or SIGTERM (a preemption notice), running tasks get 30 s to finish.
+    With systemd, set KillMode=mixed, or the signal also ends the programs that tasks have started.
     Example: plesio worker --join trainer:7710 --token-file token --slots 4 --tag gpu=1
     """
     from plesio.cli.pool_processes import join

@@ -325,4 +325,5 @@ _VIEWS: dict[str, Callable[[PoolState, str], Any]] = {
     "tasks": _tasks, "task": _task, "queues": _queues, "workers": _workers, "counts": _counts, "waiting": _waiting,
     "peek": _peek, "locks": _locks, "unmet": _unmet, "progress": _progress, "holders": _holders, "load": _load,
     "find": _find, "dead": _dead, "retriable": _retriable, "deadlock": _deadlock, "key": _key,
+    "subscriptions": lambda state, topic: state.durable.topics.get(topic, ()),
 }  # fmt: skip

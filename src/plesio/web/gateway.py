@@ -115,19 +115,6 @@ class Gateway:
             raise
         return row
 
-    async def repeat_until(self, send: Callable[[], object], result: Callable[[], Any]) -> Any:
-        """Send a command repeatedly until it has taken effect, because commands are lost if the connection breaks.
-
-        `send`: sends the command. `result`: returns None until the command has taken effect, and then the answer.
-        """
-        until_s = time.monotonic() + ANSWER_S
-        while time.monotonic() < until_s:
-            await self.call(send)
-            if (found := await result()) is not None:
-                return found
-            await asyncio.sleep(0.05)
-        raise unavailable()
-
     # -- tasks and messages
 
     async def submit(self, size_bytes: int, submit: Callable[[Callable[[], None]], Future]) -> Future:

@@ -18,7 +18,7 @@ from plesio.errors import PlesioError, WireError
 from plesio.pool.client.client import Client
 from plesio.pool.client.embedded import attach
 from plesio.pool.http_process import WebSettings
-from plesio.pool.worker.modules import use_current_folder
+from plesio.pool.worker import modules
 from plesio.processes.launcher import STOP_SIGNAL
 from plesio.web.app import build
 from plesio.web.guard import Guard
@@ -77,7 +77,8 @@ def serve(settings: WebSettings) -> None:
     """Serve the pool over HTTP until STOP_SIGNAL. Raises UserError if no pool runs in the folder."""
     listener = HttpListener(settings.listener)
     app = build(_wait_for_pool(settings.folder), settings.token, Path(settings.folder))
-    use_current_folder()  # a task names this folder, so that workers find the user's modules there
+    modules.use_current_folder()  # a task names this folder, so that workers find the user's modules there
+    modules.is_gateway = True
     limits = {"limit_concurrency": MAX_CONNECTIONS, "timeout_graceful_shutdown": SHUTDOWN_S}
     server = _ServerWithoutSigterm(configure(app, listener, settings.tls, http=LimitedProtocol, **limits))
     signal.signal(STOP_SIGNAL, server.handle_exit)

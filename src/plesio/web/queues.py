@@ -98,13 +98,8 @@ async def show(name: QueueName, request: Request) -> m.Queue:
 async def change(name: QueueName, body: m.Change, request: Request) -> m.Queue:
     """Create a queue, or change it. A setting that the body omits stays as it is."""
     gateway = gateway_of(request)
-    settings = body.model_dump(exclude_none=True)
-
-    async def changed() -> dict[str, Any] | None:
-        row = await _find(gateway, name)
-        return row if row is not None and all(row[key] == value for key, value in settings.items()) else None
-
-    return m.Queue(**await gateway.repeat_until(partial(gateway.client.set_queue, name, **settings), changed))
+    await gateway.call(partial(gateway.client.set_queue, name, **body.model_dump(exclude_none=True)))
+    return await _show(gateway, name)
 
 
 @router.delete("/{name:queue}", response_model=m.Removed, responses=documented(404))
@@ -112,20 +107,12 @@ async def remove(name: QueueName, request: Request) -> m.Removed:
     """Remove a queue and cancel all of its tasks and messages."""
     gateway = gateway_of(request)
     await _show(gateway, name)
-
-    async def removed() -> bool | None:
-        return True if await _find(gateway, name) is None else None
-
-    await gateway.repeat_until(partial(gateway.client.remove_queue, name), removed)
+    await gateway.call(gateway.client.remove_queue, name)
     return m.Removed(removed=name)
 
 
-async def _find(gateway: Gateway, name: str) -> dict[str, Any] | None:
-    return next((row for row in await gateway.ask("queues") if row["name"] == name), None)
-
-
 async def _show(gateway: Gateway, name: str) -> m.Queue:
-    row = await _find(gateway, name)
+    row = next((row for row in await gateway.ask("queues") if row["name"] == name), None)
     if row is None:
         raise Refusal(404, "unknown", f"no queue {name!r} exists; GET /v1/queues lists all")
     return m.Queue(**row)

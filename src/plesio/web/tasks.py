@@ -13,7 +13,7 @@ from plesio.pool import traces
 from plesio.pool.client import Future
 from plesio.pool.queries import MAX_ROWS
 from plesio.values.json_values import MAX_JSON_BYTES, TooLarge, from_json, to_json
-from plesio.web.gateway import ENDED, gateway_of, refusal_of
+from plesio.web.gateway import gateway_of, refusal_of
 from plesio.web.guard import SIZE
 from plesio.web.models import Call, Error, NotYet, Result, State, Submitted, Task, TaskId, Tasks, WaitS
 from plesio.web.problems import Refusal, documented
@@ -72,12 +72,8 @@ async def cancel(id: TaskId, request: Request) -> Task:
     """Cancel a task, whether it waits or runs. A task that has ended stays as it is."""
     gateway = gateway_of(request)
     await gateway.task(id)
-
-    async def ended() -> dict[str, Any] | None:
-        row = await gateway.task(id)
-        return row if row["state"] in ENDED else None
-
-    return Task.of(await gateway.repeat_until(partial(gateway.client.cancel, [id]), ended))
+    await gateway.call(gateway.client.cancel, [id])
+    return Task.of(await gateway.task(id))
 
 
 def _result(future: Future) -> JSONResponse:

@@ -318,6 +318,8 @@ def _test_handshake(server: ssl.SSLContext, client: ssl.SSLContext, cert: Path, 
             raise UserError(f"the certificate {which} is invalid: {error.verify_message}; {advice}") from error
         if error.verify_code == WRONG_PURPOSE and ca is None:
             raise UserError(f"the certificate {cert} is for clients only, and needs its CA; give CERT,KEY,CA") from error
+        if error.verify_code == WRONG_PURPOSE and side.server_side:
+            raise UserError(f"the certificate {cert} is for servers only; ask your CA for one with clientAuth") from error
         if error.verify_code == WRONG_PURPOSE:
             raise UserError(
                 f"the certificate {cert} is for clients only, and this process is a server; {NEW_SET}; use one of --host"

@@ -218,11 +218,13 @@ class Client(AsyncExecutor):
     def flush(self, timeout: float = 60.0) -> None:
         """Wait until the pool has stored all submitted tasks and messages. Raises TimeoutError after `timeout` seconds.
 
-        If the pool has refused any whose futures you have not read, raises the first of these errors; later calls do not.
+        It also waits for earlier calls of `cancel`, `retry` and `set_queue`.
+        If the pool has refused tasks whose futures you have not read, raises the first of these errors; later calls do not.
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
         A thread that has submitted since its last flush ignores other running threads, unless either is the main thread.
         """
         self._submitter.confirm(timeout)
+        self._connection.requests.confirm(timeout)
 
     def map(
         self,
@@ -325,7 +327,7 @@ class Client(AsyncExecutor):
 
         A task is not retried if another task now has its `key`, or if it depends on a failed task that is not in `names`.
         """
-        self._connection.send(s.Revive(tuple(ids_of(names))))
+        self._connection.command(s.Revive(tuple(ids_of(names))))
 
     def ask(self, what: str, argument: str = "", timeout: float = 10.0) -> Any:
         """Return the pool's answer to a query: 'counts', 'tasks', 'task', 'queues', 'workers' or 'locks'.
@@ -359,7 +361,7 @@ class Client(AsyncExecutor):
         self.queue(name).set(capacity, rate_per_s, paused)
 
     def remove_queue(self, name: str) -> None:
-        """Remove a queue and cancel all of its tasks and messages."""
+        """Remove a queue and cancel all of its tasks and messages. See MessageQueue.remove."""
         self.queue(name).remove()
 
     def topic(self, name: str) -> Topic:

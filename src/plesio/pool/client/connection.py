@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import itertools
 import secrets
 import threading
 import time
@@ -25,6 +24,7 @@ from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.notices import note_blocking, note_full_queue, note_stranded, note_unacked, say
+from plesio.pool.client.requests import ANSWER_S, COMMANDS, OpenRequests
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import effects as e
@@ -38,7 +38,6 @@ BATCH_S = 0.0003  # for this many seconds after a flush, the client collects new
 PARK_S = 0.005  # after another thread has read the socket, the background thread does not read it for this time
 READ_S = 0.25  # the longest time that one read of the socket waits for data
 QUICK_S = 0.05  # if a task waits longer than this for the pool, a spare slot may work in the meantime
-ANSWER_S = 10.0  # how long `ask` waits for the pool's answer
 FIRST_S = 10.0  # how long `open` tries to connect; if the connection breaks later, the client tries without a limit
 CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
 
@@ -66,8 +65,7 @@ class PoolConnection:
         self.locks.begin_session(self._session)
         self._channel: BlockingChannel | None = None
         self._broken: BlockingChannel | None = None  # a broken channel; a thread without a timeout replaces it
-        self._queries: dict[int, m.Query | m.QueryReply] = {}  # by query number: the query, and later its reply
-        self._query_numbers = itertools.count(1)
+        self.requests = OpenRequests(self, lambda: self.submitter.submissions.next_number)
         self._error: PlesioError | None = None  # why this client cannot be used any more
         self._opening = threading.Lock()
         self.block_has_failed = False  # whether an exception has ended the client's `async with` block
@@ -158,19 +156,11 @@ class PoolConnection:
 
     def ask(self, what: str, argument: str = "", timeout: float = ANSWER_S) -> Any:
         """Return the pool's answer to a query. See Client.ask."""
-        self.ensure_open()
-        number = next(self._query_numbers)
-        query = self._queries[number] = m.Query(number, what, argument)
-        try:
-            self.send(query)
-            if not self.wait_until(lambda: self._queries[number] is not query, timeout):
-                raise TimeoutError(f"the pool at {self.address} did not answer within {timeout:g} s; try again")
-        finally:
-            reply = self._queries.pop(number)
-        assert isinstance(reply, m.QueryReply)
-        if reply.error:
-            raise UserError(reply.error)
-        return msgspec.json.decode(reply.body)
+        return self.requests.ask(what, argument, timeout)
+
+    def command(self, command: msgspec.Struct) -> None:
+        """Send a command, and repeat it after each reconnection until the pool has stored it."""
+        self.requests.command(command)
 
     # -- receiving
 
@@ -285,8 +275,8 @@ class PoolConnection:
         message = self.large.receive(message)
         if self.submitter.receive(message) or self.consumer.receive(message) or self.locks.receive(message):
             return
-        if isinstance(message, m.QueryReply) and message.number in self._queries:
-            self._queries[message.number] = message
+        if isinstance(message, m.QueryReply) and message.number > 0:
+            self.requests.receive(message)
         elif isinstance(message, m.QueryReply) and message.number == QUERY_NUMBER and not message.error:
             self.requirements.receive(message.body)
 
@@ -312,14 +302,14 @@ class PoolConnection:
         if self.submitter.submissions.number not in (0, welcome.client):
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
             self.submitter.drop_unconfirmed(lost := TaskFailed("lost", reason))
+            self.requests.forget_tasks()
             self._end_all(lost)
         self.submitter.begin(welcome)
         with self._sending:
             if broken is not None:
                 broken.close()
             self._channel = channel
-            queries = [query for query in tuple(self._queries.values()) if isinstance(query, m.Query)]
-            self._send((*self.submitter.resend(), *self.consumer.resend(), *self.locks.resend(), *queries))
+            self._send(self.requests.resend((*self.submitter.resend(), *self.consumer.resend(), *self.locks.resend())))
         for message in messages:
             self._handle(message)
 
@@ -334,15 +324,15 @@ class PoolConnection:
         return s.ClientUp(self._session, holds, self.address.in_task, self._resubmit, self._term, self._seen)
 
     def wait_settled(self) -> None:
-        """Wait until the pool has confirmed all acks and released locks. Give up after CLOSE_S."""
+        """Wait until the pool has confirmed all commands, acks and released locks. Give up after CLOSE_S."""
         with contextlib.suppress(PlesioError):
             self.wait_until(self._is_settled, CLOSE_S)
 
     def _is_settled(self) -> bool:
-        return not (self.consumer.messages.settling() or self.locks.unsettled())
+        return not (self.consumer.messages.settling() or self.locks.unsettled() or self.requests.unconfirmed())
 
     def wait_confirmed(self) -> None:
-        """Wait until the pool has confirmed all submitted tasks, acks and released locks.
+        """Wait until the pool has confirmed all submitted tasks, commands, acks and released locks.
 
         Give up after CLOSE_S, unless the pool keeps answering that a queue is full, and the program has not failed.
         """
@@ -361,8 +351,10 @@ class PoolConnection:
                         said = True
                         note_full_queue(submissions.unconfirmed)
         finally:
+            why = self._error or "the pool did not accept them in time; to wait for longer, call flush() before close()"
+            if self.requests.unconfirmed():
+                say(f"{COMMANDS} may be lost: {why}")
             if submissions.unconfirmed:
-                why = self._error or "the pool did not accept them in time; to wait for longer, call flush() before close()"
                 say(f"{submissions.unconfirmed} tasks or messages may be lost: {why}")
 
     def close(self, keep_results: bool = False) -> None:

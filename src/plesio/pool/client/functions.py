@@ -192,7 +192,8 @@ def recipe_of(function: str | Callable[..., Any], changes: dict[str, Any]) -> Re
         digest, helpers = ("", b"") if isinstance(function, str) else _identify(function)[1:]
         given = tuple(changes) if isinstance(function, str) and not function.startswith("plesio.") else None
         has_arguments = given is None and command_line.has_arguments()  # a name means the worker's own code
-        recipe = replace(recipe, origin=CodeOrigin(modules.user_folders(), digest, given, helpers, has_arguments))
+        origin = CodeOrigin(modules.user_folders(), digest, given, helpers, has_arguments, modules.is_gateway)
+        recipe = replace(recipe, origin=origin)
     return _checked(recipe)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from numbers import Real
 from typing import Any, NoReturn
 
 from plesio.errors import PlesioError, SegmentGone, UserError
@@ -13,9 +14,11 @@ from plesio.pool.client.arguments import seconds_of
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.future import Future
+from plesio.pool.client.requests import ANSWER_S
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.effects import DeliverMessages
-from plesio.pool.core.options import MESSAGE, TOPIC, QueueChange, Recipe, check_type, name_of, queue_of
+from plesio.pool.core.options import MAX_NAME, MESSAGE, TOPIC, QueueChange, Recipe, check_type, name_of, queue_of
+from plesio.pool.core.queues import MAX_SUBSCRIPTIONS, MAX_TOPIC_NAME
 from plesio.pool.segments import segments_of
 from plesio.values import SegmentStore, decode, encode
 
@@ -238,9 +241,14 @@ class MessageQueue:
         `capacity`: how many messages may wait, at least 1. `rate_per_s`: most deliveries per second, or 0 for no limit.
         """
         check_type(int, capacity=0 if capacity is None else capacity)
-        if (capacity is not None and capacity < 1) or not 0 <= (rate_per_s or 0) < 1e9:
+        check_type(bool, paused=False if paused is None else paused)
+        if not 0 < len(self.name) <= MAX_NAME:
+            raise UserError(f"the name of a queue must have 1 to {MAX_NAME} characters, not {len(self.name)}")
+        is_rate = rate_per_s is None or (isinstance(rate_per_s, Real) and 0 <= rate_per_s < 1e9)
+        if (capacity is not None and capacity < 1) or not is_rate:
             raise UserError(f"queue {self.name!r} needs a capacity of 1 or more, and a rate_per_s from 0 to 1e9")
-        self._connection.send(s.SetQueue(self.name, QueueChange(capacity, rate_per_s, paused)))
+        change = QueueChange(capacity, None if rate_per_s is None else float(rate_per_s), paused)
+        self._connection.command(s.SetQueue(self.name, change))
 
     def pause(self, paused: bool = True) -> None:
         """Stop the delivery of messages. With paused=False, continue it. A paused queue still accepts messages."""
@@ -260,9 +268,12 @@ class MessageQueue:
     def _settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
         self._connection.consumer.settle_for_other(id, ok, delay_s, timeout)
 
-    def remove(self) -> None:
-        """Remove the queue. This deletes its messages, and cancels all tasks that were submitted to it."""
-        self._connection.send(s.RemoveQueue(self.name))
+    def remove(self, timeout: float | None = ANSWER_S) -> None:
+        """Remove the queue. This deletes its messages, and cancels all tasks that were submitted to it.
+
+        Waits until the pool has stored this. Raises TimeoutError after `timeout` seconds.
+        """
+        self._connection.requests.ask("waiting", self.name, timeout, s.RemoveQueue(self.name))
 
 
 class Topic:
@@ -287,11 +298,28 @@ class Topic:
     def subscribe(self, name: str, capacity: int | None = None) -> MessageQueue:
         """Create a subscription to the topic's later messages. Return its queue, which remains when this program ends."""
         queue = MessageQueue(self._connection, self._unsettled, queue_of(self.name, name))
-        self._connection.send(s.SubscribeTopic(self.name, name))
+        self._check(name)
         queue.set(capacity)
-        self._connection.ask("waiting", queue.name)  # the subscription exists once the pool has answered
+        self._change(name, on=True)
         return queue
 
     def unsubscribe(self, name: str) -> None:
-        """Remove a subscription and the messages in its queue."""
-        self._connection.send(s.SubscribeTopic(self.name, name, False))
+        """Remove a subscription and the messages in its queue. Like `subscribe`, this waits up to 10 s for the pool."""
+        self._check(name)
+        self._change(name, on=False)
+
+    def _check(self, name: str) -> None:
+        check_type(str, name=name)
+        if not (self.name and name and len(self.name + name) <= MAX_TOPIC_NAME):
+            raise UserError(f"a topic and its subscription need names of at most {MAX_TOPIC_NAME} characters in total")
+
+    def _change(self, name: str, on: bool) -> None:
+        command = s.SubscribeTopic(self.name, name, on)
+        try:
+            names = self._connection.requests.ask("subscriptions", self.name, ANSWER_S, command)
+        except UserError as error:
+            if "query 'subscriptions' is unknown" not in str(error):
+                raise
+            return  # an older pool has stored the change, too
+        if on and name not in names and len(names) >= MAX_SUBSCRIPTIONS:
+            raise UserError(f"topic {self.name!r} has {MAX_SUBSCRIPTIONS} subscriptions, which is the limit; remove one")

@@ -39,8 +39,7 @@ class TaskSubmitter:
     """
 
     def __init__(self, link: Link, session: str, large: ClientValues, resubmit: bool) -> None:
-        self.shares = large.shares
-        self._large = large
+        self._large, self.shares = large, large.shares
         self.submissions = ClientSubmissions(session)
         self.refusals = UnreadRefusals()
         self.failures = UnreadFailures()
@@ -189,7 +188,8 @@ class TaskSubmitter:
                     future.thread = 0
                 self.refusals.forget(ids)
                 self.failures.forget(*ids)
-            self._link.send(s.Cancel(tuple(ids)))
+                self.submissions.cancel(ids)
+            self._link.command(s.Cancel(tuple(ids)))
 
     def wait(self, future: Future, timeout: float | None) -> None:
         """Wait until the task of a future has ended. Raises TimeoutError after `timeout` seconds."""
@@ -282,7 +282,7 @@ class TaskSubmitter:
     def due(self) -> Sequence[msgspec.Struct]:
         """Return the messages that are due now: they resubmit the tasks that a full queue has refused."""
         with self._lock:
-            return self.submissions.take_due(time.monotonic())
+            return self.submissions.with_cancellations(self.submissions.take_due(time.monotonic()))
 
     def begin(self, welcome: e.WelcomeClient) -> None:
         """Name new tasks as the pool's first message on a connection says."""
@@ -293,7 +293,7 @@ class TaskSubmitter:
         """Return what a new connection sends first: unconfirmed tasks, and a request for the results of accepted tasks."""
         with self._lock:
             awaited = tuple(sorted(set(self._futures).difference(self.submissions.unconfirmed_ids())))
-            messages: list[msgspec.Struct] = [*self.submissions.resend()]
+            messages: list[msgspec.Struct] = [*self.submissions.with_cancellations(self.submissions.resend())]
             return [*messages, s.AwaitTasks(self._session, awaited)] if awaited else messages
 
     def receive(self, message: Any) -> bool:

@@ -15,7 +15,7 @@ import msgspec
 
 from plesio.pool.core.options import MESSAGE, TOPIC, Recipe, task_id
 from plesio.pool.core.postponed import Destination
-from plesio.pool.core.stimuli import Publish, Submit
+from plesio.pool.core.stimuli import Cancel, Publish, Submit
 
 GROUP = 512  # the largest number of tasks in one group
 Group = Submit | Publish
@@ -29,7 +29,7 @@ class ClientSubmissions:
         self.number = 0
         self.unconfirmed = 0  # how many sent tasks the pool has neither accepted nor declined for good
         self.postponements = 0  # how often the pool has answered that a queue is full
-        self._next = 1  # number of the next task
+        self.next_number = 1  # number of the next task
         self._offset = 0  # see `begin`
         self._open: tuple[Recipe, int, list[bytes]] | None = None  # incomplete group: (recipe, first number, arguments)
         self._unsent: list[Group] = []  # complete groups that were never sent
@@ -37,12 +37,13 @@ class ClientSubmissions:
         self._postponed: dict[int, float] = {}  # by number of the first task: when to send a group again
         self._due_s = math.inf  # the earliest time in `_postponed`
         self._full: dict[Destination, set[int]] = {}  # the keys of `_postponed` whose groups wait for room in a queue
+        self._cancelled: set[int] = set()  # ids of cancelled tasks that the pool may still accept
 
     def begin(self, number: int, offset: int) -> None:
         """Take the number that the pool has assigned. If it is a new one, go on with the task numbers above `offset`."""
         if number != self.number and offset not in (0, self._offset):
             self._close()
-            self._offset, self._next = offset, offset + 1
+            self._offset, self.next_number = offset, offset + 1
         self.number = number
 
     def add(self, recipe: Recipe, args: bytes, delay_s: float = 0.0, key: str = "", needs: tuple[int, ...] = ()) -> int:
@@ -51,8 +52,8 @@ class ClientSubmissions:
         Consecutive tasks form a group if they share one recipe object. A task with `delay_s`, `key` or `needs` is alone
         in its group. `Submit` explains these three parameters.
         """
-        n = self._next
-        self._next = n + 1
+        n = self.next_number
+        self.next_number = n + 1
         group = self._open
         if needs or key or delay_s:
             self._close()
@@ -91,6 +92,10 @@ class ClientSubmissions:
         if rest:
             self._sent[first + count] = msgspec.structs.replace(group, first=first + count, args=rest)
         self.unconfirmed -= len(args)
+        if not (self._sent or self._unsent or self._open):
+            self._cancelled.clear()
+        elif self._cancelled:
+            self._cancelled.difference_update(self.task_ids(first, len(args)))
         return msgspec.structs.replace(group, args=args) if rest else group
 
     def postpone(self, first: int, until_s: float, is_full: bool = True) -> None:
@@ -120,6 +125,18 @@ class ClientSubmissions:
         self._full = {to: left for to, firsts in self._full.items() if (left := firsts & self._postponed.keys())}
         self._due_s = min(self._postponed.values(), default=math.inf)
         return [self._sent[first] for first in due if first in self._sent]
+
+    def cancel(self, ids: Sequence[int]) -> None:
+        """Remember which unconfirmed tasks are cancelled. The pool ignores the cancellation of a task that it postpones."""
+        oldest = min((*self._sent, *(group.first for group in self._unsent), self._open[1] if self._open else math.inf))
+        zero = task_id(self.number, 0)
+        self._cancelled.update(id for id in ids if oldest <= id - zero < self.next_number)
+
+    def with_cancellations(self, groups: Sequence[Group]) -> list[Group | Cancel]:
+        """Return groups that are sent again, followed by the cancellation of their cancelled tasks."""
+        ids = (id for group in groups if self._cancelled for id in self.task_ids(group.first, len(group.args)))
+        cancelled = tuple(id for id in ids if id in self._cancelled)
+        return [*groups, Cancel(cancelled)] if cancelled else [*groups]
 
     @property
     def has_postponed(self) -> bool:

@@ -33,6 +33,7 @@ class CodeOrigin(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     the task reads the other options from the function; see `with_defaults`. None: the recipe's options are complete.
     `helpers`: the versions of the user's modules that the function's file imports; see worker/modules.py.
     `has_arguments`: whether the submitting program has arguments on its command line; see worker/command_line.py.
+    `worker_first`: whether a worker searches its own folders before `folders`.
     """
 
     folders: tuple[str, ...] = ()
@@ -40,6 +41,7 @@ class CodeOrigin(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     given: tuple[str, ...] | None = None
     helpers: bytes = b""
     has_arguments: bool = False
+    worker_first: bool = False
 
 
 class Recipe(msgspec.Struct, frozen=True, array_like=True):

@@ -107,6 +107,8 @@ class Functions:
                 permissions.check_way(Path(folder))
         except UserError as error:
             raise NotImportable(str(error)) from None
+        if item.origin.worker_first and not module.endswith(".py"):
+            folders = modules.after_own_folders(folders)
         modules.use_folders(folders)
         modules.unload_if_edited()
         if digest:

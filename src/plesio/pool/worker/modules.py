@@ -49,6 +49,7 @@ class LoadedFile(NamedTuple):
 
 on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
 task_helpers: ContextVar[bytes] = ContextVar("task_helpers", default=b"")  # those of the running task
+is_gateway = False  # whether this process only submits tasks for others; a deployment can leave its folder outdated
 _loaded: dict[str, LoadedFile] = {}  # by module name
 _own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
 _task_folders: tuple[str, ...] = ()  # the folders of the program that submitted the latest task
@@ -226,6 +227,11 @@ def _is_searchable(folder: str) -> bool:
     except (UserError, FileNotFoundError):
         return False
     return True
+
+
+def after_own_folders(folders: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the folders with which this worker was started, followed by `folders`."""
+    return tuple(dict.fromkeys((*_own_folders, *folders)))
 
 
 def with_script_folder(script: str, folders: tuple[str, ...]) -> tuple[str, ...]:

@@ -1,0 +1,99 @@
+"""Keeps a client's queries and commands until the pool has answered them, so that a new connection can repeat them.
+
+A command has no answer of its own. So a query follows it: the pool answers only after it has stored all earlier messages.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import msgspec
+
+from plesio.errors import UserError
+from plesio.pool import protocol as m
+from plesio.pool.client.link import Link
+from plesio.pool.core import stimuli as s
+
+ANSWER_S = 10.0  # how long `ask` waits for the pool's answer
+COMMANDS = "some cancellations, retries or settings of queues"
+
+
+class OpenRequest(NamedTuple):
+    query: m.Query
+    command: msgspec.Struct | None
+    next_task: int  # the number of the first task that the client submits after this request
+
+
+class OpenRequests:
+    """The unanswered queries and commands of one client. Any thread may use them.
+
+    `next_task`: returns the number of the client's next task.
+    """
+
+    def __init__(self, link: Link, next_task: Callable[[], int]) -> None:
+        self._link, self._next_task = link, next_task
+        self._numbers = itertools.count(1)
+        self._open: dict[int, OpenRequest] = {}  # by query number
+        self._replies: dict[int, list[m.QueryReply]] = {}  # by number of a query for which a thread waits
+
+    def ask(self, what: str, argument: str, timeout: float | None, command: msgspec.Struct | None = None) -> Any:
+        """Send `command`, if any, and return the pool's answer to a query. After this call, neither is repeated."""
+        if command is not None:
+            self._link.refuse_in_callback()
+        number = next(self._numbers)
+        replies = self._replies.setdefault(number, [])
+        try:
+            self._send(m.Query(number, what, argument), command)
+            if not self._link.wait_until(lambda: bool(replies), timeout):
+                raise TimeoutError(f"the pool at {self._link.address} did not answer within {timeout:g} s; try again")
+        finally:
+            self._open.pop(number, None)
+            del self._replies[number]
+        if replies[0].error:
+            raise UserError(replies[0].error)
+        return msgspec.json.decode(replies[0].body)
+
+    def command(self, command: msgspec.Struct) -> None:
+        """Send a command without waiting. The pool may get it twice, so it must not harm tasks that are submitted later."""
+        self._send(m.Query(next(self._numbers), "embedded"), command)
+
+    def _send(self, query: m.Query, command: msgspec.Struct | None) -> None:
+        self._link.ensure_open()
+        self._link.flush()
+        if command is not None:
+            m.decode("to", m.encode(command))  # an invalid command would end each new connection
+        self._open[query.number] = OpenRequest(query, command, self._next_task())
+        if command is not None:
+            self._link.send(command)
+        self._link.send(query)
+
+    def unconfirmed(self) -> set[int]:
+        """Return the numbers of the commands that the pool has not confirmed."""
+        return {number for number, request in self._open.copy().items() if request.command is not None}
+
+    def confirm(self, timeout: float) -> None:
+        """Wait until the pool has stored all commands that were sent so far. Raises TimeoutError."""
+        numbers = self.unconfirmed()
+        if not self._link.wait_until(lambda: numbers.isdisjoint(self._open.copy()), timeout):
+            raise TimeoutError(f"the pool at {self._link.address} has not stored {COMMANDS} within {timeout:g} s")
+
+    def receive(self, reply: m.QueryReply) -> None:
+        self._replies.get(reply.number, []).append(reply)
+        self._open.pop(reply.number, None)
+
+    def resend(self, messages: Iterable[msgspec.Struct]) -> list[msgspec.Struct]:
+        """Return `messages` with each open command at its original place among the submissions, and then the queries."""
+        requests = self._open.copy().values()
+        commands = [(x.next_task, x.command) for x in requests if x.command is not None]
+        others = [(x.first if isinstance(x, s.Submit | s.Publish) else math.inf, x) for x in messages]
+        ordered = sorted([*commands, *others], key=lambda pair: pair[0])
+        return [*(message for _, message in ordered), *(request.query for request in requests)]
+
+    def forget_tasks(self) -> None:
+        """Drop the commands that name tasks, because a new pool gives these names to other tasks."""
+        for number, request in self._open.copy().items():
+            if isinstance(request.command, s.Cancel | s.Revive):
+                self._open.pop(number, None)
