@@ -16,8 +16,8 @@ import pytest
 
 import plesio
 from chaos.postgres import Postgres
-from chaos.waiting import wait_for
-from plesio.errors import UserError
+from chaos.waiting import free_port, wait_for
+from plesio.errors import TaskFailed, UserError
 from plesio.journal.urls import JournalWatch, store_of
 from plesio.pool.address import RunningPool, announce, running_pool, start_ticks, withdraw
 from plesio.training.launch.process_group import ProcessGroup
@@ -105,3 +105,22 @@ def test_no_pool_runs_in_a_copy_of_a_running_pools_folder(tmp_path: Path) -> Non
         shutil.copy(tmp_path / "pool" / "address.json", tmp_path / "copy")
         (tmp_path / "link").symlink_to("pool")
         assert [running_pool(tmp_path / name) is not None for name in ("pool", "link", "copy")] == [True, True, False]
+
+
+@pytest.mark.slow
+def test_a_future_of_a_lost_journal_does_not_stand_for_another_task(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    words = "--listen", address, "--token-file", "token", "--workers", "1"
+    with host(tmp_path, *words) as process:
+        for _ in range(3):  # so that the last client gets another number from the new journal
+            plesio.connect(address, token_file=tmp_path / "token").close()
+        client = plesio.connect(address, token_file=tmp_path / "token")
+        assert (old := client.submit("operator:add", 999, 1)).result(WAIT_S) == 1000
+        process.terminate()
+        process.wait(WAIT_S)
+    shutil.rmtree(tmp_path / "pool")
+    with host(tmp_path, *words), client:
+        client.ask("counts", timeout=WAIT_S)
+        with pytest.raises(TaskFailed, match="with its journal"):
+            client.submit("operator:add", old, 1)
+        assert client.submit("operator:add", client.put(old.result()), 1).result(WAIT_S) == 1001

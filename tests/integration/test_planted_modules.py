@@ -21,6 +21,7 @@ from plesio.pool.worker import modules
 from plesio.processes import child
 from plesio.processes.launcher import ProcessSpec
 from plesio.runs import code
+from plesio.serving import sources
 
 STRANGER = 60001
 OWN_MODULE = """
@@ -232,3 +233,14 @@ def test_numba_reads_no_settings_from_a_public_folder(mode: int, public: Path) -
     program = "from plesio.codecs.kernels import compiled_loops; compiled_loops('blocks')"
     subprocess.run([sys.executable, "-P", "-c", program], cwd=public, check=True, timeout=120)
     assert (public / "pickles").exists() == (mode == 0o755)
+
+
+@as_root
+@pytest.mark.parametrize("name", ["gpt2", "own_module:packages", "trainer:7000"])
+def test_a_model_planted_between_two_checks_is_refused(name: str, public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(public)
+    sources.check_owners(name)
+    (public / name).mkdir()
+    os.chown(public / name, STRANGER, STRANGER)
+    with pytest.raises(UserError, match="belongs to the user"):
+        sources.check_hub_names(name)

@@ -123,6 +123,8 @@ def serve(
 
     if not tls and not is_loopback(address[0]):
         say("warning: without --tls, the API key and all requests cross the network unencrypted")
+    if not tls and to is not None and settings.follow_token:
+        say("warning: without --tls, the token of --follow-token-file crosses the network to the replicas unencrypted")
     say(f"loading {model} in {replicas} replica{'s' * (replicas > 1)}" + f" of {stages} stages" * (stages > 1))
     routes = app.ServingApp(
         ModelService(settings, replicas, placement, say), name, key, "the server's file api-key", max_queue

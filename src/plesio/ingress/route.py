@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any
@@ -17,6 +18,8 @@ INVALID = "invalid"  # the kind of failure of a message that cannot become a tas
 PERSISTENT = 2
 MAX_TEXT = 1000  # characters in the reason for a failure, and in a header that is copied
 MAX_HEADERS = 20
+MAX_ITEMS = 1_000_000  # of JSON in a body; more could delay the heartbeats until the broker delivers the message again
+_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 ROUTING = ("CC", "BCC")  # the broker sends a message to the queues in these headers, so a copy has none of them
 # The copy of a failed message has no `expiration`, and no `user_id`, which the broker would refuse.
 COPIED = ("message_id", "correlation_id", "reply_to", "content_type", "content_encoding", "type", "app_id", "timestamp")
@@ -73,6 +76,8 @@ class IngressRoute:
             raise UserError(f"reply_to {wanted!r} is not allowed; remove it, or start the ingress with --reply-to")
         if len(message.body) > MAX_JSON_BYTES:
             raise UserError(f"the body is larger than {MAX_JSON_BYTES >> 20} MiB; send a file's path or URL instead")
+        if not self.raw and _has_too_many_items(message.body):
+            raise UserError(f"the body has over {MAX_ITEMS:,} values; send a file's path, or start the ingress with --raw")
         try:
             return message.body if self.raw else from_json(msgspec.json.decode(message.body))
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -120,6 +125,15 @@ class IngressRoute:
         ):
             return wanted
         return self.replies
+
+
+def _has_too_many_items(body: bytes) -> bool:
+    """Return whether a JSON text has more than MAX_ITEMS commas and opening brackets outside of its strings."""
+
+    def is_over(text: bytes) -> bool:
+        return sum(map(text.count, b",[{")) > MAX_ITEMS
+
+    return is_over(body) and is_over(_STRING.sub(b"", body, 2 * MAX_ITEMS))
 
 
 def short_reason(text: str) -> str:

@@ -19,7 +19,7 @@ UNREADABLE = (
     "the journal was written by another version of plesio or by another program; "
     "finish its work with the version that wrote it, or start in a new folder"
 )
-MAX_SHARED_BYTES = 900 << 20  # PostgreSQL accepts no blob of a gigabyte; a larger state keeps its batches instead
+MAX_SNAPSHOT_BYTES = 900 << 20  # SQLite and PostgreSQL accept no blob of a gigabyte; a larger state keeps its batches
 PAGE = 1000  # how many batches a standby reads at a time
 BUSY_BYTES_PER_S = 10e6  # the leader extends its lease according to this rate before it works on its whole state
 
@@ -152,7 +152,7 @@ class Journal(Generic[Fact, State]):
     async def compact(self, state: State, before: Callable[[], Awaitable[None]] | None = None) -> None:
         """If a snapshot is due, await `before`, save `state` and delete old batches. `state` must include the last batch.
 
-        A shared store gets no snapshot that is too large for it.
+        A state above MAX_SNAPSHOT_BYTES gets no snapshot.
         """
         rule = self._compaction
         if rule.batches:
@@ -164,7 +164,7 @@ class Journal(Generic[Fact, State]):
                 await before()
             await self._extend_lease()
             blob = _encode(self._fold.freeze(state))
-            if self.store.shared and len(blob) > MAX_SHARED_BYTES:
+            if len(blob) > MAX_SNAPSHOT_BYTES:
                 self._snapshot_bytes, self._grown_bytes = len(blob), 0
                 return
             self._snapshots = [*self._snapshots, self.seq][-1 - rule.history :]

@@ -12,14 +12,23 @@ from plesio import permissions
 from plesio.errors import UserError
 
 
+def _exists(source: str) -> bool:
+    """Return whether a path exists. Raises UserError if another user has planted it, even if it is a dangling link."""
+    try:
+        permissions.check_way(Path(source), must_exist=True)
+    except FileNotFoundError:
+        return False
+    return os.path.exists(source)
+
+
 def is_code(model: str) -> bool:
     """Return whether `model` names a function or a class, such as embed.py:Embed."""
-    return bool(re.fullmatch(r".+:[^\W\d][\w.]*", model)) and not Path(model).exists()
+    return bool(re.fullmatch(r".+:[^\W\d][\w.]*", model)) and not _exists(model)
 
 
 def is_run(model: str) -> bool:
     """Return whether `model` is the folder or the HOST:PORT of a run."""
-    return Path(model, "run.json").exists() or (bool(re.fullmatch(r".+:\d+", model)) and not Path(model).exists())
+    return Path(model, "run.json").exists() if _exists(model) else bool(re.fullmatch(r".+:\d+", model))
 
 
 def check_owners(*sources: str) -> None:
@@ -34,7 +43,7 @@ def check_hub_names(*sources: str) -> None:
     transformers prefers such a folder to the download, whenever it reads a file.
     """
     for name in sources:
-        if name and not (os.path.exists(name) or is_code(name) or is_run(name)) and os.stat(".").st_mode & stat.S_IWOTH:
+        if name and not (_exists(name) or is_code(name) or is_run(name)) and os.stat(".").st_mode & stat.S_IWOTH:
             raise UserError(
                 f"all users can write to {Path.cwd()}, so one of them could create the folder {name} there, which would "
                 "replace the download from Hugging Face; start plesio in a folder of your own"

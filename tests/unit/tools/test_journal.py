@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from plesio.journal.driver import CoreDriver
 from plesio.journal.journal import Compaction, Journal
 from plesio.journal.lease import Candidate
 from plesio.journal.memory import MemoryStore
+from plesio.journal.urls import store_of
 from plesio.pool.core import coordinator as pool_core
 from plesio.pool.core import stimuli as pool_stimuli
 from plesio.pool.core.state import POOL
@@ -117,3 +119,19 @@ def test_a_standby_folds_while_it_waits_also_past_a_snapshot_and_then_displaces_
             await CoreDriver(pool_core.handle, pool_core.wake_s, PoolState(), leader, lambda: 0.0).handle([], 1.0)
 
     asyncio.run(asyncio.wait_for(scenario(), 120))
+
+
+def test_a_state_that_is_too_large_for_sqlite_keeps_its_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.journal.journal.MAX_SNAPSHOT_BYTES", 200, raising=False)
+
+    async def scenario() -> None:
+        journal = Journal(store_of(tmp_path, "normal"), RUN, Compaction(size_bytes=1))
+        state, _ = await journal.open("x", 0.0)
+        journal.store._db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 300)
+        apply(state, LeaderElected(1))
+        await journal.commit(1.0, [LeaderElected(1)])
+        await journal.compact(state)
+        assert (await journal.load())[0] == state
+        await journal.close()
+
+    asyncio.run(scenario())

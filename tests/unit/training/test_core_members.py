@@ -168,3 +168,14 @@ def test_a_learner_continues_after_its_last_step_that_the_run_has_kept(name: str
         members.give(s.SynchronizerUp("z", None))
     arrivals.on_version(VersionMade(members.state.durable.merged, "state", {}), b"")
     assert arrivals.position == DataPosition(steps, (4.0,))
+
+
+def test_a_resumed_run_does_not_wait_for_a_learner_that_has_finished_its_part() -> None:
+    members = Members()
+    members.give(s.SnapshotWritten("y", Version(1, 1), "file", "digest"))
+    members.give(s.StartRun(members.state.durable.spec, gather=True))
+    for name in ("learner-0", "learner-1"):
+        members.join(name, "x2")
+        members.give(s.ReportBase(name, 2, Version(1, 1)))
+    members.give(s.Leave("learner-0", 2), s.PushArrived("y", Contribution("r", "learner-1", 2, 1, (Version(1, 1),), 8, 1)))
+    assert members.state.durable.merging is not None

@@ -302,6 +302,7 @@ class PoolConnection:
         if self.submitter.submissions.number not in (0, welcome.client):
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
             self.submitter.drop_unconfirmed(lost := TaskFailed("lost", reason))
+            self.submitter.journal += welcome.rewound
             self.requests.forget_tasks()
             self._end_all(lost)
         self.submitter.begin(welcome)

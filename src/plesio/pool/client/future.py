@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 import msgspec
 
 from plesio.deferred import check_ran, check_will_run
-from plesio.errors import PlesioError, TaskCancelled, UserError
+from plesio.errors import PlesioError, TaskCancelled, TaskFailed, UserError
 from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
 from plesio.pool.client.unread_failures import UnreadFailures
@@ -31,6 +31,7 @@ class FutureOwner(Protocol):
 
     shares: SegmentStore
     named: set[int]
+    journal: int
     refusals: UnreadRefusals
     failures: UnreadFailures
     inherited: UserError | None
@@ -63,7 +64,7 @@ class Future(concurrent.futures.Future[Any]):
         self.callbacks: tuple[Callable[[Future], object], ...] = ()
         self.submitted_by: object = None  # the Client; None for a message, or for a task that is only followed
         self.inputs: Sequence[Future] = ()  # keeps the results in the task's arguments alive until the task ends
-        self._owner = owner
+        self._owner, self._journal = owner, owner.journal
         self._unread_fn = fn  # the task's function; '' if the client need not report the task's failure
         self._data: bytes | None = None
         self._value: Any = _MISSING
@@ -236,6 +237,8 @@ class Future(concurrent.futures.Future[Any]):
     def reference(self, token: str) -> Ref:
         if self._owner.token != token:  # each pool has a task with this name
             raise UserError(f"task {self.name} belongs to another pool; pass future.result() instead of the future")
+        if self._journal != self._owner.journal:  # the new journal may have another task with this name
+            raise TaskFailed("lost", f"the pool has lost task {self.name} with its journal; submit the task again")
         if (error := self._owner.inherited) is not None and self._error is error:  # the pool may not have the task yet
             raise error
         self.mark_handled()  # the task that needs this result fails with this task's error

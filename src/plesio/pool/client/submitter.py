@@ -43,9 +43,8 @@ class TaskSubmitter:
         self.submissions = ClientSubmissions(session)
         self.refusals = UnreadRefusals()
         self.failures = UnreadFailures()
-        self._link = link
-        self._session = session
-        self._resubmit = resubmit
+        self._link, self._session, self._resubmit = link, session, resubmit
+        self.journal = 0  # increases whenever the pool continues with a journal that lacks this client
         self._lock = threading.RLock()  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
         self._futures: dict[int, Future] = {}  # futures of tasks that have not ended, by task id
         self._on_durable: dict[int, Callable[[], object]] = {}  # task id -> the `on_durable` of Client.submit

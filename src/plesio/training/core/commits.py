@@ -143,6 +143,8 @@ def let_learners_leave(tx: RunTransaction) -> None:
         if (others and (durable.held or durable.merging)) or not newest_needs_learners(tx):
             recovery.end_member(tx, durable.members[name], "left")
             tx.order(e.Goodbye(name, generation))
+            if tx.volatile.gathering:
+                tx.volatile.left_early.add(name)
 
 
 def newest_needs_learners(tx: RunTransaction) -> bool:

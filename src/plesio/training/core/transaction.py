@@ -46,6 +46,7 @@ class VolatileRun(msgspec.Struct):
     evaluation_cost_s: float = 0.5  # how many seconds the last measurement of the held-out loss took
     started_s: float | None = None  # when the first learner joined
     gathering: bool = False  # whether the run was resumed and still waits for its learners
+    left_early: set[str] = set()  # the learners that have left during that wait, because their part was finished
     standbys: bool = False  # see AllowStandbys
     recheck_s: float | None = None  # when to check the round and the snapshots again, even if no message arrives
     evaluations: dict[str, Evaluation] = {}  # name of a call of `Run.evaluate_on` -> its parts and results
