@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import signal
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -298,3 +299,27 @@ def test_a_mistake_of_the_operator_costs_no_message_and_shows_no_password(pool: 
 def test_a_reader_can_follow_the_guide(tmp_path: Path, broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PLESIO_AMQP_URL", broker.url)
     Reader(tmp_path).follow(ROOT / "docs/guides/rabbitmq.md")
+
+
+def test_a_body_that_takes_long_does_not_block_the_connection(broker: Broker) -> None:
+    begun, answered = threading.Event(), threading.Event()
+
+    class SlowBodies(IngressRoute):
+        def argument(self, message: AmqpMessage) -> Any:
+            if message.body == b"slow":
+                begun.set()
+                answered.wait(2 * WAIT_S)
+            return super().argument(message)
+
+    broker.declare("slow")
+    broker.publish("slow", [(body, {"message_id": body}) for body in ("quick", "slow")])
+    route = SlowBodies(source="slow", fn="", replies="slow.replies", failed="slow.failed")
+    running = RabbitIngress(route, read_url(broker.url), print)
+    with ThreadPoolExecutor(1) as thread:
+        ended = thread.submit(running.run, None)  # type: ignore[arg-type]  # no body is JSON, so no task is submitted
+        try:
+            assert begun.wait(WAIT_S) and list(by_id(broker.take("slow.replies", 1))) == ["quick"]
+        finally:
+            running.stopping = True
+            answered.set()
+        ended.result(WAIT_S)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import deque
 from collections.abc import Callable
+from concurrent import futures
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -39,7 +41,7 @@ class AmqpDelivery:
 
 
 class AmqpConsumer:
-    """Owns one connection and its unacked messages. Only `_on_ended` runs outside of the connection's thread.
+    """Owns one connection and its unacked messages. Only `_submit` and `_in_loop` run outside of the connection's thread.
 
     `kept`: gets the futures that this consumer no longer needs. The pool remembers a task's key while its future exists.
     `note`: tells the user something; its arguments are a topic and the text.
@@ -64,7 +66,7 @@ class AmqpConsumer:
         self._connection: Any = None
         self._channel: Any = None
         self._unacked: dict[int, AmqpDelivery] = {}  # by delivery tag
-        self._unsubmitted: deque[AmqpDelivery] = deque()
+        self._submitting = futures.ThreadPoolExecutor(1)  # a large body takes seconds, and the broker would not wait
         self._unpublished: deque[AmqpDelivery] = deque()
         self._unconfirmed: dict[int, AmqpDelivery] = {}  # by the number of the published message
         self._published = 0
@@ -80,6 +82,8 @@ class AmqpConsumer:
         try:
             self._loop.start()
         finally:
+            self._error = self._error or PlesioError("the connection's thread has failed")
+            self._submitting.shutdown(cancel_futures=True)
             self.kept.extend(delivery.future for delivery in self._unacked.values() if delivery.future is not None)
             self._loop.close()
         return self._error
@@ -87,7 +91,6 @@ class AmqpConsumer:
     def _tick(self, stopping: Callable[[], bool]) -> None:
         if stopping():
             self._close(PlesioError("the ingress was stopped"))
-        self._submit()
         self._loop.call_later(TICK_S, partial(self._tick, stopping))
 
     def _close(self, error: BaseException) -> None:
@@ -137,37 +140,39 @@ class AmqpConsumer:
         if closures >= BARE:
             self._fail(delivery, failures.UNSENDABLE, f"the broker has refused the reply or the copy: {reason}", bare=True)
         else:
-            self._unsubmitted.append(delivery)
-            self._submit()
+            work = self._submitting.submit(self._submit, delivery)
+            work.add_done_callback(partial(self._in_loop, self._on_submitted, delivery))
 
-    def _submit(self) -> None:
-        """Submit the received messages. Never wait for a full queue, because this thread must send heartbeats."""
-        while self._unsubmitted and self._error is None:
-            delivery, route = self._unsubmitted[0], self.route
-            message = delivery.message
+    def _submit(self, delivery: AmqpDelivery) -> str:
+        """Submit a message, and wait for room if need be. Return why it cannot become a task, or ''."""
+        message, route = delivery.message, self.route
+        try:
+            argument = route.argument(message)
+        except UserError as error:
+            return str(error)
+        key, trace = route.key(message, self.parameters.virtual_host), traces.from_headers(message.headers)
+        while delivery.future is None and self._error is None:
             try:
-                argument = route.argument(message)
-            except UserError as error:
-                self._fail(self._unsubmitted.popleft(), INVALID, str(error))
-                continue
-            key, trace = route.key(message, self.parameters.virtual_host), traces.from_headers(message.headers)
-            try:
-                delivery.future = self.client.submit(
-                    route.fn, argument, key=key, kwargs=trace, block=False, **route.options
-                )
-                delivery.future.add_done_callback(partial(self._on_ended, delivery))
+                delivery.future = self.client.submit(route.fn, argument, key=key, kwargs=trace, block=False, **route.options)
             except QueueFull:
-                self.note("full", "waiting for room in the pool's queue; see `plesio queue ls`")
-                return
+                self._in_loop(self.note, "full", "waiting for room in the pool's queue; see `plesio queue ls`")
+                time.sleep(TICK_S)
             except CannotSend as error:
-                self._fail(delivery, INVALID, str(error))
-            except PlesioError as error:
-                self._close(error)
-            self._unsubmitted.popleft()
+                return str(error)
+        return ""
 
-    def _on_ended(self, delivery: AmqpDelivery, future: Future) -> None:
+    def _on_submitted(self, delivery: AmqpDelivery, work: futures.Future[str]) -> None:
+        if isinstance(error := work.exception(), PlesioError):
+            self._close(error)
+        elif problem := work.result():
+            self._fail(delivery, INVALID, problem)
+        elif delivery.future is not None:
+            delivery.future.add_done_callback(partial(self._in_loop, self._answer, delivery))
+
+    def _in_loop(self, function: Callable[..., None], *args: Any) -> None:
+        """Let the connection's thread call a function, unless the connection ends."""
         if self._error is None:
-            self._loop.add_callback_threadsafe(partial(self._answer, delivery, future))
+            self._loop.add_callback_threadsafe(partial(function, *args))
 
     def _answer(self, delivery: AmqpDelivery, future: Future) -> None:
         error = future.exception(0)

@@ -94,17 +94,17 @@ class AttachedTrainer(Trainer):
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """Return the Trainer's numbers of epochs and steps. The last, `max_steps`, only counts one learner's steps."""
-        epochs, steps_in_epoch, *others, max_steps = super().set_initial_training_values(args, dataloader)
+        epochs, _, *others, max_steps = super().set_initial_training_values(args, dataloader)
         batches, script = self._batches_in_epoch, self.run.script
         if batches and script is not None:
             count, accumulated = script.learners, args.gradient_accumulation_steps
             # number of optimizer steps of all learners in one epoch
             steps = sum(-(-((batches + n) // count) // accumulated) for n in range(count))
-            steps_in_epoch = sys.maxsize  # the loader ends an epoch; after a roll-back, a learner repeats many batches
             if args.max_steps > 0:
                 epochs = sys.maxsize  # RunFlow ends the training
             else:
                 max_steps = max(1, int(args.num_train_epochs * steps / count))
+        steps_in_epoch = sys.maxsize  # only the loader ends an epoch, because a learner can take more than its share
         return epochs, steps_in_epoch, *others, max_steps
 
     def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:

@@ -162,3 +162,39 @@ def test_a_late_learner_does_not_repeat_the_random_numbers_of_skipped_batches(wo
         return set(values(itertools.islice(Learner(Dealer(), 0, loader, base=base).loaders[0], 5)))
 
     assert not first_five(0) & first_five(5)
+
+
+def at_own_step(steps: int, streams: int = 1) -> Learner:
+    (dealer := Dealer()).position = DataPosition(steps, (1.0,) * streams)
+    return Learner(dealer, 0, *(DataLoader(Stream()) for _ in range(streams)), base=30)
+
+
+@pytest.mark.parametrize("steps", [1, 19, 20, 21, 40])
+def test_zipped_streams_stay_paired_after_a_restart(steps: int) -> None:
+    late, pairs = at_own_step(steps, streams=2), []
+    for _ in range(4):
+        for (first,), (second,) in zip(*late.loaders, strict=False):
+            pairs += [] if late.script.ignores_steps else [(int(first), int(second))]
+            late.train()
+    assert pairs == [(n, n) for n in (4 * OWN)[steps:]]
+
+
+@pytest.mark.parametrize("group", [1, 4])
+def test_a_late_learner_warns_if_it_has_skipped_too_few_batches(group: int, capsys: pytest.CaptureFixture[str]) -> None:
+    counted_samples(with_stream(Dealer(), base=12), group)
+    assert capsys.readouterr().err.count("were trained twice") == (group > 1)
+
+
+@pytest.mark.parametrize("limit", [5, None])
+def test_a_restarted_learner_warns_if_a_counter_ends_its_epochs(limit: int | None, capsys: Any) -> None:
+    late = at_own_step(7)
+    for _ in range(3):
+        list(itertools.islice(trained(late), limit))
+    assert capsys.readouterr().err.count("more epochs than planned") == bool(limit)
+
+
+@pytest.mark.parametrize("steps", [7, 20])
+def test_a_learner_warns_if_a_checkpoint_is_ahead_of_its_position(steps: int, capsys: Any) -> None:
+    list(trained(first := with_stream(Dealer())))
+    at_own_step(steps).optimizer.load_state_dict(first.optimizer.state_dict())
+    assert ("steps ahead" in capsys.readouterr().err) == (steps < 20)

@@ -24,6 +24,7 @@ from plesio.pool.worker.functions import call_problem, find_in
 from plesio.values import Ref, encode_call
 
 CLOCK_S = 1.0  # the thread reads the clock at least this often, because the clock may be set
+SET_BACK_S = 60.0  # a schedule follows a clock that is set back by more than this; otherwise it waits
 LOCKS_S = 5.0  # a schedule checks this often whether its program still holds the locks under which it began
 SLOW_S = 30.0  # the client tells the user if a task that is older than this causes a start to be skipped
 OPTIONS = (*RECIPE_OPTIONS, "key", "delay_s", "block", "on_durable", "kwargs")  # those of Client.submit
@@ -143,9 +144,13 @@ class PeriodicTask:
             raise self._lost
 
     def _run(self) -> None:
-        due_s, check_s = self._next_s(self._clock()), time.monotonic() + LOCKS_S
+        due_s, check_s = self._next_s(now_s := self._clock()), time.monotonic() + LOCKS_S
         while not self._stopped.wait(min(CLOCK_S, due_s - self._clock())):
-            is_due = self._clock() >= due_s
+            before_s, now_s = now_s, self._clock()
+            if before_s - now_s > SET_BACK_S:
+                due_s = self._next_s(now_s)
+                notices.say(f"the clock was set back, so the periodic task {self._name} may repeat some of its starts")
+            is_due = now_s >= due_s
             if is_due or time.monotonic() >= check_s:
                 self._check_locks()
                 check_s = time.monotonic() + LOCKS_S

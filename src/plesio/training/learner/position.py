@@ -5,9 +5,15 @@ Each push carries a DataPosition. The coordinator journals it, and returns it wh
 
 from __future__ import annotations
 
+from plesio.processes import logs
 from plesio.records import MOST_BATCHES, MOST_LOADERS, DataPosition
+from plesio.training.protocol import TRAINED_TWICE
 
 ACCUMULATES = 1.5  # a smaller mean of batches in a step counts as 1, because reading ahead can cause it
+TOO_FEW = (
+    "this learner has skipped one batch for each step, but the script takes {:.3g} batches for a step. So "
+    f"{TRAINED_TWICE}. This happens only after a run's first steps, or after an upgrade of plesio"
+)
 
 
 class PositionTracker:
@@ -48,6 +54,7 @@ class BatchesPerStep:
     """Measures how many batches of one loader a step takes.
 
     `earlier`: the mean before this learner joined. `pending`: the batches since the last step.
+    `skipped`: whether this learner has skipped batches of the loader.
     """
 
     def __init__(self, position: PositionTracker, loader_number: int) -> None:
@@ -59,6 +66,7 @@ class BatchesPerStep:
         self._batches = self.earlier * self._steps
         self._first_step: int | None = None  # it is not measured, because its batches include those that are read ahead
         self._last_step = self.pending = 0
+        self._is_guess, self.skipped = not mean, False
 
     def add_batch(self, own_steps: int) -> None:
         """Record that the script gets a batch after this many steps."""
@@ -69,4 +77,7 @@ class BatchesPerStep:
                 self._steps, self._batches = self._steps + 1, self._batches + self.pending
             self.pending = 0
         self._last_step, self.pending = own_steps, self.pending + 1
-        self._position.set_mean(self._number, self._batches / max(1, self._steps))
+        self._position.set_mean(self._number, mean := self._batches / max(1, self._steps))
+        if mean >= ACCUMULATES and self._is_guess and self.skipped:
+            self._is_guess = False
+            logs.warn(TOO_FEW.format(mean))

@@ -25,7 +25,7 @@ from plesio.training.learner.optimizer_objects import hookable, with_inner
 from plesio.training.learner.position import PositionTracker
 from plesio.training.prepared import bookmarks, notes, place
 from plesio.training.prepared.bookmarks import Bookmark
-from plesio.training.protocol import TOO_EARLY, TOO_LONG
+from plesio.training.protocol import NOT_TRAINED, TOO_EARLY, TOO_LONG
 from plesio.training.tensors import buffers
 
 WARM_UP = 3  # a script may take this many steps before it joins, e.g. to compile its model
@@ -33,6 +33,10 @@ AHEAD = (
     "the run has gone back to its first version, because all learners ended before its first snapshot. But the script has "
     f"loaded a later checkpoint of its own, so it may train with the wrong learning rate, or {TOO_EARLY}. Delete that "
     "checkpoint, and start a new run"
+)
+SKIPS_RECORDS = (
+    "the script's checkpoint is {} steps ahead of this learner's position in its data. If the script continues there, "
+    f"this learner skips the batches in between. {NOT_TRAINED}. To train them, let the script load no checkpoint"
 )
 KEEPS_MODEL = (
     "this learner continues with the run's model, not the checkpoint's. If the script skips the checkpoint's epochs, "
@@ -238,6 +242,8 @@ class Resumption:
             self._of_run = bookmark.run == self.run
             self.epoch = bookmark.epoch if self._of_run else -1
             self._script.missed = max(0, self._joined_steps - bookmark.steps * self._of_run)
+            if self._of_run and self._script.position.is_own and (ahead := bookmark.steps - self._script.position.steps) > 0:
+                logs.warn(SKIPS_RECORDS.format(ahead))
             self._script.position.steps = max(self._joined_steps, bookmark.steps * self._of_run)
 
 

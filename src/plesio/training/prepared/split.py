@@ -11,12 +11,18 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from plesio.processes import logs
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import is_endless, load
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import has_generator, mix
+from plesio.training.protocol import TOO_LONG
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, because the run has passed them"
+BREAKS = (
+    "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
+    f"may {TOO_LONG}. Let the data set end each epoch, or end the training by `run.step`"
+)
 
 
 class SplitLoader(PreparedLoader):
@@ -27,13 +33,17 @@ class SplitLoader(PreparedLoader):
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._told = self._told_of_reading = False
+        self._told = self._told_of_reading = self._told_of_break = False
+        self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._loops = 0
 
     def _part(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity
         if self._began[0] == before and script.replaying and not self.trains:  # the script has only read the last pass
             self._missed = min(self._began[1], round(script.missed * self._per_step))
+        if self._left and self._measured.skipped and not (self._told_of_break or self.trains or script.counts_steps):
+            self._told_of_break = True
+            logs.warn(BREAKS)
         self._began, self.has_one_batch = (before, self._missed), False
         if self._missed > 0 and script.late and self.is_cycled():
             self._missed = 0
@@ -44,7 +54,9 @@ class SplitLoader(PreparedLoader):
                 self._count(self._loader.batch_size or 1, batch)
                 if script.late and not script.ignores_steps:  # a replay ends only with an ignored step
                     script.ignore_next(1)
+                self._left = script.activity != before and script.passes == 1 and not script.replaying
                 yield batch
+                self._left = False
                 if not self._told and script.activity != before:
                     self._tell()
             skipped = missed - self._missed - (self._got[0] - got)
@@ -70,12 +82,13 @@ class SplitLoader(PreparedLoader):
         if not any(model.training for model in self._script.models):
             yield from part
             return
+        self._measured.skipped |= self._missed > 0
         batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._per_step)
         for batch in self._without_loading(part, max(1, repeated)) if self._missed > max(1, repeated) else part:
-            if self._missed <= (repeated if self._script.late else 0):
+            self._missed -= 1  # before the `yield`, because `zip` may not come back to this loader
+            if self._missed < (repeated if self._script.late else 0):
                 skips_all = False
                 yield batch
-            self._missed -= 1
         if skips_all and batch is not None:  # all batches were skipped, but code after the loop may need one
             self.has_one_batch = self.trains
             with self._script.ignoring_steps():
