@@ -740,11 +740,12 @@ def test_the_port_answers_after_a_sigterm_that_systemd_sends_to_all_processes(tm
 def test_a_worker_prefers_its_own_release_to_that_of_the_server(up: Up, tmp_path: Path) -> None:
     for folder, release in ((up.cwd, "old"), (tmp_path, "new")):
         (folder / "billing.py").write_text(f"def release(): return {release!r}")
+    (up.cwd / "only_here.py").write_text("from billing import release")
     assert (pool := running_pool(up.folder)) is not None
     words = ["--join", f"127.0.0.1:{pool.port}", "--token-file", str(up.folder / "token"), "--slots", "1", "--tag", "new=1"]
     with subprocess.Popen([*PLESIO, "worker", *words], cwd=tmp_path) as worker:
         try:
             assert up.result(up.submit("billing:release", requires={"new": 1})) == "new"
-            assert up.result(up.submit("work:echo", "only the server has it", requires={"new": 1}))
+            assert up.result(up.submit("only_here:release", requires={"new": 1})) == "old"
         finally:
             worker.terminate()

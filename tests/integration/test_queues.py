@@ -385,3 +385,21 @@ def test_commands_that_the_pool_would_ignore_raise_an_error(client: Client) -> N
     ):
         with pytest.raises(UserError, match=text):
             mistake()
+
+
+def test_a_repeated_removal_keeps_later_messages(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    connection, queue, sent = client._connection, client.queue("refilled"), []
+    with monkeypatch.context() as patch:
+        patch.setattr(connection, "send", lambda message, send=connection.send: sent.append(message) or send(message))
+        queue.remove(WAIT_S)
+    queue.put_many(["later"])
+    for message in sent:  # as after a reconnection, if the pool's answer was lost
+        connection.send(message)
+    assert queue.drain() == ["later"]
+
+
+def test_a_callback_can_remove_a_queue(client: Client) -> None:
+    client.set_queue("brief", paused=True)
+    client.submit("math:gcd", 4, 6, queue="brief").add_done_callback(lambda _: client.remove_queue("brief"))
+    client.set_queue("brief", paused=False)
+    wait_for(lambda: all(row["name"] != "brief" for row in client.ask("queues")), "the queue is removed", WAIT_S)

@@ -298,12 +298,12 @@ class PoolConnection:
         self._term, self._seen = welcome.term, 0
         if welcome.rewound:
             say(f"warning: {REWOUND.format(self.address)}")
+            self.requests.forget_tasks()
             self.locks.interrupt(REWOUND.format(self.address))
         if self.submitter.submissions.number not in (0, welcome.client):
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
             self.submitter.drop_unconfirmed(lost := TaskFailed("lost", reason))
             self.submitter.journal += welcome.rewound
-            self.requests.forget_tasks()
             self._end_all(lost)
         self.submitter.begin(welcome)
         with self._sending:

@@ -271,9 +271,9 @@ class MessageQueue:
     def remove(self, timeout: float | None = ANSWER_S) -> None:
         """Remove the queue. This deletes its messages, and cancels all tasks that were submitted to it.
 
-        Waits until the pool has stored this. Raises TimeoutError after `timeout` seconds.
+        Waits until the pool has stored this, except in a callback. Raises TimeoutError after `timeout` seconds.
         """
-        self._connection.requests.ask("waiting", self.name, timeout, s.RemoveQueue(self.name))
+        self._connection.requests.remove(s.RemoveQueue(self.name), timeout)
 
 
 class Topic:
@@ -299,27 +299,27 @@ class Topic:
         """Create a subscription to the topic's later messages. Return its queue, which remains when this program ends."""
         queue = MessageQueue(self._connection, self._unsettled, queue_of(self.name, name))
         self._check(name)
+        self._add(name)
         queue.set(capacity)
-        self._change(name, on=True)
+        self._connection.requests.confirm(ANSWER_S)
         return queue
 
     def unsubscribe(self, name: str) -> None:
         """Remove a subscription and the messages in its queue. Like `subscribe`, this waits up to 10 s for the pool."""
         self._check(name)
-        self._change(name, on=False)
+        self._connection.requests.remove(s.SubscribeTopic(self.name, name, False), ANSWER_S)
 
     def _check(self, name: str) -> None:
         check_type(str, name=name)
         if not (self.name and name and len(self.name + name) <= MAX_TOPIC_NAME):
             raise UserError(f"a topic and its subscription need names of at most {MAX_TOPIC_NAME} characters in total")
 
-    def _change(self, name: str, on: bool) -> None:
-        command = s.SubscribeTopic(self.name, name, on)
+    def _add(self, name: str) -> None:
         try:
-            names = self._connection.requests.ask("subscriptions", self.name, ANSWER_S, command)
+            names = self._connection.requests.ask("subscriptions", self.name, ANSWER_S, s.SubscribeTopic(self.name, name))
         except UserError as error:
             if "query 'subscriptions' is unknown" not in str(error):
                 raise
-            return  # an older pool has stored the change, too
-        if on and name not in names and len(names) >= MAX_SUBSCRIPTIONS:
+            return  # an older pool has stored the subscription, too
+        if name not in names and len(names) >= MAX_SUBSCRIPTIONS:
             raise UserError(f"topic {self.name!r} has {MAX_SUBSCRIPTIONS} subscriptions, which is the limit; remove one")

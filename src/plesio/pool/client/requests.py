@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import secrets
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -57,18 +58,36 @@ class OpenRequests:
         return msgspec.json.decode(replies[0].body)
 
     def command(self, command: msgspec.Struct) -> None:
-        """Send a command without waiting. The pool may get it twice, so it must not harm tasks that are submitted later."""
+        """Send a command without waiting."""
         self._send(m.Query(next(self._numbers), "embedded"), command)
+
+    def remove(self, command: s.Command, timeout: float | None) -> None:
+        """Send a command that deletes messages, and wait for the pool unless this is a callback.
+
+        A restarted coordinator does not recognise a repetition. Without the wait, it could delete later messages.
+        """
+        try:
+            self._link.refuse_in_callback()
+        except UserError:
+            self.command(command)
+        else:
+            self.ask("embedded", "", timeout, command)
 
     def _send(self, query: m.Query, command: msgspec.Struct | None) -> None:
         self._link.ensure_open()
         self._link.flush()
+        if isinstance(command, s.Command):
+            command = msgspec.structs.replace(command, request_id=secrets.randbits(63))
         if command is not None:
             m.decode("to", m.encode(command))  # an invalid command would end each new connection
-        self._open[query.number] = OpenRequest(query, command, self._next_task())
-        if command is not None:
-            self._link.send(command)
-        self._link.send(query)
+        try:
+            self._open[query.number] = OpenRequest(query, command, self._next_task())
+            if command is not None:
+                self._link.send(command)
+            self._link.send(query)
+        except BaseException:  # for example Ctrl-C; no answer would come
+            self._open.pop(query.number, None)
+            raise
 
     def unconfirmed(self) -> set[int]:
         """Return the numbers of the commands that the pool has not confirmed."""

@@ -181,7 +181,7 @@ class TaskSubmitter:
 
     def cancel(self, ids: Sequence[int]) -> None:
         """Cancel these tasks, except those that have ended."""
-        if self.inherited is None:  # a forked process must not cancel its parent's map when it drops the iterator
+        if ids and self.inherited is None:  # a forked process must not cancel its parent's map when it drops the iterator
             with self._lock:
                 for future in filter(None, map(self._futures.get, ids)):
                     future.thread = 0
@@ -281,7 +281,7 @@ class TaskSubmitter:
     def due(self) -> Sequence[msgspec.Struct]:
         """Return the messages that are due now: they resubmit the tasks that a full queue has refused."""
         with self._lock:
-            return self.submissions.with_cancellations(self.submissions.take_due(time.monotonic()))
+            return [*self.submissions.with_cancellations(self.submissions.take_due(time.monotonic()))]
 
     def begin(self, welcome: e.WelcomeClient) -> None:
         """Name new tasks as the pool's first message on a connection says."""

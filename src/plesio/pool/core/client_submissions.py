@@ -18,6 +18,7 @@ from plesio.pool.core.postponed import Destination
 from plesio.pool.core.stimuli import Cancel, Publish, Submit
 
 GROUP = 512  # the largest number of tasks in one group
+CANCEL_S = 10.0  # a cancelled group gets this delay, so that it does not start before its cancellation arrives
 Group = Submit | Publish
 
 
@@ -37,7 +38,7 @@ class ClientSubmissions:
         self._postponed: dict[int, float] = {}  # by number of the first task: when to send a group again
         self._due_s = math.inf  # the earliest time in `_postponed`
         self._full: dict[Destination, set[int]] = {}  # the keys of `_postponed` whose groups wait for room in a queue
-        self._cancelled: set[int] = set()  # ids of cancelled tasks that the pool may still accept
+        self._cancelled: set[int] = set()  # ids of cancelled tasks, at least of those that the pool may still accept
 
     def begin(self, number: int, offset: int) -> None:
         """Take the number that the pool has assigned. If it is a new one, go on with the task numbers above `offset`."""
@@ -92,10 +93,6 @@ class ClientSubmissions:
         if rest:
             self._sent[first + count] = msgspec.structs.replace(group, first=first + count, args=rest)
         self.unconfirmed -= len(args)
-        if not (self._sent or self._unsent or self._open):
-            self._cancelled.clear()
-        elif self._cancelled:
-            self._cancelled.difference_update(self.task_ids(first, len(args)))
         return msgspec.structs.replace(group, args=args) if rest else group
 
     def postpone(self, first: int, until_s: float, is_full: bool = True) -> None:
@@ -127,16 +124,21 @@ class ClientSubmissions:
         return [self._sent[first] for first in due if first in self._sent]
 
     def cancel(self, ids: Sequence[int]) -> None:
-        """Remember which unconfirmed tasks are cancelled. The pool ignores the cancellation of a task that it postpones."""
-        oldest = min((*self._sent, *(group.first for group in self._unsent), self._open[1] if self._open else math.inf))
+        """Remember that these tasks are cancelled. The pool ignores the cancellation of a task that it postpones."""
         zero = task_id(self.number, 0)
-        self._cancelled.update(id for id in ids if oldest <= id - zero < self.next_number)
+        self._cancelled.update(id for id in ids if 0 < id - zero < self.next_number)
+        if len(self._cancelled) > 2 * self.unconfirmed + GROUP:
+            self._cancelled.intersection_update(self.unconfirmed_ids())
 
-    def with_cancellations(self, groups: Sequence[Group]) -> list[Group | Cancel]:
-        """Return groups that are sent again, followed by the cancellation of their cancelled tasks."""
-        ids = (id for group in groups if self._cancelled for id in self.task_ids(group.first, len(group.args)))
-        cancelled = tuple(id for id in ids if id in self._cancelled)
-        return [*groups, Cancel(cancelled)] if cancelled else [*groups]
+    def with_cancellations(self, groups: Sequence[Group]) -> Iterator[Group | Cancel]:
+        """Yield groups that are sent again, each followed by the cancellation of its cancelled tasks."""
+        for group in groups:
+            ids = self._cancelled and self._cancelled.intersection(self.task_ids(group.first, len(group.args)))
+            if len(ids) == len(group.args) and isinstance(group, Submit):
+                group = msgspec.structs.replace(group, delay_s=max(group.delay_s, CANCEL_S))
+            yield group
+            if ids:
+                yield Cancel(tuple(sorted(ids)))
 
     @property
     def has_postponed(self) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
+from typing import Any
 
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
@@ -18,6 +19,7 @@ from plesio.pool.core.tasks import FAILED, TaskRecord, TaskTable
 from plesio.pool.core.transaction import PoolTransaction
 
 CLIENTS_KEPT = 1024  # how many clients the pool remembers; a forgotten client gets a new number when it reconnects
+COMMANDS_KEPT = 10_000  # how many commands the coordinator remembers, to ignore their repetitions
 TOKENS_PER_S = 1_000_000  # more than a pool can grant; tokens stay below 2**53, which JavaScript needs, until the year 2255
 TOKEN_GAP = 10_000_000  # how many tokens a leader skips if its clock is behind the newest token
 BLOCK, BLOCKS = 1_000_000, 999_999  # the size and count of the blocks of task numbers; a client may pass its block's end
@@ -90,6 +92,20 @@ def client_lost(tx: PoolTransaction, stimulus: s.ClientLost) -> None:
         tx.volatile.watchers[id].discard(stimulus.session)
         if not tx.volatile.watchers[id]:
             del tx.volatile.watchers[id]
+
+
+def once(handler: Callable[[PoolTransaction, Any], None]) -> Callable[[PoolTransaction, s.Command], None]:
+    """Return a handler that ignores a repeated command. It could undo what other clients have done since."""
+
+    def handle(tx: PoolTransaction, command: s.Command) -> None:
+        known = tx.volatile.request_ids
+        if not command.request_id or command.request_id not in known:
+            known[command.request_id] = None
+            if len(known) > COMMANDS_KEPT:
+                del known[next(iter(known))]
+            handler(tx, command)
+
+    return handle
 
 
 def await_tasks(tx: PoolTransaction, stimulus: s.AwaitTasks) -> None:

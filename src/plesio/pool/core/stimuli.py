@@ -86,6 +86,7 @@ class Revive(Stimulus, frozen=True):
     """A client asks the pool to run again tasks that failed for good."""
 
     ids: tuple[int, ...]
+    request_id: int = 0  # see `Command`
 
 
 class SetQueue(Stimulus, frozen=True):
@@ -93,12 +94,14 @@ class SetQueue(Stimulus, frozen=True):
 
     name: str
     change: QueueChange
+    request_id: int = 0  # see `Command`
 
 
 class RemoveQueue(Stimulus, frozen=True):
     """A client asks the pool to remove a queue and to cancel its tasks."""
 
     name: str
+    request_id: int = 0  # see `Command`
 
 
 class NodeUp(Stimulus, frozen=True):
@@ -251,6 +254,7 @@ class SubscribeTopic(Stimulus, frozen=True):
     topic: str
     name: str
     on: bool = True
+    request_id: int = 0  # see `Command`
 
 
 class Acquire(Stimulus, frozen=True):
@@ -318,6 +322,8 @@ class RenewLeases(Stimulus, frozen=True):
     session: str
 
 
+# A client repeats these after a reconnection. The coordinator recognises a repetition by its random `request_id`; 0: none.
+Command = Revive | SetQueue | RemoveQueue | SubscribeTopic
 AnyStimulus = (
     TakeLead | ClientUp | ClientLost | Submit | AwaitTasks | AckResults | Cancel | Revive | SetQueue | RemoveQueue
     | NodeUp | NodeLost | SlotUp | SlotLost | SlotExited | Finished | Failed | DeclareConcurrent | ReturnTasks | SlotLeaves

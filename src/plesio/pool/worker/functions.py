@@ -108,7 +108,7 @@ class Functions:
         except UserError as error:
             raise NotImportable(str(error)) from None
         if item.origin.worker_first and not module.endswith(".py"):
-            folders = modules.after_own_folders(folders)
+            folders = modules.prefer_own_copy(module, folders)
         modules.use_folders(folders)
         modules.unload_if_edited()
         if digest:

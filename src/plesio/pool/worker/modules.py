@@ -229,9 +229,9 @@ def _is_searchable(folder: str) -> bool:
     return True
 
 
-def after_own_folders(folders: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the folders with which this worker was started, followed by `folders`."""
-    return tuple(dict.fromkeys((*_own_folders, *folders)))
+def prefer_own_copy(module: str, folders: tuple[str, ...]) -> tuple[str, ...]:
+    """Return `folders`. If the worker's own folders have this module, they come first."""
+    return tuple(dict.fromkeys((*_own_folders, *folders))) if any(_places(module, _own_folders)) else folders
 
 
 def with_script_folder(script: str, folders: tuple[str, ...]) -> tuple[str, ...]:
