@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import os
 import shlex
 import signal
@@ -403,3 +404,10 @@ def test_a_callback_can_remove_a_queue(client: Client) -> None:
     client.submit("math:gcd", 4, 6, queue="brief").add_done_callback(lambda _: client.remove_queue("brief"))
     client.set_queue("brief", paused=False)
     wait_for(lambda: all(row["name"] != "brief" for row in client.ask("queues")), "the queue is removed", WAIT_S)
+
+
+def test_an_enum_can_name_a_topic_and_its_subscription(client: Client) -> None:
+    name: Any = enum.Enum("Names", {"ORDERS": "by-enum"}).ORDERS
+    queue = client.topic(name).subscribe(name)
+    client.topic(name).publish("order").result(WAIT_S)
+    assert queue.drain() == ["order"]

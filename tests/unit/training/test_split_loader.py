@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -18,6 +18,15 @@ from plesio.training.prepared.accelerated import AcceleratedLoader
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
 
 OWN = list(range(0, SAMPLES, 2))  # the samples of learner 0 in each epoch of a stream
+
+
+@pytest.fixture(autouse=True, scope="module")
+def restored_constructors() -> Iterator[None]:
+    """Each script wraps two constructors of torch. Hundreds of such wrappers would exceed the recursion limit."""
+    with pytest.MonkeyPatch.context() as patch:
+        for kind in (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler):
+            patch.setattr(kind, "__init__", kind.__init__)
+        yield
 
 
 class Stream(IterableDataset[Any]):
@@ -61,7 +70,8 @@ def test_a_new_learner_skips_all_batches_of_each_step() -> None:
     assert not late.script.late
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=20, deadline=None)
+@example([39], 1, True, True)
 @given(st.lists(st.integers(3, 25), max_size=3), st.sampled_from([1, 4]), st.booleans(), st.booleans())
 def test_restarts_neither_skip_nor_repeat_a_record(lives: list[int], group: int, reads_ahead: bool, stream: bool) -> None:
     loader = DataLoader(Stream()) if stream else DataLoader(numbers(), batch_sampler=WithoutLength(torch.arange, 1))

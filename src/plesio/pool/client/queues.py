@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from enum import Enum
 from numbers import Real
 from typing import Any, NoReturn
 
@@ -117,12 +118,17 @@ class ReceivedMessage:
         self.__exit__(kind, error, trace)
 
 
+def _as_text(name: str) -> str:
+    """Return a name as the pool gets it: an Enum becomes its value. Raises UserError for other types."""
+    check_type(str, name=name)
+    return str(name.value) if isinstance(name, Enum) else name
+
+
 class MessageQueue:
     """A queue of messages, made by `Client.queue`. Any number of programs may put messages into it and get them."""
 
     def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
-        check_type(str, name=name)
-        self.name = name
+        self.name = _as_text(name)
         self.hold_s = 0.0  # see Client.queue
         self._connection = connection
         self._unsettled = unsettled  # ids of the messages that the Client must still ack or nack
@@ -280,8 +286,7 @@ class Topic:
     """A topic, made by `Client.topic`. Each of its subscriptions gets a copy of each message."""
 
     def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
-        check_type(str, name=name)
-        self.name = name
+        self.name = _as_text(name)
         self._connection = connection
         self._unsettled = unsettled  # ids of the messages that the Client must still ack or nack
 
@@ -297,8 +302,8 @@ class Topic:
 
     def subscribe(self, name: str, capacity: int | None = None) -> MessageQueue:
         """Create a subscription to the topic's later messages. Return its queue, which remains when this program ends."""
+        name = self._checked(name)
         queue = MessageQueue(self._connection, self._unsettled, queue_of(self.name, name))
-        self._check(name)
         self._add(name)
         queue.set(capacity)
         self._connection.requests.confirm(ANSWER_S)
@@ -306,13 +311,13 @@ class Topic:
 
     def unsubscribe(self, name: str) -> None:
         """Remove a subscription and the messages in its queue. Like `subscribe`, this waits up to 10 s for the pool."""
-        self._check(name)
-        self._connection.requests.remove(s.SubscribeTopic(self.name, name, False), ANSWER_S)
+        self._connection.requests.remove(s.SubscribeTopic(self.name, self._checked(name), False), ANSWER_S)
 
-    def _check(self, name: str) -> None:
-        check_type(str, name=name)
+    def _checked(self, name: str) -> str:
+        name = _as_text(name)
         if not (self.name and name and len(self.name + name) <= MAX_TOPIC_NAME):
             raise UserError(f"a topic and its subscription need names of at most {MAX_TOPIC_NAME} characters in total")
+        return name
 
     def _add(self, name: str) -> None:
         try:

@@ -101,7 +101,8 @@ class Arrivals(msgspec.Struct):
     @property
     def position(self) -> DataPosition:
         """Where the learner continues in its data. Read this when the learner has loaded its first version."""
-        assert self.welcome is not None
+        if self.welcome is None:  # the run has ended before this learner could join
+            return DataPosition()
         return self.welcome.position if self.lineage == self.welcome.lineage else self.welcome.committed_position
 
     def pull(self) -> float:

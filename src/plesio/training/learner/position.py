@@ -12,7 +12,7 @@ from plesio.training.protocol import TRAINED_TWICE
 ACCUMULATES = 1.5  # a smaller mean of batches in a step counts as 1, because reading ahead can cause it
 TOO_FEW = (
     "this learner has skipped one batch for each step, but the script takes {:.3g} batches for a step. So "
-    f"{TRAINED_TWICE}. This happens only after a run's first steps, or after an upgrade of plesio"
+    f"{TRAINED_TWICE}. This happens only at the start of a run, or after an upgrade of plesio"
 )
 
 

@@ -35,6 +35,7 @@ class SplitLoader(PreparedLoader):
         super().__init__(loader, script)
         self._told = self._told_of_reading = self._told_of_break = False
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
+        self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
 
     def _part(self) -> Generator[Any, None, None]:
@@ -61,6 +62,8 @@ class SplitLoader(PreparedLoader):
                     self._tell()
             skipped = missed - self._missed - (self._got[0] - got)
             if skipped > 0 and script.activity == before and not self.trains:
+                if self._reads_ahead and self._missed < 0:
+                    return  # the script holds the epoch's last batches, and its steps on them must count
                 yield from self._skipped_batches(epoch, skipped)
             if script.activity != before or self.trains:
                 self._leave_missed(self._missed)
@@ -73,7 +76,7 @@ class SplitLoader(PreparedLoader):
             for number, batch in enumerate(itertools.islice(next(self._parts(epoch)), count), 1):
                 yield batch
                 if script.activity != before:  # the script trains, but reads ahead
-                    held = number
+                    held, self._reads_ahead = number, True
                     break
         script.ignore_next(held)
 
