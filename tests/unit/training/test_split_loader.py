@@ -11,6 +11,7 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.records import DataPosition
@@ -22,9 +23,9 @@ OWN = list(range(0, SAMPLES, 2))  # the samples of learner 0 in each epoch of a 
 
 @pytest.fixture(autouse=True, scope="module")
 def restored_constructors() -> Iterator[None]:
-    """Each script wraps two constructors of torch. Hundreds of such wrappers would exceed the recursion limit."""
+    """Each script wraps some constructors of torch. Hundreds of such wrappers would exceed the recursion limit."""
     with pytest.MonkeyPatch.context() as patch:
-        for kind in (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler):
+        for kind in (torch.optim.Optimizer, LRScheduler, SequentialLR, ChainedScheduler):
             patch.setattr(kind, "__init__", kind.__init__)
         yield
 
