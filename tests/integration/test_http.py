@@ -749,3 +749,6 @@ def test_a_worker_prefers_its_own_release_to_that_of_the_server(up: Up, tmp_path
             assert up.result(up.submit("only_here:release", requires={"new": 1})) == "old"
         finally:
             worker.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                worker.wait(WAIT_S)
+            worker.kill()

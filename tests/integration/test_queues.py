@@ -382,6 +382,7 @@ def test_commands_that_the_pool_would_ignore_raise_an_error(client: Client) -> N
         (lambda: topic.subscribe("further"), "the limit"),
         (lambda: queue.set(paused=1), "of type bool"),
         (lambda: queue.set(rate_per_s="2"), "rate_per_s from 0"),
+        (lambda: queue.remove("5"), "timeout"),
         (lambda: client.queue("").pause(), "1 to 400 characters"),
     ):
         with pytest.raises(UserError, match=text):
@@ -411,3 +412,11 @@ def test_an_enum_can_name_a_topic_and_its_subscription(client: Client) -> None:
     queue = client.topic(name).subscribe(name)
     client.topic(name).publish("order").result(WAIT_S)
     assert queue.drain() == ["order"]
+
+
+def test_a_closed_client_refuses_commands(client: Client, folder: Path) -> None:
+    with plesio.connect(folder=folder) as closed:
+        queue = closed.queue("any")
+    for command in (queue.pause, lambda: closed.retry(["1-1"]), lambda: closed.cancel(["1-1"])):
+        with pytest.raises(WireError, match="is closed"):
+            command()

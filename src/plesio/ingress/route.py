@@ -18,7 +18,7 @@ INVALID = "invalid"  # the kind of failure of a message that cannot become a tas
 PERSISTENT = 2
 MAX_TEXT = 1000  # characters in the reason for a failure, and in a header that is copied
 MAX_HEADERS = 20
-MAX_ITEMS = 1_000_000  # of JSON in a body; more could delay all other messages for minutes
+MAX_ITEMS = 1_000_000  # the most values in a JSON body; more could delay all other messages for minutes
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 ROUTING = ("CC", "BCC")  # the broker sends a message to the queues in these headers, so a copy has none of them
 # The copy of a failed message has no `expiration`, and no `user_id`, which the broker would refuse.

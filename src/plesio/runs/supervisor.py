@@ -82,7 +82,8 @@ class PoolSupervisor(Supervisor):
         return list(dict.fromkeys(" ".join(printable_lines(text[:MAX_CHARACTERS]).split()) for text in found))
 
     async def _cancel_tasks(self) -> None:
-        await asyncio.to_thread(self.client.cancel, [task.name for task in self.learner_tasks if not task.done()])
+        if names := [task.name for task in self.learner_tasks if not task.done()]:
+            await asyncio.to_thread(self.client.cancel, names)
 
     async def _wait_for_tasks(self) -> None:
         """End the run when the scripts of all learners have ended. If every script has failed, the run fails, too."""

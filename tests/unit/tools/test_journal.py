@@ -122,7 +122,7 @@ def test_a_standby_folds_while_it_waits_also_past_a_snapshot_and_then_displaces_
 
 
 def test_a_state_that_is_too_large_for_sqlite_keeps_its_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("plesio.journal.journal.MAX_SNAPSHOT_BYTES", 200, raising=False)
+    monkeypatch.setattr("plesio.journal.journal.MAX_SNAPSHOT_BYTES", 200)
 
     async def scenario() -> None:
         journal = Journal(store_of(tmp_path, "normal"), RUN, Compaction(size_bytes=1))

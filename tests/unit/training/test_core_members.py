@@ -6,7 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from plesio.errors import WireError
 from plesio.records import Contribution, DataPosition, Dataset, Version
+from plesio.training import protocol
 from plesio.training.core import coordinator as core
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
@@ -179,3 +181,14 @@ def test_a_resumed_run_does_not_wait_for_a_learner_that_has_finished_its_part() 
         members.give(s.ReportBase(name, 2, Version(1, 1)))
     members.give(s.Leave("learner-0", 2), s.PushArrived("y", Contribution("r", "learner-1", 2, 1, (Version(1, 1),), 8, 1)))
     assert members.state.durable.merging is not None
+
+
+@pytest.mark.parametrize("batches", [(1e18,), (float("nan"),), (-1.0,), (1.0,) * 17])
+def test_a_push_with_an_impossible_position_is_refused(batches: tuple[float, ...]) -> None:
+    def send(position: DataPosition) -> None:
+        push = Contribution("r", "guest", 1, 1, (Version(1, 0),), 8, 1, position=position)
+        protocol.decode("bulk", protocol.encode(protocol.Push(push)))
+
+    send(DataPosition(1, (4.0,)))
+    with pytest.raises(WireError):
+        send(DataPosition(1, batches))

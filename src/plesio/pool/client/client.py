@@ -216,9 +216,8 @@ class Client(AsyncExecutor):
         return self.submit("plesio.pool.noop:identity", value, **options)
 
     def flush(self, timeout: float = 60.0) -> None:
-        """Wait until the pool has stored all submitted tasks and messages. Raises TimeoutError after `timeout` seconds.
+        """Wait until the pool has stored all tasks, messages and commands, such as `cancel`. Raises TimeoutError.
 
-        It also waits for earlier calls of `cancel`, `retry` and `set_queue`.
         If the pool has refused tasks whose futures you have not read, raises the first of these errors; later calls do not.
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
         A thread that has submitted since its last flush ignores other running threads, unless either is the main thread.
@@ -320,6 +319,7 @@ class Client(AsyncExecutor):
 
     def cancel(self, names: Sequence[str]) -> None:
         """Cancel the tasks with these names. Any client may have submitted them. Tasks that have ended stay as they are."""
+        self._connection.check()
         self._submitter.cancel(ids_of(names))
 
     def retry(self, names: Sequence[str]) -> None:

@@ -18,7 +18,17 @@ from plesio.pool.client.future import Future
 from plesio.pool.client.requests import ANSWER_S
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.effects import DeliverMessages
-from plesio.pool.core.options import MAX_NAME, MESSAGE, TOPIC, QueueChange, Recipe, check_type, name_of, queue_of
+from plesio.pool.core.options import (
+    MAX_NAME,
+    MESSAGE,
+    TOPIC,
+    QueueChange,
+    Recipe,
+    check_timeout,
+    check_type,
+    name_of,
+    queue_of,
+)
 from plesio.pool.core.queues import MAX_SUBSCRIPTIONS, MAX_TOPIC_NAME
 from plesio.pool.segments import segments_of
 from plesio.values import SegmentStore, decode, encode
@@ -279,6 +289,7 @@ class MessageQueue:
 
         Waits until the pool has stored this, except in a callback. Raises TimeoutError after `timeout` seconds.
         """
+        check_timeout(timeout)
         self._connection.requests.remove(s.RemoveQueue(self.name), timeout)
 
 

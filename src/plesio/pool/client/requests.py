@@ -64,7 +64,7 @@ class OpenRequests:
     def remove(self, command: s.Command, timeout: float | None) -> None:
         """Send a command that deletes messages, and wait for the pool unless this is a callback.
 
-        A restarted coordinator does not recognise a repetition. Without the wait, it could delete later messages.
+        A restarted coordinator does not recognise a repetition. Without the wait, a repetition could delete later messages.
         """
         try:
             self._link.refuse_in_callback()
@@ -77,6 +77,7 @@ class OpenRequests:
         self._link.ensure_open()
         self._link.flush()
         if isinstance(command, s.Command):
+            self._link.check()
             command = msgspec.structs.replace(command, request_id=secrets.randbits(63))
         if command is not None:
             m.decode("to", m.encode(command))  # an invalid command would end each new connection

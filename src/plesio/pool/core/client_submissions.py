@@ -38,7 +38,7 @@ class ClientSubmissions:
         self._postponed: dict[int, float] = {}  # by number of the first task: when to send a group again
         self._due_s = math.inf  # the earliest time in `_postponed`
         self._full: dict[Destination, set[int]] = {}  # the keys of `_postponed` whose groups wait for room in a queue
-        self._cancelled: set[int] = set()  # ids of cancelled tasks, at least of those that the pool may still accept
+        self._cancelled: set[int] = set()  # ids of cancelled tasks; `cancel` removes the confirmed ones now and then
 
     def begin(self, number: int, offset: int) -> None:
         """Take the number that the pool has assigned. If it is a new one, go on with the task numbers above `offset`."""

@@ -95,7 +95,7 @@ def client_lost(tx: PoolTransaction, stimulus: s.ClientLost) -> None:
 
 
 def once(handler: Callable[[PoolTransaction, Any], None]) -> Callable[[PoolTransaction, s.Command], None]:
-    """Return a handler that ignores a repeated command. It could undo what other clients have done since."""
+    """Return a handler that ignores a repeated command. A repetition could undo other clients' later work."""
 
     def handle(tx: PoolTransaction, command: s.Command) -> None:
         known = tx.volatile.request_ids

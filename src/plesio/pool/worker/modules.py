@@ -230,7 +230,7 @@ def _is_searchable(folder: str) -> bool:
 
 
 def prefer_own_copy(module: str, folders: tuple[str, ...]) -> tuple[str, ...]:
-    """Return `folders`. If the worker's own folders have this module, they come first."""
+    """Return the folders to search. The worker's own folders precede `folders` if they have this module."""
     return tuple(dict.fromkeys((*_own_folders, *folders))) if any(_places(module, _own_folders)) else folders
 
 
