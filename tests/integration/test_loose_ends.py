@@ -6,6 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+import plesio
+from chaos.waiting import wait_for
+
 PROGRAM = """
 import concurrent.futures, contextlib, sys
 import plesio
@@ -99,3 +104,17 @@ def test_an_unread_map_submits_all_its_calls_or_warns(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "maps.py"], cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert done.stdout == "[4, 25, 400]\n", done.stderr
     assert done.stderr.count("results of client.map") == 1 and "only the first 4 calls" in done.stderr
+
+
+def test_a_running_service_learns_of_failures_whose_futures_it_has_dropped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: list[str] = []
+    monkeypatch.setattr("plesio.pool.client.unread_failures.REPORT_S", 0.1)
+    monkeypatch.setattr("plesio.pool.client.notices.say", said.append)
+    with plesio.connect(folder=tmp_path / "pool", workers=1) as client:
+        wait_for((kept := client.submit("math:log", 0)).done, "the kept task has failed", 150)
+        client.submit("math:sqrt", -1)
+        wait_for(lambda: any("math:sqrt: ValueError" in line for line in said), "the client reports the failure", 150)
+        assert kept.exception()
+    assert ["failed (1)" in line for line in said if "have failed" in line] == [True]

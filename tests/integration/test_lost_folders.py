@@ -112,15 +112,21 @@ def test_a_future_of_a_lost_journal_does_not_stand_for_another_task(tmp_path: Pa
     address = f"127.0.0.1:{free_port()}"
     words = "--listen", address, "--token-file", "token", "--workers", "1"
     with host(tmp_path, *words) as process:
-        for _ in range(3):  # so that the last client gets another number from the new journal
-            plesio.connect(address, token_file=tmp_path / "token").close()
         client = plesio.connect(address, token_file=tmp_path / "token")
         assert (old := client.submit("operator:add", 999, 1)).result(WAIT_S) == 1000
+        with plesio.connect(address, token_file=tmp_path / "token") as other:
+            assert (closed := other.submit("operator:add", 499, 1)).result(WAIT_S) == 500
+        process.terminate()
+        process.wait(WAIT_S)
+    with host(tmp_path, *words) as process:
+        client.ask("counts", timeout=WAIT_S)
+        assert client.submit("operator:add", old, closed).result(WAIT_S) == 1500
         process.terminate()
         process.wait(WAIT_S)
     shutil.rmtree(tmp_path / "pool")
     with host(tmp_path, *words), client:
         client.ask("counts", timeout=WAIT_S)
-        with pytest.raises(TaskFailed, match="with its journal"):
-            client.submit("operator:add", old, 1)
+        for future in (old, closed):
+            with pytest.raises(TaskFailed, match="with its journal"):
+                client.submit("operator:add", future, 1)
         assert client.submit("operator:add", client.put(old.result()), 1).result(WAIT_S) == 1001

@@ -7,12 +7,13 @@ from collections import deque
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.client_submissions import ClientSubmissions, Group
 from plesio.pool.core.options import MESSAGE, TOPIC, QueueChange, Recipe, queue_of, task_id
-from tests.pool_by_hand import ANN, Bench
+from tests.pool_by_hand import ANN, Bench, runs
 
 BEN, READER = "b" * 16, "r" * 16
 RECIPES = (Recipe(MESSAGE, "a"), Recipe(MESSAGE, "b"), Recipe(TOPIC, "a"))
@@ -165,3 +166,29 @@ def test_a_group_that_its_client_will_not_repeat_does_not_delay_later_groups() -
     pool.handle(s.Cancel((task_id(1, 1),)))
     assert isinstance(pool.submit(3, queue="small")[0], e.AcceptTasks)
     assert not pool.state.volatile.postponed
+
+
+@given(st.sets(st.integers(2, 6)), st.integers(2, 7))
+def test_a_task_that_is_cancelled_while_it_waits_for_room_never_starts(cancelled: set[int], capacity: int) -> None:
+    pool, client, recipe = Bench(*"uvwxyz"), ClientSubmissions(ANN), Recipe("m:f", "small")
+    started: set[int] = set()
+
+    def send(*stimuli: s.Stimulus) -> None:
+        for stimulus in stimuli:  # the pool can start tasks between any two messages
+            effects = pool.handle(stimulus)
+            started.update(*runs(effects).values())
+            for effect in effects:
+                if isinstance(effect, e.AcceptTasks):
+                    client.confirm(effect.first, effect.count)
+
+    client.begin(1, 0)
+    for _ in range(6):
+        client.add(recipe, b"x")
+    send(s.SetQueue("small", QueueChange(capacity=1, paused=True)), *client.take_unsent())
+    client.cancel([task_id(1, n) for n in cancelled])
+    send(*client.with_cancellations(client.resend()))
+    assert 2 not in cancelled or pool.task(2).state is TaskState.CANCELLED  # although the queue is still full
+    for room in (capacity, 10):
+        send(s.SetQueue("small", QueueChange(capacity=room, paused=False)), *client.with_cancellations(client.resend()))
+    assert started == set(range(1, 7)) - cancelled
+    assert all(pool.task(n).state is TaskState.CANCELLED for n in cancelled)

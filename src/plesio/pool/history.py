@@ -162,6 +162,7 @@ _DESCRIPTIONS: dict[type, Callable[[Any], str]] = {
     LeaderElected: lambda fact: f"a coordinator started, epoch {fact.epoch}",
     PeerRefused: lambda fact: f"{fact.who} was refused: {fact.reason}" + f" ({fact.count} times)" * (fact.count > 1),
     f.NumbersStarted: lambda fact: f"lock tokens continue above {fact.token}",
+    f.CommandHandled: lambda fact: f"a client sent command {fact.request_id:x}",
     f.ClientJoined: lambda fact: f"client {fact.client} joined",
     f.TasksSubmitted: _submitted,
     f.Published: lambda fact: f"{len(fact.args)} messages published to {len(fact.copies)} subscriptions",

@@ -11,6 +11,7 @@ from plesio.core.task_states import TaskState
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import task_id
 from plesio.pool.core.retention import RETENTION_S
+from plesio.pool.core.transaction import PoolState
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from tests.pool_by_hand import Bench, runs
@@ -99,3 +100,15 @@ def test_only_cancelling_the_older_task_of_a_key_ends_both(cancelled: int, state
     pool.submit(2, key="k")
     pool.handle(s.Cancel(ids(cancelled)))
     assert [pool.task(n).kind or pool.task(n).state for n in (1, 2)] == states
+
+
+@pytest.mark.parametrize("restored", [Bench.fold, Bench.thawed])
+def test_a_new_coordinator_ignores_a_repeated_retry(restored: Any) -> None:
+    pool, retry = dead_chain(), s.Revive(ids(1), request_id=77)
+    assert runs(pool.handle(retry)) == {"x": [1]}
+    pool.fail("x", 1, attempt=1)
+    pool.state = PoolState(restored(pool))
+    pool.handle(retry)
+    assert pool.task(1).state is TaskState.DEAD
+    pool.handle(s.Revive(ids(1), request_id=78))
+    assert pool.task(1).state is TaskState.READY

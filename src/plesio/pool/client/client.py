@@ -193,7 +193,7 @@ class Client(AsyncExecutor):
 
     def _refer(self, inputs: list[Future], future: Future) -> Ref:
         inputs.append(future)
-        return future.reference(self._submitter.token)
+        return future.reference(self._submitter)
 
     def _recipe(self, fn: Any, options: tuple[Any, ...], cache: bool) -> Recipe:
         recipe = self._recipes.get(fn) if cache else None

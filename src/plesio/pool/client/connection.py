@@ -212,6 +212,7 @@ class PoolConnection:
         while not self._closed:
             self.locks.renew(time.monotonic())
             self._say_if_stalled()
+            self.submitter.failures.report_dropped(time.monotonic())
             if self.submitter.refusals.due_s <= time.monotonic():
                 self.submitter.refusals.print_due(time.monotonic())
             self._send(self.requirements.due(time.monotonic(), self.submitter.submissions.number, self.consumer.waits))
@@ -300,10 +301,10 @@ class PoolConnection:
             say(f"warning: {REWOUND.format(self.address)}")
             self.requests.forget_tasks()
             self.locks.interrupt(REWOUND.format(self.address))
-        if self.submitter.submissions.number not in (0, welcome.client):
+        has_new_journal = welcome.rewound and self.submitter.first_term not in (0, welcome.first_term)
+        if has_new_journal or self.submitter.submissions.number not in (0, welcome.client):
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
             self.submitter.drop_unconfirmed(lost := TaskFailed("lost", reason))
-            self.submitter.journal += welcome.rewound
             self._end_all(lost)
         self.submitter.begin(welcome)
         with self._sending:

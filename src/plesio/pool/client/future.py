@@ -31,7 +31,7 @@ class FutureOwner(Protocol):
 
     shares: SegmentStore
     named: set[int]
-    journal: int
+    first_term: int
     refusals: UnreadRefusals
     failures: UnreadFailures
     inherited: UserError | None
@@ -64,7 +64,7 @@ class Future(concurrent.futures.Future[Any]):
         self.callbacks: tuple[Callable[[Future], object], ...] = ()
         self.submitted_by: object = None  # the Client; None for a message, or for a task that is only followed
         self.inputs: Sequence[Future] = ()  # keeps the results in the task's arguments alive until the task ends
-        self._owner, self._journal = owner, owner.journal
+        self._owner, self._first_term = owner, owner.first_term
         self._unread_fn = fn  # the task's function; '' if the client need not report the task's failure
         self._data: bytes | None = None
         self._value: Any = _MISSING
@@ -234,10 +234,10 @@ class Future(concurrent.futures.Future[Any]):
     def has_waiters(self) -> bool:
         return bool(self.callbacks or self._waiters)
 
-    def reference(self, token: str) -> Ref:
-        if self._owner.token != token:  # each pool has a task with this name
+    def reference(self, submitter: FutureOwner) -> Ref:
+        if self._owner.token != submitter.token:  # each pool has a task with this name
             raise UserError(f"task {self.name} belongs to another pool; pass future.result() instead of the future")
-        if self._journal != self._owner.journal:  # the new journal may have another task with this name
+        if submitter.first_term and self._first_term not in (0, submitter.first_term):
             raise TaskFailed("lost", f"the pool has lost task {self.name} with its journal; submit the task again")
         if (error := self._owner.inherited) is not None and self._error is error:  # the pool may not have the task yet
             raise error

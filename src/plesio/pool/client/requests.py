@@ -64,7 +64,7 @@ class OpenRequests:
     def remove(self, command: s.Command, timeout: float | None) -> None:
         """Send a command that deletes messages, and wait for the pool unless this is a callback.
 
-        A restarted coordinator does not recognise a repetition. Without the wait, a repetition could delete later messages.
+        Without the wait, a delayed command could delete messages that other clients send afterwards.
         """
         try:
             self._link.refuse_in_callback()

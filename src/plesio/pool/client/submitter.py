@@ -44,7 +44,7 @@ class TaskSubmitter:
         self.refusals = UnreadRefusals()
         self.failures = UnreadFailures()
         self._link, self._session, self._resubmit = link, session, resubmit
-        self.journal = 0  # increases whenever the pool continues with a journal that lacks this client
+        self.first_term = 0  # see WelcomeClient; 0: not known
         self._lock = threading.RLock()  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
         self._futures: dict[int, Future] = {}  # futures of tasks that have not ended, by task id
         self._on_durable: dict[int, Callable[[], object]] = {}  # task id -> the `on_durable` of Client.submit
@@ -287,6 +287,7 @@ class TaskSubmitter:
         """Name new tasks as the pool's first message on a connection says."""
         with self._lock:
             self.submissions.begin(welcome.client, welcome.task_offset)
+            self.first_term = welcome.first_term
 
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: unconfirmed tasks, and a request for the results of accepted tasks."""

@@ -1,4 +1,4 @@
-"""Keeps the failures of tasks until the program has learned of them, and prints the others at the end."""
+"""Keeps the failures of tasks until the program has learned of them, and prints the others."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from plesio.pool.core import failures
 from plesio.pool.core.options import name_of
 
 MAX_KEPT = 10_000
+REPORT_S = 60.0  # the interval at which a running program learns of failed tasks whose futures it has dropped
 MAX_ERROR = 300  # the most characters of an error that the line shows
 FRAME = re.compile(r"\n  File .*(?:\n  .*)*\n")
 
@@ -29,6 +30,7 @@ class UnreadFailures:
 
     def __init__(self) -> None:
         self._by_id: dict[int, UnreadFailure] = {}
+        self._quiet_s = 0.0  # when `report_dropped` last reported, or found no failure
         forks.reset_in_child(self, UnreadFailures.clear)
 
     def add(self, id: int, future: object, fn: str, kind: str, message: str) -> None:
@@ -52,9 +54,20 @@ class UnreadFailures:
             atexit.unregister(self.report)
             self.report()
 
+    def report_dropped(self, now_s: float) -> None:
+        """Now and then, print the failures whose futures the program has dropped. A service may never close its client."""
+        if not (self._by_id and self._quiet_s):
+            self._quiet_s = now_s
+        elif now_s - self._quiet_s >= REPORT_S:
+            self._quiet_s = now_s
+            self._print({id: failure for id, failure in self._by_id.copy().items() if failure.future() is None})
+
     def report(self) -> None:
         """Print one line about the failures, unless an exception ends the program."""
-        unread, self._by_id = self._by_id, {}
+        self._print(self._by_id.copy())
+
+    def _print(self, unread: dict[int, UnreadFailure]) -> None:
+        self.forget(*unread)
         if unread and not forks.program_has_failed():
             id, first = next(iter(unread.items()))
             count = f"{len(unread)} or more" if len(unread) >= MAX_KEPT else len(unread)

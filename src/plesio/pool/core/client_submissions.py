@@ -15,10 +15,9 @@ import msgspec
 
 from plesio.pool.core.options import MESSAGE, TOPIC, Recipe, task_id
 from plesio.pool.core.postponed import Destination
-from plesio.pool.core.stimuli import Cancel, Publish, Submit
+from plesio.pool.core.stimuli import Publish, Submit
 
 GROUP = 512  # the largest number of tasks in one group
-CANCEL_S = 10.0  # a cancelled group gets this delay, so that it does not start before its cancellation arrives
 Group = Submit | Publish
 
 
@@ -130,15 +129,13 @@ class ClientSubmissions:
         if len(self._cancelled) > 2 * self.unconfirmed + GROUP:
             self._cancelled.intersection_update(self.unconfirmed_ids())
 
-    def with_cancellations(self, groups: Sequence[Group]) -> Iterator[Group | Cancel]:
-        """Yield groups that are sent again, each followed by the cancellation of its cancelled tasks."""
+    def with_cancellations(self, groups: Sequence[Group]) -> Iterator[Group]:
+        """Yield groups that are sent again. Each names its cancelled tasks."""
         for group in groups:
             ids = self._cancelled and self._cancelled.intersection(self.task_ids(group.first, len(group.args)))
-            if len(ids) == len(group.args) and isinstance(group, Submit):
-                group = msgspec.structs.replace(group, delay_s=max(group.delay_s, CANCEL_S))
+            if ids and isinstance(group, Submit):
+                group = msgspec.structs.replace(group, cancelled=tuple(sorted(ids)))
             yield group
-            if ids:
-                yield Cancel(tuple(sorted(ids)))
 
     @property
     def has_postponed(self) -> bool:

@@ -19,7 +19,6 @@ from plesio.pool.core.tasks import FAILED, TaskRecord, TaskTable
 from plesio.pool.core.transaction import PoolTransaction
 
 CLIENTS_KEPT = 1024  # how many clients the pool remembers; a forgotten client gets a new number when it reconnects
-COMMANDS_KEPT = 10_000  # how many commands the coordinator remembers, to ignore their repetitions
 TOKENS_PER_S = 1_000_000  # more than a pool can grant; tokens stay below 2**53, which JavaScript needs, until the year 2255
 TOKEN_GAP = 10_000_000  # how many tokens a leader skips if its clock is behind the newest token
 BLOCK, BLOCKS = 1_000_000, 999_999  # the size and count of the blocks of task numbers; a client may pass its block's end
@@ -66,7 +65,8 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
     if not stimulus.resubmits:
         tx.volatile.never_resubmit.add(session)
     term = tx.durable.terms[-1][0] if tx.durable.terms else 0
-    tx.order(e.WelcomeClient(session, client.number, client.known, term, tx.volatile.task_offset, rewound))
+    offset = tx.volatile.task_offset
+    tx.order(e.WelcomeClient(session, client.number, client.known, term, offset, rewound, tx.durable.first_term))
 
 
 def _client_to_forget(tx: PoolTransaction) -> int:
@@ -98,11 +98,9 @@ def once(handler: Callable[[PoolTransaction, Any], None]) -> Callable[[PoolTrans
     """Return a handler that ignores a repeated command. A repetition could undo other clients' later work."""
 
     def handle(tx: PoolTransaction, command: s.Command) -> None:
-        known = tx.volatile.request_ids
-        if not command.request_id or command.request_id not in known:
-            known[command.request_id] = None
-            if len(known) > COMMANDS_KEPT:
-                del known[next(iter(known))]
+        if command.request_id not in tx.durable.request_ids:
+            if command.request_id:
+                tx.emit(f.CommandHandled(command.request_id))
             handler(tx, command)
 
     return handle

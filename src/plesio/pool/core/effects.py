@@ -13,6 +13,7 @@ class WelcomeClient(Effect, frozen=True):
 
     `term`: the id of this leadership. `task_offset`: a client with a new number gives its tasks the numbers above this one.
     `rewound`: whether the journal lacks facts that the client has seen. See clients.py.
+    `first_term`: see DurablePool. A journal with another first term gives the same names to other tasks.
     """
 
     session: str
@@ -21,6 +22,7 @@ class WelcomeClient(Effect, frozen=True):
     term: int = 0
     task_offset: int = 0
     rewound: bool = False
+    first_term: int = 0
 
 
 class AcceptTasks(Effect, frozen=True):

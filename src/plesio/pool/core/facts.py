@@ -17,6 +17,12 @@ class NumbersStarted(Fact, frozen=True):
     token: int
 
 
+class CommandHandled(Fact, frozen=True):
+    """The pool handled the command with this id, and ignores its repetitions."""
+
+    request_id: int
+
+
 class ClientJoined(Fact, frozen=True):
     """A new client connected and got the number `client`.
 
@@ -236,7 +242,7 @@ class RepliesAcknowledged(Fact, frozen=True):
 
 AnyFact = (
     LeaderElected | ClientJoined | TasksSubmitted | Published | TopicSet | TasksLeased | TasksDone | TasksReturned
-    | AttemptFailed | TaskDied | TaskYielded | NumbersStarted
+    | AttemptFailed | TaskDied | TaskYielded | NumbersStarted | CommandHandled
     | LockAcquired | LockReleased | LocksLost | ValueSet | BarrierPassed | BarriersForgotten | RepliesAcknowledged
     | TasksCancelled | TaskRevived | TasksForgotten | SlotJoined | SlotEnded | QueueSet | QueueRemoved | PeerRefused
 )  # fmt: skip

@@ -17,6 +17,7 @@ from plesio.pool.core.lock_table import thaw as thaw_locks
 from plesio.pool.core.options import MESSAGE, QueueSettings, Recipe, task_id
 from plesio.pool.core.tasks import TaskRecord, TaskTable, checksum_of
 
+COMMANDS_KEPT = 10_000  # how many commands the pool remembers, to ignore their repetitions
 TERMS_KEPT = 1000  # the pool remembers this many leaderships; it tells older clients that the journal was rewound
 
 
@@ -67,6 +68,8 @@ class DurablePool:
         self.epoch = 0  # rises each time that a coordinator starts to lead the pool
         self.facts = 0  # how many facts were applied
         self.terms: list[tuple[int, int]] = []  # the newest leaderships, oldest first: (random id, `facts` before it)
+        self.first_term = 0  # the id of the first leadership; it distinguishes this journal and its backups from others
+        self.request_ids: dict[int, None] = {}  # of the newest commands, oldest first
         self.latest_s = 0.0  # the latest time in any fact, on the pool's clock
         self.newest_client = 0  # number of the newest client
         self.clients: dict[str, ClientRecord] = {}  # by session id
@@ -97,6 +100,8 @@ class SavedPool(msgspec.Struct, array_like=True):
     leases: dict[str, list[int]]  # slot or client -> ids of the tasks or messages that it has leased, oldest first
     locks: SavedLockTable = msgspec.field(default_factory=SavedLockTable)
     terms: list[tuple[int, int]] = []
+    first_term: int = 0
+    request_ids: list[int] = []
 
 
 def freeze(state: DurablePool) -> SavedPool:
@@ -116,6 +121,7 @@ def freeze(state: DurablePool) -> SavedPool:
     return SavedPool(
         state.epoch, state.facts, state.latest_s, state.newest_client, clients, slots, queues, table.order, table.counts,
         list(indexes), state.topics, state.newest_copy, tasks, leases, state.locks.freeze(), state.terms,
+        state.first_term, list(state.request_ids),
     )  # fmt: skip
 
 
@@ -137,6 +143,7 @@ def thaw(saved: SavedPool) -> DurablePool:
         table.add(TaskRecord(id, recipes[recipe], args, order, queued_s, due_s, tuple(needs), key, states[at], *rest))
     table.leases.update({owner: {id: table.records[id] for id in ids} for owner, ids in saved.leases.items()})
     state.locks, state.terms = thaw_locks(saved.locks), saved.terms
+    state.first_term, state.request_ids = saved.first_term, dict.fromkeys(saved.request_ids)
     return state
 
 
@@ -154,7 +161,14 @@ def _leader_elected(state: DurablePool, fact: LeaderElected) -> None:
 
 def _numbers_started(state: DurablePool, fact: f.NumbersStarted) -> None:
     state.terms = [*state.terms, (fact.term, state.facts - 1)][-TERMS_KEPT:]
+    state.first_term = state.first_term or state.terms[0][0]
     state.locks.token = fact.token
+
+
+def _command_handled(state: DurablePool, fact: f.CommandHandled) -> None:
+    state.request_ids[fact.request_id] = None
+    if len(state.request_ids) > COMMANDS_KEPT:
+        del state.request_ids[next(iter(state.request_ids))]
 
 
 def _client_joined(state: DurablePool, fact: f.ClientJoined) -> None:
@@ -312,6 +326,7 @@ def _barriers_forgotten(state: DurablePool, fact: f.BarriersForgotten) -> None:
 _APPLY: dict[type, Callable[[DurablePool, Any], object]] = {
     LeaderElected: _leader_elected,
     f.NumbersStarted: _numbers_started,
+    f.CommandHandled: _command_handled,
     f.ClientJoined: _client_joined,
     f.TasksSubmitted: _tasks_submitted,
     f.Published: _published,

@@ -50,6 +50,7 @@ class Submit(Stimulus, frozen=True):
     """A client submits one task for each element of `args`, numbered from `first` on. Sending this twice is harmless.
 
     `delay_s`: the tasks wait at least this many seconds before they start. `key`, `needs`: see `TasksSubmitted`.
+    `cancelled`: the ids of those tasks that the client has cancelled since it first sent them. They never start.
     """
 
     session: str
@@ -59,6 +60,7 @@ class Submit(Stimulus, frozen=True):
     delay_s: float = 0.0
     key: str = ""
     needs: tuple[int, ...] = ()
+    cancelled: tuple[int, ...] = ()
 
 
 class AwaitTasks(Stimulus, frozen=True):

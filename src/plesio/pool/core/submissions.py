@@ -20,7 +20,7 @@ from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.clients import end_alias, fail_dependent, propagate_end, send_known_outcomes
+from plesio.pool.core.clients import cancel, end_alias, fail_dependent, propagate_end, send_known_outcomes
 from plesio.pool.core.options import CLIENT_SHIFT, MAX_NAME, MAX_PRIORITY, MESSAGE, Recipe, name_of, queue_of, task_id
 from plesio.pool.core.postponed import TOO_EARLY, Destination, PostponedGroup, PostponedGroups
 from plesio.pool.core.state import ClientRecord
@@ -36,8 +36,13 @@ MAX_INVITED = 256  # how many groups of one client the pool invites to one queue
 def submit(tx: PoolTransaction, stimulus: s.Submit) -> None:
     """Accept as many tasks as their queue has room for, and postpone the others."""
     client = tx.connected_client(stimulus.session)
-    if client is None:
-        return
+    if client is not None:
+        _accept_or_postpone(tx, client, stimulus)
+        if stimulus.cancelled:
+            cancel(tx, s.Cancel(stimulus.cancelled))
+
+
+def _accept_or_postpone(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit) -> None:
     known = _accept_known(tx, client, stimulus.first, len(stimulus.args))
     if known:
         send_known_outcomes(tx, client.session, [task_id(client.number, stimulus.first + i) for i in range(known)])
@@ -53,6 +58,10 @@ def submit(tx: PoolTransaction, stimulus: s.Submit) -> None:
     queue = stimulus.recipe.queue
     behind = _has_older_postponed(tx, client, first, queue)
     room = 0 if too_early or behind else min(stop - first, tx.tasks.room(queue))
+    if stimulus.cancelled and not too_early:
+        cancelled = set(stimulus.cancelled)
+        while first + room < stop and task_id(client.number, first + room) in cancelled:  # such a task needs no room
+            room += 1
     if room and not _submit_alias(tx, client, stimulus):
         _accept(tx, client, replace(stimulus, args=stimulus.args[:room]))
     if first + room < stop:

@@ -130,7 +130,6 @@ class VolatilePool:
         self.slot_heartbeats: dict[str, Heartbeats] = {}  # slot name -> heartbeats
         self.online: set[str] = set()  # session ids of connected clients
         self.postponed: dict[str, PostponedGroups] = {}  # by session, for connected clients that have such groups
-        self.request_ids: dict[int, None] = {}  # of the newest commands, oldest first
         self.never_resubmit: set[str] = set()  # sessions of the connected clients that drop a declined group
         self.watchers: dict[int, set[str]] = {}  # task -> sessions of the clients that await its outcome
         self.costs_s: dict[str, float] = {}  # function -> estimated seconds of one task on an average slot
