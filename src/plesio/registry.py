@@ -1,6 +1,6 @@
 """The names of codecs, strategies, stores and policies. A class is imported when its name is used for the first time.
 
-To add a class, write one file and add one line here. Codecs can also come from other installed packages, which register them
+CONTRIBUTING.md says how to add a class. Codecs can also come from other installed packages, which register them
 under the entry point group `plesio.codecs`.
 """
 

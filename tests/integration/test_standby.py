@@ -265,6 +265,7 @@ def test_wrong_uses_are_refused_without_the_password(
         (f"mysql://me:{PASSWORD}@db/x", 2, "not the URL of a PostgreSQL database"),
         (f"postgresql://me:a@{PASSWORD}@db/x", 2, "write %40"),
         (f"postgresql://me:{PASSWORD}%zz@db/x", 2, "malformed"),
+        (f"postgresql://me:{PASSWORD}%ff@db/x", 2, "malformed"),
         (postgres.url.replace(PASSWORD, f"{PASSWORD}x"), 2, "password authentication failed"),
         (f"{postgres.url}?sslmode=verify-full", 1, "SSL was required"),
         (f"{postgres.url}x", 2, "does not exist"),

@@ -29,7 +29,7 @@ BROKER_MAX_BYTES = 512 << 20  # no setting lets RabbitMQ accept a larger body
 def read_url(url: str) -> Any:
     """Return pika's parameters for a URL. Raises a UserError that shows no part of the URL, which contains a password."""
     try:
-        if re.fullmatch(r"amqps?://([^/?#]*@)?[^@#]+", url):
+        if re.fullmatch(r"amqps?://([^/?#]*@)?[^@#]+", url) and not re.match(r"amqps?://[^@/]*%40[^@]*$", url):
             parameters = pika.URLParameters(url)
             # pika closes the connection at a larger body, and the broker would deliver that message again for ever.
             parameters.max_inbound_message_body_size = BROKER_MAX_BYTES

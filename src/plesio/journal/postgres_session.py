@@ -71,7 +71,7 @@ class PostgresSession:
                     await self._connect()
                     return
             await self._connect(patient=True)
-        except psycopg.ProgrammingError:  # its message may contain the password
+        except (psycopg.ProgrammingError, UnicodeError):  # its message may contain the password
             raise UserError("the URL of --store is malformed; write postgresql://USER@HOST:5432/DATABASE") from None
         except psycopg.Error as error:
             if REFUSALS.search(str(error)):

@@ -296,3 +296,7 @@ def test_wrong_uses_are_refused_with_advice(
         main()
     error = capsys.readouterr().err
     assert advice in error and "hunter" not in error and not list(tmp_path.iterdir())
+
+
+def test_a_servers_error_cannot_forge_a_line() -> None:
+    assert files._explain(OSError("denied\nplesio: forged\x1b[2J")).startswith("denied plesio: forged?[2J; check")

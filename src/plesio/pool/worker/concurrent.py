@@ -286,7 +286,7 @@ class ConcurrentTasks:
             self._disconnect()
 
     def _report_stopped(self, item: QueuedTask) -> None:
-        """Give a stopped task back. It has not failed: after a pause of this slot, the pool revokes tasks that it needs."""
+        """Return a stopped task, because the pool may still need it. A task that yields is reported as cancelled."""
         known = self.slot.settings
         if item.yields:
             return self._fail(item, failures.CANCELLED, "the task was stopped")

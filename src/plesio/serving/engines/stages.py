@@ -1,6 +1,6 @@
 """Generates text with a model whose layers lie in several processes, its stages. The router passes their messages on.
 
-The first stage decides what each step computes. It has one batch (a lane) for each stage, so that all can work at once.
+The first stage plans each step. It keeps as many batches (lanes) as there are stages, so that all stages can work at once.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ class RunReference:
         leased = {u for u, holder in self.holder.items() if holder == learner and u not in self.sent}
         back, partial = _units(fact.returned), _units(fact.partial)
         assert back | partial == leased and not back & partial, (
-            f"I1: {learner} had {leased}, but returned {back}, with {partial} as partial"
+            f"I1: {learner} left with the unsent units {leased}; each must be returned ({back}) or partial ({partial})"
         )
         begun = {u for c in self.accepted.values() for u in _units(c.begun)}
         assert not back & begun, f"I1: {back & begun} were returned although a part of them was pushed"

@@ -59,7 +59,7 @@ class StabilityReference:
             assert not was_due, f"I9: the run goes on after {self._high} high losses"
         elif isinstance(fact, f.RunFinished) and self._measured[-1].version == state.merged:
             loss = self.true_loss(state.best_snapshot or state.snapshot)
-            assert loss <= (1 + RISE) * first, f"I9: the run began with {first}, and saves {loss}"
+            assert loss <= (1 + RISE) * first, f"I9: the run began with a loss of {first}, and saves a model with {loss}"
 
     def _must_react(self, state: DurableRun) -> bool:
         """Return whether both losses have risen, and the run has not yet gone back as often as it may.

@@ -160,7 +160,7 @@ def _clocks(tx: RunTransaction, names: Iterable[str], pushes: Iterable[Contribut
 def _factors(tx: RunTransaction, held: list[Contribution], every: float) -> tuple[float, ...]:
     """Return the factor of each push in the merge: its weight; for a delta, multiplied by `_share_of_round`.
 
-    `every`: the mean number of local steps that a delta covers.
+    `every`: the mean number of local steps that a delta covers. `start.first_share` can reduce the first factors.
     """
     durable, strategy = tx.durable, tx.strategy()
     assert durable.merged is not None

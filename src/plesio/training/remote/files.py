@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from plesio import extras
+from plesio.core.refusals import printable
 from plesio.errors import StoreError, UserError
 from plesio.training.synchronizer.snapshots import sync
 
@@ -208,6 +209,7 @@ def is_full(error: BaseException) -> bool:
 def _explain(error: BaseException) -> str:
     """Return an error and the advice for it. Passwords and queries, which may contain signatures, are removed from URLs."""
     reason = re.sub(r"(?<=://)[^/\s]*@|\?[^\s\"']+", "", str(error)).rstrip(".") or type(error).__name__
+    reason = printable(" ".join(reason.split()), len(reason))  # the server has written a part of it
     if isinstance(error, StoreError):
         return reason
     if is_full(error):
