@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -118,3 +119,12 @@ def test_a_running_service_learns_of_failures_whose_futures_it_has_dropped(
         wait_for(lambda: any("math:sqrt: ValueError" in line for line in said), "the client reports the failure", 150)
         assert kept.exception()
     assert ["failed (1)" in line for line in said if "have failed" in line] == [True]
+
+
+def test_a_client_survives_a_closed_stderr(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.pool.client.unread_failures.REPORT_S", 0.1)
+    with plesio.connect(folder=tmp_path / "pool", workers=1) as client, monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", Mock(write=(write := Mock(side_effect=BrokenPipeError))))
+        client.submit("math:sqrt", -1)
+        wait_for(lambda: write.called, "the client reports the failure", 150)
+        wait_for(client.submit("math:sqrt", 4).done, "the background thread receives a result", 150)

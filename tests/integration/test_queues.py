@@ -420,3 +420,13 @@ def test_a_closed_client_refuses_commands(client: Client, folder: Path) -> None:
     for command in (queue.pause, lambda: closed.retry(["1-1"]), lambda: closed.cancel(["1-1"])):
         with pytest.raises(WireError, match="is closed"):
             command()
+
+
+@pytest.mark.parametrize("capacity", [7, 100])
+def test_many_short_tasks_pass_a_small_queue(client: Client, capacity: int) -> None:
+    async def compute() -> list[int]:
+        futures = [client.submit("operator:neg", n, queue="funnel") for n in range(1000)]
+        return await asyncio.wait_for(asyncio.gather(*futures), WAIT_S)
+
+    client.set_queue("funnel", capacity=capacity)
+    assert asyncio.run(compute()) == [-n for n in range(1000)]

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
+from unittest.mock import Mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plesio.core.task_states import TaskState
+from plesio.pool import protocol
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.client_submissions import ClientSubmissions, Group
 from plesio.pool.core.options import MESSAGE, TOPIC, QueueChange, Recipe, queue_of, task_id
+from plesio.pool.outbox import Outbox
 from tests.pool_by_hand import ANN, Bench, runs
 
 BEN, READER = "b" * 16, "r" * 16
@@ -192,3 +196,20 @@ def test_a_task_that_is_cancelled_while_it_waits_for_room_never_starts(cancelled
         send(s.SetQueue("small", QueueChange(capacity=room, paused=False)), *client.with_cancellations(client.resend()))
     assert started == set(range(1, 7)) - cancelled
     assert all(pool.task(n).state is TaskState.CANCELLED for n in cancelled)
+
+
+@given(st.lists(st.lists(st.booleans())))
+def test_no_answer_overtakes_a_delayed_one(batches: list[list[bool]]) -> None:
+    sent: list[bytes] = []
+    put: list[e.AcceptTasks] = []
+
+    async def answer() -> None:
+        outbox, channel = Outbox(Mock()), Mock(unsent_bytes=0, send_many=sent.extend)
+        for batch in (*batches, [False]):
+            for is_delayed in batch:
+                put.append(e.AcceptTasks(ANN, len(put), 1))
+                (outbox.put_delayed if is_delayed else outbox.put)(channel, put[-1])
+            outbox.send()
+
+    asyncio.run(answer())
+    assert sent == [*map(protocol.encode, put)]

@@ -39,6 +39,8 @@ class Outbox:
 
     def put_delayed(self, channel: Channel, message: Any) -> None:
         """Send a message together with a later one of its channel, or after DELAY_S."""
+        if channel in self._new:  # otherwise the next `put` would overtake this message
+            return self.put(channel, message)
         if not self._delayed:
             asyncio.get_running_loop().call_later(DELAY_S, self._send_delayed)
         self._delayed.setdefault(channel, deque()).append(message)

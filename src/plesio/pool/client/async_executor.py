@@ -6,13 +6,13 @@ import abc
 import asyncio
 import concurrent.futures
 import functools
-import sys
 from typing import Any, Self
 
 from plesio.errors import UserError
 from plesio.pool.client import forks, reloads
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.map_results import MappedTasks
+from plesio.pool.client.notices import say
 from plesio.pool.client.periodic import PeriodicTask
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core.options import Recipe
@@ -71,11 +71,11 @@ class AsyncExecutor(concurrent.futures.Executor, abc.ABC):
 
 def _release_locks(connection: PoolConnection, numbers: list[int]) -> None:
     if connection.is_usable:
-        print(f"plesio: a task has ended with held locks ({len(numbers)}); its worker releases them", file=sys.stderr)
+        say(f"a task has ended with held locks ({len(numbers)}); its worker releases them")
         connection.locks.release_all(set(numbers))
 
 
 def _requeue_messages(connection: PoolConnection, ids: list[int]) -> None:
     if connection.is_usable:
-        print(f"plesio: a task has ended with unacked messages ({len(ids)}); its worker requeues them", file=sys.stderr)
+        say(f"a task has ended with unacked messages ({len(ids)}); its worker requeues them")
         connection.consumer.settle(ids, False)

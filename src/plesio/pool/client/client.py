@@ -193,7 +193,7 @@ class Client(AsyncExecutor):
 
     def _refer(self, inputs: list[Future], future: Future) -> Ref:
         inputs.append(future)
-        return future.reference(self._submitter)
+        return future.reference(self._submitter.token)
 
     def _recipe(self, fn: Any, options: tuple[Any, ...], cache: bool) -> Recipe:
         recipe = self._recipes.get(fn) if cache else None
@@ -318,7 +318,7 @@ class Client(AsyncExecutor):
         return self.follow([name])[0] if name else None
 
     def cancel(self, names: Sequence[str]) -> None:
-        """Cancel the tasks with these names. Any client may have submitted them. Tasks that have ended stay as they are."""
+        """Cancel the tasks with these names. Ignores tasks that have ended, and other clients' tasks that wait for room."""
         self._connection.check()
         self._submitter.cancel(ids_of(names))
 

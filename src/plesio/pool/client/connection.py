@@ -302,6 +302,7 @@ class PoolConnection:
             self.requests.forget_tasks()
             self.locks.interrupt(REWOUND.format(self.address))
         has_new_journal = welcome.rewound and self.submitter.first_term not in (0, welcome.first_term)
+        self.submitter.first_term = welcome.first_term
         if has_new_journal or self.submitter.submissions.number not in (0, welcome.client):
             reason = f"the pool at {self.address} no longer knows this client and its tasks; submit them again"
             self.submitter.drop_unconfirmed(lost := TaskFailed("lost", reason))

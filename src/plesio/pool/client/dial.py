@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from typing import Any
 
 from plesio.errors import TokenRefused, WireError
 from plesio.pool import protocol as m
+from plesio.pool.client.notices import say
 from plesio.pool.core.effects import WelcomeClient
 from plesio.pool.core.stimuli import ClientUp
 from plesio.wire.addresses import describe
@@ -71,7 +71,7 @@ def dial(
                 return
         if timeout_s is None and advice not in warned and time.monotonic() - began_s > WARN_S:
             warned.add(advice)
-            print(f"plesio: waiting for the pool at {to} ({error}); {advice}", file=sys.stderr)
+            say(f"waiting for the pool at {to} ({error}); {advice}")
         if timeout_s is not None and time.monotonic() - began_s > timeout_s:
             raise WireError(f"no pool answers at {to}: {error}; check that the pool runs at this address") from error
         if to.restart is not None:

@@ -234,11 +234,13 @@ class Future(concurrent.futures.Future[Any]):
     def has_waiters(self) -> bool:
         return bool(self.callbacks or self._waiters)
 
-    def reference(self, submitter: FutureOwner) -> Ref:
-        if self._owner.token != submitter.token:  # each pool has a task with this name
-            raise UserError(f"task {self.name} belongs to another pool; pass future.result() instead of the future")
-        if submitter.first_term and self._first_term not in (0, submitter.first_term):
+    def check_journal(self, first_term: int) -> None:
+        if self._first_term not in (0, first_term):  # the other journal may have another task with this name
             raise TaskFailed("lost", f"the pool has lost task {self.name} with its journal; submit the task again")
+
+    def reference(self, token: str) -> Ref:
+        if self._owner.token != token:  # each pool has a task with this name
+            raise UserError(f"task {self.name} belongs to another pool; pass future.result() instead of the future")
         if (error := self._owner.inherited) is not None and self._error is error:  # the pool may not have the task yet
             raise error
         self.mark_handled()  # the task that needs this result fails with this task's error

@@ -9,7 +9,6 @@ import itertools
 import math
 import os
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -20,10 +19,10 @@ from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
-from plesio.core.refusals import printable_lines
 from plesio.errors import LeaseLost, UserError, WouldDeadlock
 from plesio.pool.client.future import Future, in_loop
 from plesio.pool.client.link import Link
+from plesio.pool.client.notices import say
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
 from plesio.pool.core.lock_table import BARRIER
@@ -230,7 +229,7 @@ class LockRequests:
             with self._lock:  # if the pool has granted the lock meanwhile, the answer names the caller itself
                 self._asked_s, is_open = math.inf, HOLDERS - message.number in self._unreported
             if is_open and not message.error and (text := msgspec.json.decode(message.body)):
-                print(f"plesio: {printable_lines(text)}", file=sys.stderr, flush=True)
+                say(text)
         else:
             return False
         return True
@@ -246,7 +245,7 @@ class LockRequests:
             if silent := bool(self._unreported) and now_s - self._asked_s > SILENT_S:
                 self._asked_s = math.inf
         if silent:
-            print(f"plesio: {SILENT.format(self._link.address)}", file=sys.stderr, flush=True)
+            say(SILENT.format(self._link.address))
         subjects = {f"{x.kind} {x.name}" if isinstance(x, Acquire) else "": number for number, x in late.items()}
         self._send((*due, *(Query(HOLDERS - number, "holders", subject) for subject, number in subjects.items())))
 

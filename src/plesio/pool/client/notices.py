@@ -33,7 +33,8 @@ _said: set[object] = set()  # the lines of code and the functions of which this 
 
 def say(text: str) -> None:
     """Print a message for the user. Replace control characters, because a task may have written a part of it."""
-    print(printable_lines(f"plesio: {text}"), file=sys.stderr, flush=True)
+    with contextlib.suppress(OSError, ValueError):  # a closed stderr must not end the thread that renews the locks
+        print(printable_lines(f"plesio: {text}"), file=sys.stderr, flush=True)
 
 
 def _say_once(subject: object, text: str) -> None:

@@ -120,10 +120,10 @@ class PeriodicTask:
         # Stops the schedule, and tells the user if the program has probably forgotten `wait`.
         forgotten = self.latest is None and not (self._awaited or self._stopped.is_set())
         if forgotten and self.thread.is_alive() and not forks.program_has_failed():
-            print(
-                f"plesio: the periodic task {self._name} never ran, because its schedule ends with its client; "
-                "to keep the program alive, write client.schedule(...).wait()", file=sys.stderr,
-            )  # fmt: skip
+            notices.say(
+                f"the periodic task {self._name} never ran, because its schedule ends with its client; "
+                "to keep the program alive, write client.schedule(...).wait()"
+            )
         self.stop()
 
     def stop(self) -> None:
@@ -166,7 +166,7 @@ class PeriodicTask:
             except PlesioError as error:  # after any other error, `submit` fails, too
                 if isinstance(error, LeaseLost) and not (held.released or self._stopped.is_set()):
                     self._lost = LeaseLost(f"the schedule of {self._name} has stopped, because it has lost {held!r}")
-                    print(f"plesio: {self._lost}", file=sys.stderr)
+                    notices.say(str(self._lost))
                     self.stop()
 
     def _start_task(self) -> None:
@@ -180,10 +180,10 @@ class PeriodicTask:
                 self.latest.add_done_callback(_print_failure)
         elif time.monotonic() >= self._slow_s:
             self._slow_s = math.inf
-            print(
-                f"plesio: the periodic task {self._name} is skipped until task {self.latest.name} has ended; "
-                "if this task hangs, cancel it, and give the schedule a timeout_s", file=sys.stderr,
-            )  # fmt: skip
+            notices.say(
+                f"the periodic task {self._name} is skipped until task {self.latest.name} has ended; "
+                "if this task hangs, cancel it, and give the schedule a timeout_s"
+            )
 
 
 def _print_failure(future: Future) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 import threading
 import time
 from collections import OrderedDict
@@ -11,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from plesio.errors import PlesioError
+from plesio.pool.client.notices import say
 from plesio.pool.worker import submitted
 
 NOTICE_S = 3.0  # the client prints a refusal that the program has not read after this time
@@ -86,7 +86,7 @@ class UnreadRefusals:
                 refusal.printed = True
         if due:
             text = f"the pool refused {due[0].what}{_more(len(due))}, and the program has not read the error"
-            print(f"plesio: {text}: {due[0].error}", file=sys.stderr, flush=True)
+            say(f"{text}: {due[0].error}")
 
 
 def independent_threads() -> set[int]:

@@ -90,11 +90,12 @@ class TaskSubmitter:
             self._wait_for_room(recipe, args, needs, block)
         with self._lock:
             self._link.check()
+            for needed in inputs:
+                needed.check_journal(self.first_term)
             id = self.submissions.add(recipe, args, delay_s, key, needs)
             future = self._futures[id] = Future(self, id, recipe.fn)
             self._unflushed.add(future.thread)
-            if inputs:
-                future.inputs = inputs
+            future.inputs = inputs or ()
             if self._in_slot and (tasks := submitted.current()):
                 self._by_task[id] = tasks
                 for task in tasks:
@@ -287,7 +288,6 @@ class TaskSubmitter:
         """Name new tasks as the pool's first message on a connection says."""
         with self._lock:
             self.submissions.begin(welcome.client, welcome.task_offset)
-            self.first_term = welcome.first_term
 
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: unconfirmed tasks, and a request for the results of accepted tasks."""

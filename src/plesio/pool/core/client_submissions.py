@@ -181,7 +181,8 @@ class ClientSubmissions:
             yield from self.task_ids(self._open[1], len(self._open[2]))
 
     def forget(self) -> None:
-        """Drop all groups that were sent, because the pool no longer knows this client."""
+        """Drop all groups, because the pool no longer knows this client."""
+        self.take_unsent()
         self._sent.clear()
         self._postponed, self._full, self._due_s = {}, {}, math.inf
         self.unconfirmed = 0

@@ -141,7 +141,8 @@ class RemoteShares:
                     raise TransferFailed(f"a large value was not transferred: {problem}") from error
             if time.monotonic() > say_s:
                 say_s = float("inf")
-                print(f"plesio: a large value waits, because {problem}", file=sys.stderr, flush=True)
+                with contextlib.suppress(OSError, ValueError):  # stderr may be closed
+                    print(f"plesio: a large value waits, because {problem}", file=sys.stderr, flush=True)
             time.sleep(pauses.next_s())
 
 
