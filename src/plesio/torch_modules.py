@@ -27,6 +27,13 @@ def inner(model: Any) -> Named:
     return found
 
 
+def copy_version(new: Any, module: Any) -> None:
+    """Load the weights of `new` into a module. A classifier of transformers also gets the way that it computes scores."""
+    module.load_state_dict(new.state_dict())
+    if hasattr(type(module), "base_model_prefix") and (kind := getattr(getattr(new, "config", None), "problem_type", None)):
+        module.config.problem_type = kind
+
+
 def training_warning(model: Any) -> str:
     """Return a warning if a layer is in training mode and therefore computes other results; otherwise ''."""
     if "torch" not in sys.modules:

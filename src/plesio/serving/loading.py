@@ -121,7 +121,7 @@ def _folder(settings: ReplicaSettings) -> Iterator[str]:
             f"class that builds it, and run `plesio serve FILE.py:CLASS --follow {settings.model}`"
         )
     with tempfile.TemporaryDirectory() as folder:
-        for name in ("config.json", "model.safetensors"):
+        for name in files.keys() & {"config.json", "generation_config.json", "model.safetensors"}:
             Path(folder, name).write_bytes(files[name])
         yield folder
 

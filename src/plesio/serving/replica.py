@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from plesio import permissions
+from plesio import permissions, torch_modules
 from plesio.batch import work
 from plesio.errors import ModelMismatch, PlesioError, WireError
 from plesio.serving import contents, loading, shrinking, sources, stage_loading
@@ -48,7 +48,7 @@ class NewVersions:
         """Wait for the run's newest committed version, load it into the model, and return its name."""
         self._weights = self._follow()
         for module, followed in zip(self.loaded.modules, self._copies, strict=True):
-            module.load_state_dict(followed.state_dict())
+            torch_modules.copy_version(followed, module)
         version = self._name()
         threading.Thread(target=self._keep_up, args=(version,), daemon=True).start()
         return version

@@ -128,7 +128,7 @@ class RecordEngine:
             (self.version, new_modules), self._next = self._next, None
             for module, new in zip(self.modules, new_modules, strict=True):
                 for target in (module, *self._replacements(module)):
-                    target.load_state_dict(new.state_dict())
+                    torch_modules.copy_version(new, target)
         outputs = self._run_batch(records) if (records := self._runnable_records()) else []
         return outputs + [output for stream in self._runnable_streams() if (output := self._advance(stream))]
 

@@ -31,7 +31,7 @@ from plesio.training.learner.meter import LoggedValues
 from plesio.training.reports import follower_values
 from plesio.training.reports.report import write_results
 from plesio.training.synchronizer.state_checks import check_files
-from plesio.training.tensors.models import FILE, config_names, model_files, without_files
+from plesio.training.tensors.models import FILE, adopt_problem_types, config_names, model_files, without_files
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
@@ -229,6 +229,7 @@ class Follower:
 
         def switch() -> None:
             loading.copy(pairs)
+            adopt_problem_types(self._models, tensors)
             self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors
 
         with self._gate.update(SAY_S, _say):

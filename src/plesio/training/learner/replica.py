@@ -17,13 +17,14 @@ from torch import Tensor
 from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.records import WHOLE, Fragment
+from plesio.training.learner.configs import UploadedConfigs
 from plesio.training.learner.privacy import warn_of_opacus
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
-from plesio.training.tensors.models import config_files, tensors_of
+from plesio.training.tensors.models import tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
@@ -55,7 +56,7 @@ class Replica:
         evaluate: Callable[..., float] | None,
         fragment: bool = False,
     ) -> None:
-        self.models = models
+        self.models, self._configs = models, UploadedConfigs(models)
         self.evaluate = evaluate
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
@@ -68,9 +69,7 @@ class Replica:
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
         self.layout = Layout.of(tensors.trained, described, tensors.aliases, tensors.untrained, tensors.sparse, places)
         self.parameters: list[Tensor] = list(tensors.trained.values())
-        frozen = {
-            id(t): name[len(buffers.FROZEN) :] for name, t in tensors.kept.items() if name.startswith(buffers.FROZEN)
-        }
+        frozen = {id(t): name[len(buffers.FROZEN) :] for name, t in buffers.frozen(tensors.kept).items()}
         self.optimizers = UserOptimizers(optimizers, self.layout, self.parameters, frozen, tensors.inert)
         warn_of_opacus(self.parameters)
         self.kind: Kind | None = None  # 'replicated', 'served' or 'local'; see Strategy.kind
@@ -194,6 +193,7 @@ class Replica:
     def check_frozen(self) -> None:
         """Raise UserError if the script has resized a buffer, or changed a frozen parameter, which no push contains."""
         self._check_shapes()
+        self._configs.check(uploads_again=self.kind == "replicated")
         self._checks += 1
         all_due = self._checks.bit_count() == 1 or self._checks % LARGE_EVERY == 0
         due = {name: x for name in self._frozen_sizes if (x := self.buffers[name]).numel() < LARGE or all_due}
@@ -226,7 +226,7 @@ class Replica:
         if self.layout.places or buffers.checksums(frozen) != self._frozen_sums:  # else the synchronizer has them already
             kept |= frozen
         found |= {buffers.PREFIX + name: buffer for name, buffer in kept.items()}
-        return found | self.optimizers.export() | config_files(self.models)
+        return found | self.optimizers.export() | self._configs.files()
 
     def copy_state(self) -> Callable[[], bytes]:
         """Copy the `state_tensors`. Return a function, for any thread, that turns the copy into a state file."""

@@ -19,6 +19,7 @@ FILE = "file."  # in a state file, a tensor with this prefix holds the bytes of 
 CONFIG_FILE = re.compile(r"(generation_)?config(-[0-9]{1,4})?\.json")  # the only names that such a file may have
 COMPILED = "_orig_mod."  # torch.compile puts this into the names of a model's tensors
 _STATISTIC = re.compile(r"(running|moving)_(mean|var|variance)$")
+_PROBLEM_TYPE = re.compile(rb'\n  "problem_type": "(regression|(single|multi)_label_classification)"')
 _OF_MODEL = re.compile(r"@([0-9]{1,4}):(.*)", re.DOTALL)
 
 
@@ -111,13 +112,30 @@ def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
             to_json = getattr(getattr(model, kind, None), "to_json_string", None)
             if to_json is None:
                 continue
-            name = f"{kind}-{number}.json" if number else f"{kind}.json"
             content = json.loads(to_json())
             if kind == "config":  # as `save_pretrained` does; a model with a new head still names its checkpoint's class
                 content["architectures"] = [_architecture(own_class)]
             text = json.dumps(content, indent=2, sort_keys=True) + "\n"
-            found[FILE + name] = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
+            found[_file_key(kind, number)] = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
     return found
+
+
+def _file_key(kind: str, number: int) -> str:
+    return f"{FILE}{kind}-{number}.json" if number else f"{FILE}{kind}.json"
+
+
+def problem_type(model: Any) -> str | None:
+    """Return how a model of transformers turns logits into scores; None until its first labels, and '' for other models."""
+    is_known = hasattr(type(getattr(model, "_orig_mod", model)), "base_model_prefix")
+    return getattr(getattr(model, "config", None), "problem_type", "") if is_known else ""
+
+
+def adopt_problem_types(models: Iterable[Any], tensors: Mapping[str, Tensor]) -> None:
+    """Give each model without a `problem_type` the one in the run's `config_files`."""
+    for number, model in enumerate(models):
+        file = tensors.get(_file_key("config", number)) if problem_type(model) is None else None
+        if file is not None and (found := _PROBLEM_TYPE.search(file.numpy().tobytes())):
+            model.config.problem_type = found[1].decode()
 
 
 def _architecture(own_class: type) -> str:

@@ -1,0 +1,36 @@
+"""Warns if the run's config.json lacks a setting that transformers chooses only in the first forward pass."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor
+
+from plesio.processes import logs
+from plesio.training.tensors.models import config_files, problem_type
+
+TOO_LATE = (
+    "transformers has set the model's problem_type to {0!r} after the run had saved its config.json. With that file, "
+    "`plesio serve` and `pipeline` return wrong scores. Pass problem_type={0!r} when you create the model"
+)
+
+
+class UploadedConfigs:
+    """The configurations of a learner's models. Only uploads contain them, and pushes do not. Owned by the main thread."""
+
+    def __init__(self, models: Sequence[Any]) -> None:
+        self._models = models
+        self._undecided: list[Any] = []  # the models that had no problem_type in this learner's last upload
+
+    def files(self) -> dict[str, Tensor]:
+        """Return the files for an upload; see `config_files`."""
+        self._undecided = [model for model in self._models if problem_type(model) is None]
+        return config_files(self._models)
+
+    def check(self, uploads_again: bool) -> None:
+        """Call this after a step. `uploads_again`: whether the run will get another upload, as in synchronous rounds."""
+        models, self._undecided = self._undecided, []
+        for model in () if uploads_again else models:
+            if problem_type(model) in ("regression", "multi_label_classification"):
+                logs.warn(TOO_LATE.format(problem_type(model)))

@@ -1,0 +1,69 @@
+"""A server of a run answers as transformers does with the script's own model."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import transformers
+
+from chaos.waiting import wait_for
+from tests import background
+from tests.pages import WAIT_S
+from tests.serving import tiny
+from tests.serving.servers import serve
+
+pytestmark = pytest.mark.slow
+SCRIPT = """
+import os, time, torch, transformers, plesio
+
+model = transformers.AutoModel{}.from_pretrained("base")
+model, optimizer = plesio.join().prepare(model, torch.optim.SGD(model.parameters(), 1e-6))
+while os.path.exists("pause"):
+    time.sleep(0.05)
+for _ in range(3):
+    ids = torch.randint(256, (2, 8))
+    model(ids, labels={}).loss.backward()
+    optimizer.step()
+"""
+
+
+def write_regression(folder: Path) -> None:
+    tiny.save(folder / "base", "bert", kind="ForSequenceClassification", num_labels=1)
+    (folder / "train.py").write_text(SCRIPT.format("ForSequenceClassification", "torch.ones(2)"))
+
+
+def train(folder: Path, *options: str) -> str:
+    words = [sys.executable, "-m", "plesio", "run", "--name", "r", "--learners", "1", *options, "train.py"]
+    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=WAIT_S, check=True)
+    return done.stdout + done.stderr
+
+
+def test_a_text_ends_at_the_end_tokens_of_the_runs_generation_config(tmp_path: Path) -> None:
+    transformers.GenerationConfig(eos_token_id=[*range(256)]).save_pretrained(tiny.save(tmp_path / "base"))
+    (tmp_path / "train.py").write_text(SCRIPT.format("ForCausalLM", "ids"))
+    train(tmp_path)
+    with serve(tmp_path, "runs/r --tokenizer base") as served:
+        [choice] = served.ask("/v1/completions", {"prompt": "a", "max_tokens": 5, "temperature": 0})[1]["choices"]
+    assert (choice["text"], choice["finish_reason"]) == ("", "stop")
+
+
+def test_a_server_learns_in_a_later_version_that_its_model_is_a_regression(tmp_path: Path) -> None:
+    write_regression(tmp_path)
+    (tmp_path / "pause").touch()
+    with background.plesio(tmp_path, "run --name r --learners 1 train.py", "") as run:
+        wait_for((tmp_path / "runs/r/run.json").exists, "the run has a folder", WAIT_S)
+        with serve(tmp_path, "runs/r --tokenizer base") as served:
+            (tmp_path / "pause").unlink()
+            assert run.process.wait(WAIT_S) == 0 and "problem_type" not in run.text()
+            model = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "runs/r")
+            value = model(tiny.tokenizer().encode("text", return_tensors="pt")).logits.item()
+            scores = pytest.approx({"LABEL_0": value}, abs=1e-4)
+            wait_for(lambda: served.ask("/predict", "text")[1]["result"]["scores"] == scores, "the value is served", WAIT_S)
+
+
+def test_a_run_without_synchronous_rounds_says_that_it_lacks_the_problem_type(tmp_path: Path) -> None:
+    write_regression(tmp_path)
+    assert "Pass problem_type='regression'" in train(tmp_path, "--start-rounds", "0")
