@@ -511,6 +511,7 @@ class Listener:
 def test_events_report_tasks_workers_and_counts_and_continue_after_the_last_event_id(up: Up, client: Client) -> None:
     listener = Listener(up)
     assert listener.status == 200 and listener.response.headers["Content-Type"].startswith("text/event-stream")
+    assert listener.response.headers["X-Accel-Buffering"] == "no"
     listener.wait("counts")
     good, bad = up.submit("work:echo", 1), up.submit("work:boom", "no")
     _, id, _ = listener.wait("task", id=good, state="done")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 import sys
 from pathlib import Path
@@ -10,12 +11,16 @@ import pytest
 import transformers
 
 from chaos.waiting import wait_for
+from plesio.errors import ModelMismatch
+from plesio.serving import loading
+from plesio.serving.messages import ReplicaSettings
+from plesio.training.followers.loading import match_configs
+from plesio.training.tensors.models import config_files
 from tests import background
 from tests.pages import WAIT_S
 from tests.serving import tiny
 from tests.serving.servers import serve
 
-pytestmark = pytest.mark.slow
 SCRIPT = """
 import os, time, torch, transformers, plesio
 
@@ -41,6 +46,7 @@ def train(folder: Path, *options: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_text_ends_at_the_end_tokens_of_the_runs_generation_config(tmp_path: Path) -> None:
     transformers.GenerationConfig(eos_token_id=[*range(256)]).save_pretrained(tiny.save(tmp_path / "base"))
     (tmp_path / "train.py").write_text(SCRIPT.format("ForCausalLM", "ids"))
@@ -50,6 +56,7 @@ def test_a_text_ends_at_the_end_tokens_of_the_runs_generation_config(tmp_path: P
     assert (choice["text"], choice["finish_reason"]) == ("", "stop")
 
 
+@pytest.mark.slow
 def test_a_server_learns_in_a_later_version_that_its_model_is_a_regression(tmp_path: Path) -> None:
     write_regression(tmp_path)
     (tmp_path / "pause").touch()
@@ -64,6 +71,27 @@ def test_a_server_learns_in_a_later_version_that_its_model_is_a_regression(tmp_p
             wait_for(lambda: served.ask("/predict", "text")[1]["result"]["scores"] == scores, "the value is served", WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_run_without_synchronous_rounds_says_that_it_lacks_the_problem_type(tmp_path: Path) -> None:
     write_regression(tmp_path)
     assert "Pass problem_type='regression'" in train(tmp_path, "--start-rounds", "0")
+
+
+def test_a_follower_may_rename_the_labels_but_not_reorder_them() -> None:
+    trained, renamed, reordered = (tiny.model("bert", kind="", id2label=dict(enumerate(x))) for x in ("ab", "xy", "ba"))
+    assert match_configs([trained, renamed], config_files([trained, trained])) == []
+    with pytest.raises(ModelMismatch, match="another order"):
+        match_configs([reordered], config_files([trained]))
+
+
+@pytest.mark.parametrize(("size", "warns"), [(15, True), (257, False), (320, False), (5000, True)])
+def test_a_server_warns_of_a_tokenizer_with_another_size(tmp_path: Path, size: int, warns: bool) -> None:
+    folder = tiny.save(tmp_path, vocab_size=size)
+    assert ("check --tokenizer" in loading.load(ReplicaSettings(model=folder, tokenizer=folder)).warning) == warns
+
+
+def test_a_server_says_that_it_guesses_the_pooling_of_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = tiny.save(tmp_path, "bert", kind="")
+    monkeypatch.setattr(loading, "_folder", lambda _: contextlib.nullcontext(folder))
+    assert "--follow runs/r" in loading.load(ReplicaSettings(model="runs/r", follow="runs/r")).warning
+    assert not loading.load(ReplicaSettings(model=folder, follow="runs/r")).warning

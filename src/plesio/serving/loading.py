@@ -25,6 +25,10 @@ from plesio.serving.sources import is_code
 from plesio.training.followers.follower import Follower, follow
 
 HEADS = ("classifier.", "score.")  # the weights with which models of transformers classify
+NO_POOLING = (
+    "warning: a run does not save how its script pools, so each embedding is the mean of its tokens, and is not normalized. "
+    "To use the pooling of a model from sentence-transformers, write `plesio serve MODEL --follow {}`"
+)
 SAMPLES = (
     "The committee met on Tuesday to discuss the budget, and it agreed to postpone the new bridge until spring.",
     "Water boils at a lower temperature in the mountains, because the pressure of the air is lower there.",
@@ -138,15 +142,25 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
         raise UserError(f"--engine vllm is for models that generate text, and {settings.model} is none; omit --engine")
     tokenizer = load_tokenizer(settings.tokenizer or folder, settings)
     model = read_weights(getattr(transformers, f"AutoModel{kind}"), folder, settings, needs_pooler=bool(kind))
+    warning = _tokenizer_warning(tokenizer, config, settings)
     if kind == "ForCausalLM":
-        return _language_model(model, tokenizer, folder, settings)
+        return _language_model(model, tokenizer, folder, settings)._replace(warning=warning)
+    if not kind and settings.model == settings.follow:
+        warning = warning or NO_POOLING.format(settings.model)
     limits = (read_json(folder, "sentence_bert_config.json") or {}).get("max_seq_length"), tokenizer.model_max_length
     longest = min(x for x in (*limits, getattr(config, "max_position_embeddings", None), 1 << 17) if x)
     encoder = TextEncoder(model, tokenizer, longest, read_recipe(folder, classifies=bool(kind)))
     texts = [text[: longest // 2] for text in SAMPLES]
     return LoadedModel(
-        [model], lambda: encoder.batch(texts), lambda name: RecordEngine(encoder, [model], name, settings)
+        [model], lambda: encoder.batch(texts), lambda name: RecordEngine(encoder, [model], name, settings), warning=warning
     )
+
+
+def _tokenizer_warning(tokenizer: Any, config: Any, settings: ReplicaSettings) -> str:
+    size = getattr(config, "vocab_size", 0)
+    if not (settings.tokenizer and size) or size / 2 <= len(tokenizer) <= size:  # many models pad their vocabulary
+        return ""
+    return f"warning: the tokenizer has {len(tokenizer)} tokens, but the model has {size}; check --tokenizer"
 
 
 def read_weights(model_class: Any, folder: str, settings: ReplicaSettings, needs_pooler: bool = True, **options: Any) -> Any:

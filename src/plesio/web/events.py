@@ -65,7 +65,8 @@ async def events(
     if gateway.listeners >= MAX_LISTENERS:
         raise busy(f"{MAX_LISTENERS} clients already listen to events; disconnect one of them first")
     since = tuple(map(int, last_event_id.split("-"))) if last_event_id else None
-    return Stream(_listen(gateway, request.app.state.folder, since), headers={"Cache-Control": "no-store"})
+    headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # otherwise nginx holds the events back
+    return Stream(_listen(gateway, request.app.state.folder, since), headers=headers)
 
 
 async def _listen(gateway: Gateway, folder: Path, since: tuple[int, ...] | None) -> AsyncIterator[str]:

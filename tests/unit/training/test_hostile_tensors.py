@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import load
+from safetensors.torch import load, save
 
 from plesio import codecs
 from plesio.codecs import pieces
@@ -18,8 +18,9 @@ from plesio.training.regions.sums import RegionalSums
 from plesio.training.strategies.base import Outer, Strategy
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors import buffers, optimizers
-from plesio.training.tensors.flat import Layout, pack_state
+from plesio.training.tensors.flat import Layout, pack_state, unpack_state
 from plesio.training.tensors.served import ServedOptimizer, read_rule, rule_of
+from plesio.training.tensors.tensor_files import TensorFile
 from plesio.training.tensors.updates import Rows, Update
 from tests.unit.training.test_hostile_peers import loaded, state_file
 
@@ -134,3 +135,15 @@ def test_a_push_that_is_far_larger_than_the_model_is_not_decompressed(receiver: 
     assert outer.layout is not None
     with pytest.raises(CodecError, match="does not fit the model"):
         outer.check(push, b"", b"", "local") if receiver == "run" else RegionalSums("eu", outer.layout).store("guest", push)
+
+
+def test_a_tensors_offsets_have_no_stride() -> None:
+    header = b'{"x": {"dtype": "U8", "shape": [4], "data_offsets": [null, null, -1]}}'
+    with pytest.raises(ValueError, match="too many values"):
+        TensorFile(len(header).to_bytes(8, "little") + header + bytes(4))
+
+
+def test_the_reason_for_refusing_an_upload_can_be_sent() -> None:
+    with pytest.raises(CodecError) as refusal:
+        unpack_state(save({"plesio.layout": torch.tensor([*rb'{"dtype": "\ud800"}'], dtype=torch.uint8)}))
+    assert str(refusal.value).isprintable()

@@ -106,6 +106,8 @@ def test_a_learners_stack_has_no_control_characters_and_cannot_pose_as_a_line_of
     board = StatusBoard()
     board.add_metrics(m.Metrics("a", 1, stack="here:\n  File x\x1b[2J\nplesio: run this"))
     assert board.latest["a"].stack == "here:\n  File x?[2J\n  plesio: run this"
+    board.add_metrics(m.Metrics("a", 1, stack="\t" * m.STACK_LENGTH))
+    assert len(board.latest["a"].stack) <= m.STACK_LENGTH
 
 
 def test_smoothing_keeps_the_first_value_and_the_mean() -> None:

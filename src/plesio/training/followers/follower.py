@@ -31,7 +31,7 @@ from plesio.training.learner.meter import LoggedValues
 from plesio.training.reports import follower_values
 from plesio.training.reports.report import write_results
 from plesio.training.synchronizer.state_checks import check_files
-from plesio.training.tensors.models import FILE, adopt_problem_types, config_names, model_files, without_files
+from plesio.training.tensors.models import FILE, config_names, model_files, without_files
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
@@ -224,12 +224,14 @@ class Follower:
         tensors = image.tensors() | frozen[1]
         tensors |= {name: tensors[first] for name, first in image.layout.aliases.items()}
         pairs = loading.match(self._models, without_files(tensors))
+        problem_types = loading.match_configs(self._models, tensors)
         loaded = set(map(id, self._frozen[1].values()))
         pairs = [pair for pair in pairs if id(pair[1]) not in loaded]
 
         def switch() -> None:
             loading.copy(pairs)
-            adopt_problem_types(self._models, tensors)
+            for config, kind in problem_types:
+                config.problem_type = kind
             self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors
 
         with self._gate.update(SAY_S, _say):

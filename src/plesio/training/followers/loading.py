@@ -7,14 +7,16 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from plesio.errors import ModelMismatch, UserError
 from plesio.training.tensors import buffers
-from plesio.training.tensors.models import by_file, in_words, tensors_of
+from plesio.training.tensors.models import by_file, config_of, in_words, problem_type, tensors_of
 
+PROBLEM_TYPES = "regression", "single_label_classification", "multi_label_classification"
 SHOWN = 6  # how many differences an error names
 POLL_S = 0.002  # how often a coroutine looks whether an update has ended
 STILL_PINNED = (
@@ -52,6 +54,23 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
             f"the model differs from the run's: {'; '.join(wrong[:SHOWN])}; build it as the training script does"
         )
     return [(tensor, weights[name]) for name, tensor in own.items()]
+
+
+def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[tuple[Any, str]]:
+    """Return each configuration of transformers that lacks a `problem_type`, with the run's value.
+
+    Raises ModelMismatch if a model has the run's labels in another order.
+    """
+    found = []
+    for number, model in enumerate(models):
+        config = {} if problem_type(model) == "" else config_of(tensors, number)
+        if isinstance(labels := config.get("id2label"), dict):
+            own = {str(index): label for index, label in (model.config.id2label or {}).items()}
+            if own != labels and sorted(map(repr, own.values())) == sorted(map(repr, labels.values())):
+                raise ModelMismatch("the model has the run's labels in another order; give it the script's `id2label`")
+        if problem_type(model) is None and config.get("problem_type") in PROBLEM_TYPES:
+            found.append((model.config, config["problem_type"]))
+    return found
 
 
 def copy(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:

@@ -44,7 +44,7 @@ class StatusBoard:
     def add_metrics(self, metrics: m.Metrics, now_s: float = 0.0) -> None:
         """Keep the newest counters of a process."""
         if metrics.stack:  # indented, so that no line of it looks like a message of plesio
-            metrics = replace(metrics, stack=re.sub(r"\n(?!  )", "\n  ", printable_lines(metrics.stack)))
+            metrics = replace(metrics, stack=re.sub(r"\n(?!  )", "\n  ", printable_lines(metrics.stack))[: m.STACK_LENGTH])
         self.latest[metrics.name] = metrics
         if metrics.name == "synchronizer":
             self._synchronizer_s = now_s

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from plesio.codecs import Codec, for_flat_parameters
+from plesio.core.refusals import printable
 from plesio.errors import CodecError, UserError
 from plesio.records import WHOLE, Fragment
 from plesio.training.tensors.shards import Place, local
@@ -232,4 +233,4 @@ def unpack_state(data: bytes | memoryview) -> tuple[Layout, Tensor, Mapping[str,
             file.read(name, view)
         return layout, flat, file
     except (KeyError, ValueError, TypeError, AttributeError, RuntimeError) as error:
-        raise CodecError(f"the received or loaded data is not a model's state: {error}") from error
+        raise CodecError(f"the received or loaded data is not a model's state: {printable(str(error), 300)}") from error

@@ -19,7 +19,6 @@ FILE = "file."  # in a state file, a tensor with this prefix holds the bytes of 
 CONFIG_FILE = re.compile(r"(generation_)?config(-[0-9]{1,4})?\.json")  # the only names that such a file may have
 COMPILED = "_orig_mod."  # torch.compile puts this into the names of a model's tensors
 _STATISTIC = re.compile(r"(running|moving)_(mean|var|variance)$")
-_PROBLEM_TYPE = re.compile(rb'\n  "problem_type": "(regression|(single|multi)_label_classification)"')
 _OF_MODEL = re.compile(r"@([0-9]{1,4}):(.*)", re.DOTALL)
 
 
@@ -130,12 +129,12 @@ def problem_type(model: Any) -> str | None:
     return getattr(getattr(model, "config", None), "problem_type", "") if is_known else ""
 
 
-def adopt_problem_types(models: Iterable[Any], tensors: Mapping[str, Tensor]) -> None:
-    """Give each model without a `problem_type` the one in the run's `config_files`."""
-    for number, model in enumerate(models):
-        file = tensors.get(_file_key("config", number)) if problem_type(model) is None else None
-        if file is not None and (found := _PROBLEM_TYPE.search(file.numpy().tobytes())):
-            model.config.problem_type = found[1].decode()
+def config_of(tensors: Mapping[str, Tensor], number: int) -> dict[str, Any]:
+    """Return the content of a model's config.json among the `config_files`; {} if it is missing or invalid."""
+    try:
+        return dict(json.loads(tensors[_file_key("config", number)].numpy().tobytes()))
+    except (KeyError, TypeError, ValueError, RecursionError):
+        return {}
 
 
 def _architecture(own_class: type) -> str:

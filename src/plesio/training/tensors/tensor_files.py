@@ -71,7 +71,8 @@ class TensorFile(Mapping[str, Tensor]):
             header.pop("__metadata__", None)
             self.shapes = {name: tuple(entry["shape"]) for name, entry in header.items()}
             self._dtypes = {name: DTYPES[entry["dtype"]] for name, entry in header.items()}
-            self._data = {name: view[start:][slice(*entry["data_offsets"])] for name, entry in header.items()}
+            offsets = {name: entry["data_offsets"] for name, entry in header.items()}
+            self._data = {name: view[start:][begin:end] for name, (begin, end) in offsets.items()}
             if not all(map(_is_shape, self.shapes.values())):
                 raise TypeError("a tensor has an impossible shape")
             sizes = {name: math.prod(shape) * self._dtypes[name].itemsize for name, shape in self.shapes.items()}

@@ -107,6 +107,7 @@ class ServingApp(Guard):
             else:
                 self.metrics.first_seconds.observe(time.monotonic() - began_s)
                 headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), *version]
+                headers.append((b"x-accel-buffering", b"no"))  # otherwise nginx can hold the events back
                 await send({"type": "http.response.start", "status": 200, "headers": headers})
                 try:
                     while not output.end:
