@@ -153,18 +153,19 @@ def test_another_machine_uploads_the_first_version_only_if_no_own_learner_comes(
     assert [x.to for x in core.handle(state, now_s, then)[1] if isinstance(x, e.DonateState)] == [then.name]
 
 
-def test_a_late_push_counts_as_a_part_of_a_round_although_the_other_learner_has_left() -> None:
+@pytest.mark.parametrize("other", ["has left", "loads its version after a roll-back"])
+def test_a_push_counts_as_a_part_of_a_round_although_the_other_learner_is_absent(other: str) -> None:
     state, data = RunState(), Dataset(100, 1, 1)
 
     def give(*stimuli: s.Stimulus) -> list[f.RoundClosed]:
         return [x for x in core.handle_all(state, 0.0, stimuli)[0] if isinstance(x, f.RoundClosed)]
 
-    def merge(name: str, seq: int, number: int) -> float:
+    def merge(name: str, seq: int, number: int, synchronizer: str = "y") -> float:
         give(s.AskUnits(name, 1, seq, 1, data))
         ended = to_spans([unit.id for unit in state.durable.unit_table.leased_to(name, 1)])
-        push = Contribution("r", name, 1, seq, (Version(1, number),), 8, 1, ended, last=True)
-        (closed,) = give(s.PushArrived("y", push), s.Tick())
-        give(s.Merged("y", closed.version))
+        push = Contribution("r", name, 1, seq, (Version(state.durable.lineage, number),), 8, 1, ended, last=True)
+        (closed,) = give(s.PushArrived(synchronizer, push), s.Tick())
+        give(s.Merged(synchronizer, closed.version))
         return sum(closed.factors)
 
     schedule = parse("strategy(sends=delta, every=1, barrier=free, merge=mean)", start_rounds=0)
@@ -172,6 +173,11 @@ def test_a_late_push_counts_as_a_part_of_a_round_although_the_other_learner_has_
     give(s.Join("a", "x", "m", 10), s.Join("b", "x", "m", 10), s.SnapshotWritten("y", Version(1, 0), "0", "digest"))
     give(s.ReportBase("a", 1, Version(1, 0)), s.ReportBase("b", 1, Version(1, 0)))
     merge("a", 1, 0)
+    if other != "has left":
+        give(s.SnapshotWritten("y", Version(1, 1), "1", "digest"))
+        give(s.SynchronizerUp("z", None), s.ReportBase("b", 1, Version(2, 1)))
+        assert merge("b", 1, 1, "z") == 0.5
+        return
     give(s.Leave("a", 1), s.Tick())
     assert [member.name for member in state.durable.live_members] == ["b"]
     assert (merge("b", 1, 0), merge("b", 2, 2)) == (0.5, 1.0), "only the push that has missed the work of `a` is scaled"

@@ -236,10 +236,12 @@ def _share_of_round(tx: RunTransaction, pushes: list[Contribution]) -> float:
     Without this, learners that push one after the other would each move the model as far as all of them together.
     Learners that have no units now, but have pushed before, take part, too: at the end of the data, they have only
     finished earlier than the others. So do learners that have left or died, if the pushes' bases lack their last work.
+    So do learners that still load their version after a roll-back.
     """
     contributors, base = {push.contributor for push in pushes}, max(push.base for push in pushes)
     missed = {name for name, x in tx.volatile.merged_in.items() if x.lineage == base.lineage and x.number > base.number}
-    idle = {m.name for m in tx.durable.live_members if tx.heartbeats(m.name).tokens and tx.is_ready(m.name)}
+    live = {member.name: tx.heartbeats(member.name) for member in tx.durable.live_members}
+    idle = {name for name, beats in live.items() if beats.tokens and not beats.suspected(tx.now_s)}
     return len(contributors) / len(contributors | expected_tokens(tx).keys() | idle | missed)
 
 
