@@ -158,3 +158,14 @@ def test_the_state_of_a_stateful_loader_changes_no_batch_that_the_run_deals(load
     next(iter(used))
     loader.load_state_dict(used.state_dict()) if loads else loader.state_dict()
     assert [batch.tolist() for batch in load(loader, [[7, 0], [3, 4]])] == [[7, 0], [3, 4]]
+
+
+def test_a_module_whose_hash_changes_keeps_its_tensors(capsys: Any) -> None:
+    class Metric(nn.BatchNorm1d):
+        def __hash__(self) -> int:
+            return int(self.num_batches_tracked)
+
+    changes = ModelChanges([model := Metric(1)])
+    model(torch.ones(2, 1))
+    changes.check()
+    assert not capsys.readouterr().err

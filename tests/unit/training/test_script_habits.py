@@ -7,6 +7,7 @@ import pickle
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
@@ -123,3 +124,23 @@ def test_a_sampler_may_count_its_epochs_from_one() -> None:
 
     (sampler := Curriculum(numbers(), 1, 0)).set_epoch(1)
     assert BatchOrder(DataLoader(numbers(), BATCH, sampler=sampler)).checksum()
+
+
+@pytest.mark.parametrize("kind", [range, np.arange, torch.arange])
+def test_a_samplers_batch_need_not_be_a_list(kind: Any) -> None:
+    own, listed = (BatchOrder(DataLoader([*"abcd"], batch_sampler=[batch])) for batch in (kind(1, 3), [1, 2]))
+    assert own.checksum() == listed.checksum() != 0
+
+
+def test_the_checksum_asks_a_data_set_only_in_ways_that_it_supports() -> None:
+    class Batched(torch.utils.data.Dataset[Any]):
+        def __getitems__(self, keys: list[int]) -> list[int]:
+            return keys
+
+    assert BatchOrder(DataLoader({("file", 3): 1.0}, batch_size=None, sampler=[("file", 3)])).checksum()
+    assert BatchOrder(DataLoader(Batched(), batch_sampler=[[0, 1]])).checksum() == 0
+
+
+def test_a_resumed_script_may_list_its_batches_in_a_later_epochs_order() -> None:
+    assert not BatchOrder(DataLoader(numbers(), batch_sampler=[[1], [0]])).checksum(resumed=True)
+    assert BatchOrder(DataLoader(numbers(), shuffle=True)).checksum(resumed=True)

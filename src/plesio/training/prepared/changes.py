@@ -46,17 +46,21 @@ class Slot(NamedTuple):
     key: str
     tensor: Tensor
 
+    @property
+    def place(self) -> tuple[int, str]:
+        """Identifies the slot. torch.compile changes its full name, and a metric of torchmetrics changes its own hash."""
+        return id(self.module), self.key
+
 
 class ModelChanges:
     """The tensors that the models had when the learner joined. `due`: whether a pass has begun since the last search."""
 
     def __init__(self, models: list[nn.Module]) -> None:
         self._models = models
-        # The key is not the tensor's full name, because torch.compile and other wrappers change that name.
-        self._known = {(x.module, x.key): x for x in self._slots()}
+        self._known = {x.place: x for x in self._slots()}
         self._uses = Counter(id(x.tensor) for x in self._known.values())
         self._steps = 0
-        self._named: set[tuple[nn.Module, str]] = set()  # the tensors that a warning has named
+        self._named: set[tuple[int, str]] = set()  # the tensors that a warning has named
         self._told = False  # whether COPIED was printed
         self.due = True
 
@@ -105,13 +109,13 @@ class ModelChanges:
 
     def _warn(self) -> None:
         """Name each tensor once that is new, or that has replaced one with other values."""
-        lost = [x for x in self._slots() if (x.module, x.key) not in self._named and self._is_lost(x)]
+        lost = [x for x in self._slots() if x.place not in self._named and self._is_lost(x)]
         if lost:
-            self._named |= {(x.module, x.key) for x in lost}
+            self._named |= {x.place for x in lost}
             logs.warn(CHANGED.format(", ".join(repr(x.name) for x in lost)))
 
     def _is_lost(self, slot: Slot) -> bool:
-        if (known := self._known.get((slot.module, slot.key))) is None:
+        if (known := self._known.get(slot.place)) is None:
             return True
         old, new = known.tensor, slot.tensor
         if new is old or type(old) not in (Tensor, nn.Parameter):  # FSDP exchanges its sharded parameters itself

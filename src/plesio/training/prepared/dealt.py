@@ -391,7 +391,7 @@ class DealtLoader(PreparedLoader):
         size = int(loader.batch_size or 1) if plain else 1
         samples = len(loader.sampler) if plain and not loader.drop_last else len(loader) * size  # type: ignore[arg-type]
         seed = torch.initial_seed() % 2**31
-        self._declared = Dataset(samples or 1, size, self._script.epochs, seed, self._order.checksum())
+        self._declared = Dataset(samples or 1, size, self._script.epochs, seed, self._order.checksum(self._script.resumed))
         return self._declared
 
     def _batches(self, epoch: int) -> list[Any]:

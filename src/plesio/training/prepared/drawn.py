@@ -20,7 +20,7 @@ def batches_of(unit: UnitId, units: int, batches: int) -> range:
 
 def count_of(samples: Any) -> int:
     """Return how many samples a sampler has chosen for a batch."""
-    return len(samples) if isinstance(samples, (list, tuple)) or getattr(samples, "ndim", 0) > 0 else 1
+    return len(samples) if isinstance(samples, (list, tuple, range)) or getattr(samples, "ndim", 0) > 0 else 1
 
 
 class DrawnBatch(NamedTuple):

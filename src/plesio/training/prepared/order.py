@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import dis
 import itertools
-from collections.abc import Iterator, Sized
+from collections.abc import Collection, Iterator, Sized
+from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
@@ -168,9 +169,14 @@ class BatchOrder:
             if self._warned:
                 logs.warn(NO_LENGTH)
 
-    def checksum(self) -> int:
-        """Return a checksum of two samples. It is equal on all learners if their data are; 0 if it is unknown or random."""
+    def checksum(self, resumed: bool = False) -> int:
+        """Return a checksum of two samples. It is equal on all learners if their data are; 0 if it is unknown or random.
+
+        `resumed`: whether the script begins with a later epoch. A list of samples may then be in that epoch's order.
+        """
         parts: tuple[Any, ...] = (self._loader.batch_sampler, self._loader.sampler)
+        if resumed and any(isinstance(part, (list, tuple, np.ndarray, torch.Tensor)) for part in parts):
+            return 0
         parts += (getattr(parts[0], "sampler", None),)
         epochs = [(x, x.epoch) for x in parts if hasattr(x, "set_epoch") and "epoch" in getattr(x, "__dict__", ())]
         try:
@@ -201,10 +207,11 @@ class BatchOrder:
                 logs.warn(text)
 
     def _samples_checksum(self, batches: list[Any]) -> int:
-        keys = [batch[0] if isinstance(batch, (list, tuple)) else batch for batch in (*batches[:1], *batches[-1:])]
-        found = set()
+        keys, found = [*batches[:1], *batches[-1:]], set()
+        if self._loader.batch_sampler is not None:
+            keys = [key for batch in keys if isinstance(batch, Collection) for key in itertools.islice(batch, 1)]
         for _ in range(2):
-            with shared(0):
+            with shared(0), suppress(NotImplementedError, TypeError):  # a data set may only have `__getitems__`
                 found.add(_describe([self._loader.dataset[key] for key in keys]))
         return crc32(found.pop().encode()) if len(found) == 1 else 0
 

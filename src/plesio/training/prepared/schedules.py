@@ -44,6 +44,7 @@ class RunProgress(Protocol):
     late: bool
     replaying: bool
     loads: bool
+    passes: int
     stepped_schedules: dict[object, tuple[dict[str, Any], int]]
     activity: int
     resumption: Resumption
@@ -95,9 +96,9 @@ class Rhythm:
 class Following:
     """Keeps one scheduler at the run's progress. `scale`: how many steps of the run make one step of the scheduler."""
 
-    def __init__(self, script: RunProgress, scale: int) -> None:
-        self.script = script
-        self.scale = scale
+    def __init__(self, script: RunProgress, scale: int, is_older: bool = False) -> None:
+        self.script, self.scale = script, scale
+        self._is_older = is_older  # whether the scheduler existed before the first call of `run.prepare`
         self.for_share = False  # whether the script itself has made the scheduler after `run.prepare`
         self.calls = 0
         self.early = 0
@@ -142,6 +143,8 @@ class Following:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
         if self.script.between_passes:
             return 1  # the script steps its schedule once an epoch
+        if self._is_older and self.for_share and self.script.passes and not self.calls:
+            self.scale, self.for_share = 1, False  # the script has prepared its training data in a later call
         self.calls, self.used = self.calls + 1, not self.script.replaying
         self._by_run_step = self.script.follows_steps
         if self.script.own_steps == 0:
@@ -240,7 +243,7 @@ def follow(script: RunProgress, scale: int) -> None:
     """
     for found in gc.get_objects():
         if issubclass(type(found), LRScheduler):
-            _follow(found, script, scale)
+            _follow(found, script, scale, is_older=True)
     for kind in (LRScheduler, SequentialLR, ChainedScheduler):  # the last two do not call `__init__` of the first
         call_for_new(kind, lambda made: _follow(made, script, script.learners))
 
@@ -295,14 +298,14 @@ def parameters_of(optimizer: Any) -> set[int]:
     return {id(p) for group in getattr(optimizer, "param_groups", ()) for p in group["params"]}
 
 
-def _follow(scheduler: LRScheduler, script: RunProgress, scale: int) -> None:
+def _follow(scheduler: LRScheduler, script: RunProgress, scale: int, is_older: bool = False) -> None:
     own = parameters_of(getattr(scheduler, "optimizer", None))
     if (
         any(own & parameters_of(optimizer) for optimizer in script.optimizers)
         and scheduler not in _following
         and not isinstance(scheduler, ReduceLROnPlateau)
     ):
-        _following[scheduler] = Following(script, scale)
+        _following[scheduler] = Following(script, scale, is_older)
         _following[scheduler].for_share = scale > 1
         if script.replaying:
             groups = [{key: x for key, x in group.items() if key != "params"} for group in scheduler.optimizer.param_groups]
