@@ -430,3 +430,27 @@ def test_many_short_tasks_pass_a_small_queue(client: Client, capacity: int) -> N
 
     client.set_queue("funnel", capacity=capacity)
     assert asyncio.run(compute()) == [-n for n in range(1000)]
+
+
+def test_a_callback_can_submit_to_a_full_queue(client: Client) -> None:
+    client.set_queue("jammed", capacity=1, paused=True)
+    client.set_queue("gate", paused=True)
+    futures = [client.submit("operator:neg", n, queue="jammed") for n in (1, 2)]
+    first = client.submit("operator:neg", 0, queue="gate")
+    first.add_done_callback(lambda _: futures.append(client.submit("operator:neg", 3, queue="jammed")))
+    client.set_queue("gate", paused=False)
+    wait_for(lambda: len(futures) == 3, "the callback has submitted its task", WAIT_S)
+    client.set_queue("jammed", paused=False)
+    assert client.gather(futures, WAIT_S) == [-1, -2, -3]
+
+
+def test_dropping_a_map_cancels_its_tasks_without_a_lock(client: Client) -> None:
+    held = client.submit("operator:neg", 1, delay_s=3600)
+    results: Any = client.map("operator:neg", [1, held])
+    assert next(results) == -1
+    rest = client._submitter.unfinished(client)[-1]
+    with client._connection._sending:  # the garbage collector can run while a thread holds this lock
+        (dropping := threading.Thread(target=results.close)).start()
+        dropping.join(WAIT_S)
+        assert not dropping.is_alive()
+    assert isinstance(rest.exception(WAIT_S), TaskCancelled) and held.cancel()

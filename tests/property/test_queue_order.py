@@ -213,3 +213,23 @@ def test_no_answer_overtakes_a_delayed_one(batches: list[list[bool]]) -> None:
 
     asyncio.run(answer())
     assert sent == [*map(protocol.encode, put)]
+
+
+def test_queued_parents_do_not_keep_children_out_of_their_queue() -> None:
+    pool = Bench()
+    pool.handle(s.SetQueue("small", QueueChange(capacity=2)))
+    pool.submit(1, 2, queue="small")
+    accepted, declined = pool.submit(3, 5, queue="small", depth=1)
+    assert (type(accepted), accepted.count, declined.count) == (e.AcceptTasks, 2, 3)
+    assert e.InviteRetry(ANN, 5) in pool.handle(s.Cancel((task_id(1, 3),))) + pool.wait(1.0)
+
+
+def test_a_task_that_needs_a_postponed_one_is_invited_and_does_not_poll() -> None:
+    pool = Bench()
+    pool.handle(s.SetQueue("small", QueueChange(capacity=1)))
+    pool.submit(1, 3, queue="small")
+    [declined] = pool.submit(4, needs=(task_id(1, 3),))
+    assert declined.retry_s > 1
+    for number in (2, 3):
+        pool.handle(s.SetQueue("small", QueueChange(capacity=number)))
+        assert (e.InviteRetry(ANN, 4) in pool.submit(number, 4 - number, queue="small")) == (number == 3)

@@ -37,7 +37,7 @@ FROM_CLIENT = (
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "client": FROM_CLIENT,
     "node": (s.NodeUp, s.SlotExited),
-    "slot": (s.SlotUp, s.Finished, s.Failed, s.DeclareConcurrent, s.ReturnTasks, s.SlotLeaves, s.ReportProgress),
+    "slot": (s.SlotUp, s.Finished, s.Failed, s.DeclareConcurrent, s.ReturnTasks, s.SlotLeaves, s.ReportProgress, Query),
 }
 
 # "to": messages to the coordinator; "from": messages that the coordinator sends

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
+import time
 from typing import Any
 
 import pytest
 
 from chaos.waiting import wait_for
 from plesio.pool import protocol
+from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.worker.concurrent import ConcurrentTasks
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
@@ -112,3 +114,25 @@ def test_a_revoked_coroutine_is_given_back_and_does_not_fail(monkeypatch: pytest
     slot.concurrent.run(item(1, "f"))
     sent = [protocol.decode("to", body) for body in BlockingChannel(slot.far[0]).wait(60)]
     assert sent == [s.ReturnTasks("s", "i", (1,))] and not slot.recent
+
+
+def test_a_slot_neither_starts_nor_returns_a_task_that_the_pool_has_just_taken_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LocalSlot, "receive", WorkerSlot.receive)
+    monkeypatch.setattr(LocalSlot, "_leave", WorkerSlot.decline_tasks)  # keeps the connection open
+    slot, heard = LocalSlot(), []
+    pool = BlockingChannel(slot.far[0])
+
+    def hears(kind: Any) -> bool:
+        heard.extend(protocol.decode("to", body) for body in pool.wait(0.01))
+        return any(isinstance(x, kind) for x in heard)
+
+    monkeypatch.setattr(slot.functions, "get", lambda fn: lambda: time.sleep(0.06))
+    slot.queue += [item(1, "os:getpid"), item(2, "os:getpid")]
+    threading.Thread(target=slot._work, daemon=True).start()
+    wait_for(lambda: hears(protocol.Query), "the slot asks before it starts the second task", 60)
+    pool.send(protocol.encode(e.Revoke("s", (2,), requeued=True)))
+    pool.send(protocol.encode(protocol.QueryReply(0, b"")))
+    wait_for(lambda: not slot.queue, "the slot drops the task", 60)
+    slot.leaving = True
+    wait_for(lambda: hears(s.SlotLeaves), "the slot leaves", 60)
+    assert [(type(x), x.ids) for x in heard if hasattr(x, "ids")] == [(s.Finished, (1,))]

@@ -23,6 +23,7 @@ from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
+from plesio.pool.client.map_results import cancel_abandoned
 from plesio.pool.client.notices import note_blocking, note_full_queue, note_stranded, note_unacked, say
 from plesio.pool.client.requests import ANSWER_S, COMMANDS, OpenRequests
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
@@ -212,6 +213,7 @@ class PoolConnection:
         while not self._closed:
             self.locks.renew(time.monotonic())
             self._say_if_stalled()
+            cancel_abandoned(self.submitter)
             self.submitter.failures.report_dropped(time.monotonic())
             if self.submitter.refusals.due_s <= time.monotonic():
                 self.submitter.refusals.print_due(time.monotonic())
@@ -339,6 +341,7 @@ class PoolConnection:
 
         Give up after CLOSE_S, unless the pool keeps answering that a queue is full, and the program has not failed.
         """
+        cancel_abandoned(self.submitter)
         submissions, said = self.submitter.submissions, False
 
         def confirmed() -> bool:

@@ -86,9 +86,14 @@ class MappedTasks:
             while self._pending:
                 yield self._next(ordered, None if until_s is None else max(0.0, until_s - time.monotonic())).result()
                 self._fill()
-        finally:
-            if self._pending:
-                self._submitter.cancel([future.id for future in self._pending])
+        except GeneratorExit:  # the garbage collector can raise this in a thread that holds any of the client's locks
+            for future in self._pending:
+                future.mark_handled()
+            self._submitter.abandoned.add(tuple(future.id for future in self._pending))
+            raise
+        except BaseException:
+            self._submitter.cancel([future.id for future in self._pending])
+            raise
 
     def _next(self, ordered: bool, timeout: float | None) -> Future:
         if ordered:
@@ -98,6 +103,13 @@ class MappedTasks:
             self._submitter.wait_any(self._pending, timeout)
         self._pending.remove(future)
         return future
+
+
+def cancel_abandoned(submitter: TaskSubmitter) -> None:
+    """Cancel the remaining tasks of the maps whose iterators the program has dropped. Any thread may call this."""
+    for ids in submitter.abandoned.copy():
+        submitter.cancel(ids)
+        submitter.abandoned.discard(ids)
 
 
 def combine_all(futures: Iterator[Future], combine: Callable[[Future, Future], Future], tree: bool) -> Future:

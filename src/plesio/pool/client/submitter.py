@@ -41,8 +41,7 @@ class TaskSubmitter:
     def __init__(self, link: Link, session: str, large: ClientValues, resubmit: bool) -> None:
         self._large, self.shares = large, large.shares
         self.submissions = ClientSubmissions(session)
-        self.refusals = UnreadRefusals()
-        self.failures = UnreadFailures()
+        self.refusals, self.failures = UnreadRefusals(), UnreadFailures()
         self._link, self._session, self._resubmit = link, session, resubmit
         self.first_term = 0  # see WelcomeClient; 0: not known
         self._lock = threading.RLock()  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
@@ -54,6 +53,7 @@ class TaskSubmitter:
         self._recipes: dict[Recipe, Recipe] = {}
         self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
         self._large_released = False
+        self.abandoned: set[tuple[int, ...]] = set()  # see `cancel_abandoned`
         self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
         self.inherited: UserError | None = None  # set if this object belongs to the parent of this forked process
         self.confirms_each = False  # whether `submit` waits for the pool's answer, because the process may be killed
@@ -111,9 +111,9 @@ class TaskSubmitter:
         return future
 
     def _wait_for_room(self, recipe: Recipe, args: bytes, needs: tuple[int, ...], block: bool) -> None:
-        """Wait until the client may take this task. A coroutine waits for room only when it awaits the Future."""
+        """Wait until the client may take this task. A coroutine or a callback does not wait for room in a queue."""
         waiting, reason = self.submissions, "the queue is full; try again in {wait_s:.2f} s, or submit with block=True"
-        if block and context.in_coroutine():
+        if block and (context.in_coroutine() or in_callback()):
             self._wait(lambda: waiting.unconfirmed <= MAX_UNCONFIRMED or waiting.has_postponed)
             if waiting.unconfirmed <= MAX_UNCONFIRMED:
                 return

@@ -165,6 +165,7 @@ class Revoke(Effect, frozen=True):
     slot: str
     ids: tuple[int, ...]
     rewound: bool = False  # the journal lacks facts that the slot has seen, so its process must end; see SlotUp
+    requeued: bool = False  # whether the pool has requeued the tasks already, so that the slot need not return them
 
 
 class Disconnect(Effect, frozen=True):

@@ -22,6 +22,7 @@ class PostponedGroup(msgspec.Struct):
 
     count: int
     destination: Destination | None
+    depth: int = 0  # see Recipe
     invited: bool = False  # whether the pool has told the client that there is room
 
 
@@ -31,18 +32,24 @@ class PostponedGroups:
     def __init__(self) -> None:
         self.groups: dict[int, PostponedGroup] = {}
         self.by_destination: dict[Destination, list[int]] = {}  # the groups that wait for room, oldest first
+        self.by_need: dict[int, dict[int, None]] = {}  # by id of a postponed task: the groups that wait for it
+        self._firsts: list[int] = []  # the keys of `groups`, sorted
 
     def add(self, first: int, group: PostponedGroup) -> None:
         """Add a group."""
         self.remove(first)
         self.groups[first] = group
+        bisect.insort(self._firsts, first)
         if group.destination is not None:
             bisect.insort(self.by_destination.setdefault(group.destination, []), first)
 
     def remove(self, first: int) -> None:
         """Remove a group if it is postponed."""
         group = self.groups.pop(first, None)
-        if group is not None and group.destination is not None:
+        if group is None:
+            return
+        del self._firsts[bisect.bisect_left(self._firsts, first)]
+        if group.destination is not None:
             waiting = self.by_destination[group.destination]
             del waiting[bisect.bisect_left(waiting, first)]
             if not waiting:
@@ -54,4 +61,5 @@ class PostponedGroups:
 
     def has_task(self, number: int) -> bool:
         """Is the task with this number postponed?"""
-        return any(first <= number < first + group.count for first, group in self.groups.items())
+        index = bisect.bisect_right(self._firsts, number)
+        return index > 0 and number < (first := self._firsts[index - 1]) + self.groups[first].count

@@ -204,7 +204,7 @@ def rebalance(tx: PoolTransaction) -> None:
             for id in behind:
                 slot.drop(id)
             if ids:
-                tx.order(e.Revoke(slot.name, ids))
+                tx.order(e.Revoke(slot.name, ids, requeued=True))
                 tx.emit(f.TasksReturned(slot.name, ids, "taken back"))
 
 

@@ -53,23 +53,35 @@ def _accept_or_postpone(tx: PoolTransaction, client: ClientRecord, stimulus: s.S
     problem = _find_problem(tx, client, stimulus)
     if problem:
         tx.order(e.DeclineTasks(client.session, first, stop - first, problem))
+        _invite_dependents(tx, client, first, stop - first)
         return
-    too_early = any(id not in tx.tasks.records for id in stimulus.needs)
-    queue = stimulus.recipe.queue
+    too_early = [id for id in stimulus.needs if id not in tx.tasks.records]
+    queue, depth = stimulus.recipe.queue, stimulus.recipe.depth
     behind = _has_older_postponed(tx, client, first, queue)
-    room = 0 if too_early or behind else min(stop - first, tx.tasks.room(queue))
+    room = 0 if too_early or behind else min(stop - first, tx.tasks.room(queue, depth))
     if stimulus.cancelled and not too_early:
         cancelled = set(stimulus.cancelled)
         while first + room < stop and task_id(client.number, first + room) in cancelled:  # such a task needs no room
             room += 1
     if room and not _submit_alias(tx, client, stimulus):
         _accept(tx, client, replace(stimulus, args=stimulus.args[:room]))
+    _invite_dependents(tx, client, first, room)
     if first + room < stop:
         reason = TOO_EARLY if too_early else f"queue {queue!r} is full"
         count = stop - first - room
-        retry_s = MAX_RETRY_S if behind and not too_early else _retry_s(tx, count)  # see `invite_retries`
+        retry_s = MAX_RETRY_S if behind or too_early else _retry_s(tx, count)  # an invitation usually comes earlier
         tasks = e.DeclineTasks(client.session, first + room, count, reason, retry_s)
-        _postpone(tx, tasks, None if too_early else Destination(queue))
+        _postpone(tx, tasks, None if too_early else Destination(queue), depth)
+        if too_early:
+            tx.volatile.postponed[client.session].by_need.setdefault(max(too_early), {})[first] = None
+
+
+def _invite_dependents(tx: PoolTransaction, client: ClientRecord, first: int, count: int) -> None:
+    """Ask the client to resubmit the groups that have waited for the pool's answer to these tasks."""
+    if (postponed := tx.volatile.postponed.get(client.session)) is not None and postponed.by_need:
+        for number in range(first, first + count):
+            for dependent in postponed.by_need.pop(task_id(client.number, number), ()):
+                tx.order(e.InviteRetry(client.session, dependent))
 
 
 def publish(tx: PoolTransaction, stimulus: s.Publish) -> None:
@@ -124,10 +136,10 @@ def _accept_known(tx: PoolTransaction, client: ClientRecord, first: int, count: 
     return known
 
 
-def _postpone(tx: PoolTransaction, tasks: e.DeclineTasks, destination: Destination | None) -> None:
+def _postpone(tx: PoolTransaction, tasks: e.DeclineTasks, destination: Destination | None, depth: int = 0) -> None:
     if tasks.session not in tx.volatile.never_resubmit:
         postponed = tx.volatile.postponed.setdefault(tasks.session, PostponedGroups())
-        postponed.add(tasks.first, PostponedGroup(tasks.count, destination))
+        postponed.add(tasks.first, PostponedGroup(tasks.count, destination, depth))
     tx.order(tasks)
 
 
@@ -142,7 +154,8 @@ def invite_retries(tx: PoolTransaction) -> None:
     """If a queue has room, ask clients to resubmit their postponed groups of tasks, oldest first. Ask once for each."""
     for session, postponed in tx.volatile.postponed.items():
         for (name, is_topic), waiting in postponed.by_destination.items():
-            room = min(map(tx.tasks.room, _queues_of(tx, name) if is_topic else [name]), default=math.inf)
+            depth = postponed.groups[waiting[0]].depth
+            room = min((tx.tasks.room(x, depth) for x in (_queues_of(tx, name) if is_topic else [name])), default=math.inf)
             for first in itertools.islice(waiting, MAX_INVITED):
                 if room <= 0:
                     break

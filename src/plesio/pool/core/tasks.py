@@ -163,10 +163,15 @@ class TaskTable:
             queue = self.queues[name] = QueueRecord(QueueSettings())
         return queue
 
-    def room(self, name: str) -> int:
-        """Return how many more tasks a queue can take. Does not create the queue."""
-        queue = self.queues.get(name)
-        return QueueSettings().capacity if queue is None else max(0, queue.settings.capacity - queue.waiting)
+    def room(self, name: str, depth: int = 0) -> int:
+        """Return how many more tasks of this `Recipe.depth` a queue can take. Does not create the queue.
+
+        Ready tasks of a lower depth do not count. Otherwise they could keep out the children for which all slots wait.
+        """
+        if (queue := self.queues.get(name)) is None:
+            return QueueSettings().capacity
+        outer = depth and sum(len(ready) for key, ready in self.ready_queues.items() if key[0] == name and key[3] < depth)
+        return max(0, queue.settings.capacity - queue.waiting + outer)
 
     def intern(self, recipe: Recipe) -> Recipe:
         """Return the recipe object that all tasks with an equal recipe share."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from typing import Protocol
+
 import msgspec
 
 from plesio.pool.core.options import CodeOrigin
@@ -33,3 +36,26 @@ class QueuedTask(msgspec.Struct, gc=False):
     yields: bool = False  # whether the slot interrupts the task with `Stopped` when the slot must end
     origin: CodeOrigin = CodeOrigin()
     depth: int = 0
+
+
+class ConcurrentCalls(Protocol):
+    """The interface through which a slot runs many tasks at a time. ConcurrentTasks implements it."""
+
+    @property
+    def active(self) -> Collection[int]:
+        """The ids of the running tasks."""
+
+    def run(self, item: QueuedTask) -> None:
+        """Run this task and all that arrive meanwhile. They go on while the slot reconnects."""
+
+    def run_idle(self, timeout_s: float) -> None:
+        """Run the coroutines that ended tasks have left, until a message arrives or `timeout_s` has passed."""
+
+    def warn_of_unfinished(self) -> None:
+        """Name the coroutines that ended tasks have left in the log. The slot calls this when it ends."""
+
+    def cancel(self, ids: set[int]) -> None:
+        """Cancel the running tasks whose ids are in `ids`."""
+
+    def on_alarm(self) -> None:
+        """Handle SIGALRM: raise OutOfTime if the signal has interrupted a coroutine whose timeout has ended."""

@@ -12,9 +12,9 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from types import FrameType
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -30,7 +30,7 @@ from plesio.pool.transfers.remote import RemoteShares
 from plesio.pool.transfers.repeated import RepeatedValues
 from plesio.pool.worker import command_line, context, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
-from plesio.pool.worker.settings import QueuedTask, SlotSettings
+from plesio.pool.worker.settings import ConcurrentCalls, QueuedTask, SlotSettings
 from plesio.pool.worker.status import SlotStatus
 from plesio.processes.child import handle_sigterm
 from plesio.values import SegmentStore, decode, decode_call, encode
@@ -41,6 +41,7 @@ from plesio.wire.tls import Tls
 IDLE_S = 0.25  # how long an idle slot waits for messages before it checks again whether it must end
 BUSY_S = 0.001  # while tasks wait in its queue, the slot reads and sends messages at most once in this time
 FLUSH_S = 0.02  # while a task runs, a thread sends the results of earlier tasks after this many seconds
+STUCK_S = 0.025  # after a task of this length, the pool may have taken back the queued ones; see `Stealing.after_s`
 RECENT = 512  # how many sent messages a slot repeats after a reconnection; must exceed WINDOW in core/schedule.py
 MESSAGE_LENGTH = 8000
 EARLY_S = 0.01  # the timer of a task's timeout may fire this many seconds before the deadline
@@ -49,29 +50,6 @@ LAST_ATTEMPTS = 2  # how often a slot that must end connects again to send its l
 
 class OutOfTime(Stopped):
     """Raised in a task that runs for longer than its timeout."""
-
-
-class ConcurrentCalls(Protocol):
-    """The interface through which a slot runs many tasks at a time. ConcurrentTasks implements it."""
-
-    @property
-    def active(self) -> Collection[int]:
-        """The ids of the running tasks."""
-
-    def run(self, item: QueuedTask) -> None:
-        """Run this task and all that arrive meanwhile. They go on while the slot reconnects."""
-
-    def run_idle(self, timeout_s: float) -> None:
-        """Run the coroutines that ended tasks have left, until a message arrives or `timeout_s` has passed."""
-
-    def warn_of_unfinished(self) -> None:
-        """Name the coroutines that ended tasks have left in the log. The slot calls this when it ends."""
-
-    def cancel(self, ids: set[int]) -> None:
-        """Cancel the running tasks whose ids are in `ids`."""
-
-    def on_alarm(self) -> None:
-        """Handle SIGALRM: raise OutOfTime if the signal has interrupted a coroutine whose timeout has ended."""
 
 
 class WorkerSlot:
@@ -106,6 +84,7 @@ class WorkerSlot:
         self._yields = False  # whether to interrupt the running task when the slot must end
         self._stopped = 0  # id of the last task that was interrupted; the slot does not interrupt it a second time
         self._last_attempts = 0
+        self._awaits_reply = False  # see `_await_revocations`
 
     def serve(self) -> None:
         """Run tasks until the process must end, as after SIGTERM. Raises AccessRefused if the pool refuses the slot."""
@@ -168,21 +147,26 @@ class WorkerSlot:
     def _work(self) -> None:
         received_s = 0.0
         while not self.leaving:
-            if not self.queue:
+            busy_s = time.monotonic() - received_s
+            was_stuck = busy_s > STUCK_S or (busy_s > BUSY_S and self.status.waited_s() > received_s)
+            if not (self.queue or was_stuck):
                 self.flush()
                 self.receive(IDLE_S if self.concurrent is None else BUSY_S)
                 if self.concurrent is not None and not self.queue:
                     self.concurrent.run_idle(IDLE_S)
                 received_s = time.monotonic()
                 continue
-            now_s = time.monotonic()
-            if now_s - received_s > BUSY_S:
+            if busy_s > BUSY_S:
                 self.flush()
                 self.receive(0.0)
+                if self.queue and received_s and was_stuck:
+                    self._await_revocations()
                 received_s = time.monotonic()
                 if not self.queue or self.leaving:
                     continue
             item = self.queue.popleft()
+            if self.result_ids and item.fn not in self._is_concurrent:  # an import must not look like a stuck earlier task
+                self.flush_soon.set()
             if not self.load(item):
                 continue
             if self.is_concurrent(item):
@@ -192,6 +176,13 @@ class WorkerSlot:
             else:
                 self.run_item(item)
         self._leave()
+
+    def _await_revocations(self) -> None:
+        """Wait until the pool has read this slot's results. Until then, it may give the queued tasks to other slots."""
+        self._awaits_reply = True
+        self.send(m.Query(0, "embedded"))
+        while self._awaits_reply and not self.leaving:
+            self.receive(IDLE_S)
 
     def receive(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for messages, and handle them."""
@@ -203,7 +194,9 @@ class WorkerSlot:
                 self._enqueue(message)
             elif isinstance(message, e.Revoke):
                 self.leaving |= message.rewound
-                self._return_tasks(message.ids)
+                self._return_tasks(message.ids, message.requeued)
+            elif isinstance(message, m.QueryReply):
+                self._awaits_reply = False
 
     def _enqueue(self, message: e.RunTasks) -> None:
         known = {item.id for item in self.queue} if self.queue else set()
@@ -222,14 +215,14 @@ class WorkerSlot:
                         QueuedTask(id, order.fn, order.timeout_s, args, needs, attempt, yields, origin, depth)
                     )
 
-    def _return_tasks(self, ids: tuple[int, ...]) -> None:
+    def _return_tasks(self, ids: tuple[int, ...], requeued: bool = False) -> None:
         """Return these tasks to the pool if they are still queued. Cancel those that run concurrently."""
         unwanted = set(ids)
         if self.concurrent is not None:
             self.concurrent.cancel(unwanted)
         returned = [item.id for item in self.queue if item.id in unwanted]
         self.queue = deque(item for item in self.queue if item.id not in unwanted)
-        if returned:
+        if returned and not requeued:  # a late return could end a newer lease, and the task would run twice
             self.send(s.ReturnTasks(self.settings.slot, self.settings.incarnation, tuple(returned)))
 
     def load(self, item: QueuedTask) -> bool:

@@ -63,6 +63,10 @@ class SlotStatus:
         """Record that the running task waits for the pool. The slot repeats this while the task waits."""
         _WAITING.pack_into(self._memory, _WAITING_OFFSET, self.running()[0], time.monotonic())
 
+    def waited_s(self) -> float:
+        """Return the time of the last `note_waiting`, on the monotonic clock."""
+        return float(_WAITING.unpack_from(self._memory, _WAITING_OFFSET)[1])
+
     def is_waiting(self) -> bool:
         """Does a task of the slot wait for the pool?"""
         id, at_s = _WAITING.unpack_from(self._memory, _WAITING_OFFSET)
