@@ -17,6 +17,8 @@ import select
 import signal
 import socket
 import sys
+import time
+from pathlib import Path
 
 import msgspec
 
@@ -26,6 +28,7 @@ from plesio.processes.launcher import succeeded
 
 MAX_SOCKETS = 64  # the most sockets that one process can be given
 LENGTH_BYTES = 4
+DYING_S = 30.0  # a child counts as ended this long after its main thread, even if a mount blocks another thread
 
 
 class Fork(msgspec.Struct, frozen=True, tag=True):
@@ -79,6 +82,7 @@ class Zygote:
     def __init__(self, launcher: socket.socket) -> None:
         self._launcher = launcher
         self._pids: dict[str, int] = {}
+        self._dying_s: dict[str, float] = {}  # by id: since when a child's main thread has ended
         self._wake_read, self._wake_write = os.pipe()
         os.set_blocking(self._wake_write, False)
 
@@ -87,10 +91,10 @@ class Zygote:
         signal.signal(signal.SIGCHLD, lambda *_: None)  # without a handler, Python would not write to the wake-up pipe
         signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         while True:
-            ready, _, _ = select.select([self._launcher.fileno(), self._wake_read], [], [])
+            ready, _, _ = select.select([self._launcher.fileno(), self._wake_read], [], [], DYING_S / 10)
             if self._wake_read in ready:
                 os.read(self._wake_read, 4096)
-                self._reap()
+            self._reap()
             if self._launcher.fileno() in ready:
                 received = self._receive()
                 if received is None:
@@ -157,9 +161,19 @@ class Zygote:
     def _reap(self) -> None:
         for id, pid in list(self._pids.items()):
             ended, status = os.waitpid(pid, os.WNOHANG)
-            if ended:
+            if (found := status if ended else self._abandon_if_stuck(id, pid)) is not None:
                 del self._pids[id]
-                self._send(ChildExited(id, os.waitstatus_to_exitcode(status)))
+                self._dying_s.pop(id, None)
+                self._send(ChildExited(id, os.waitstatus_to_exitcode(found)))
+
+    def _abandon_if_stuck(self, id: str, pid: int) -> int | None:
+        """If a child has been exiting for DYING_S, kill it and return its wait status. `waitpid` may never report it."""
+        with contextlib.suppress(OSError):
+            fields, now_s = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split(), time.monotonic()
+            if fields[0] == b"Z" and now_s - self._dying_s.setdefault(id, now_s) > DYING_S:
+                os.kill(pid, signal.SIGKILL)
+                return int(fields[49])  # see exit_code in proc_pid_stat(5)
+        return None
 
     def _send(self, notice: Notice) -> None:
         with contextlib.suppress(BrokenPipeError):  # the launcher is gone; `serve` reads the end of the stream next
