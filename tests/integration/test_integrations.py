@@ -199,6 +199,13 @@ def test_a_scheduler_that_a_lightning_module_keeps_reaches_its_end(tmp_path: Pat
 
 
 @pytest.mark.slow
+def test_with_max_steps_a_kept_scheduler_counts_one_learners_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MAX_STEPS", "50")
+    output = "".join(train(tmp_path, "own_scheduler_lightning.py", strategy="sync"))
+    assert 40 < max(map(int, re.findall(r"result: (\d+)", output))) < 70, output
+
+
+@pytest.mark.slow
 def test_a_restarted_lightning_script_skips_the_warm_up_and_the_run_gets_all_steps(tmp_path: Path) -> None:
     for output in train(tmp_path, "warming_lightning.py", strategy="localsgd(every=1)"):
         assert "rate: 1.0" in output

@@ -1,5 +1,7 @@
 """A module that keeps two schedulers and steps them itself: one in each step, and one in each epoch."""
 
+import os
+
 import lightning
 import torch
 from torch.optim.lr_scheduler import LambdaLR
@@ -29,7 +31,8 @@ class Model(lightning.LightningModule):
 
 
 trainer = lightning.Trainer(
-    max_epochs=4, strategy=PlesioStrategy(), logger=False, enable_checkpointing=False, enable_progress_bar=False
-)
+    max_epochs=4, max_steps=int(os.environ.get("MAX_STEPS", -1)), strategy=PlesioStrategy(), logger=False,
+    enable_checkpointing=False, enable_progress_bar=False,
+)  # fmt: skip
 trainer.fit(model := Model(), DataLoader(torch.arange(40), shuffle=True))
 print("result:", model.by_step.last_epoch, model.by_epoch.last_epoch)

@@ -14,7 +14,7 @@ from chaos.waiting import wait_for
 from plesio.errors import ModelMismatch
 from plesio.serving import loading
 from plesio.serving.messages import ReplicaSettings
-from plesio.training.followers.loading import match_configs
+from plesio.training.followers.loading import end_tokens, match_configs
 from plesio.training.tensors.models import config_files
 from tests import background
 from tests.pages import WAIT_S
@@ -78,7 +78,7 @@ def test_a_run_without_synchronous_rounds_says_that_it_lacks_the_problem_type(tm
 
 
 def test_a_follower_may_rename_the_labels_but_not_reorder_them() -> None:
-    trained, renamed, reordered = (tiny.model("bert", kind="", id2label=dict(enumerate(x))) for x in ("ab", "xy", "ba"))
+    trained, renamed, reordered = (tiny.model("bert", kind="", id2label=dict(enumerate(x))) for x in ("ab", "xy", "BA"))
     assert match_configs([trained, renamed], config_files([trained, trained])) == []
     with pytest.raises(ModelMismatch, match="another order"):
         match_configs([reordered], config_files([trained]))
@@ -95,3 +95,8 @@ def test_a_server_says_that_it_guesses_the_pooling_of_a_run(tmp_path: Path, monk
     monkeypatch.setattr(loading, "_folder", lambda _: contextlib.nullcontext(folder))
     assert "--follow runs/r" in loading.load(ReplicaSettings(model="runs/r", follow="runs/r")).warning
     assert not loading.load(ReplicaSettings(model=folder, follow="runs/r")).warning
+
+
+def test_the_end_tokens_of_both_configurations_count() -> None:
+    (model := tiny.model()).config.eos_token_id = 6
+    assert end_tokens(config_files([model])) == {6, tiny.END}

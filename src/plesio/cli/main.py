@@ -220,7 +220,7 @@ def join(
     module: Module = False,
     tls: Tls = None,
     learners: Annotated[int, typer.Option(help="How many processes train on this machine.", min=1)] = 1,
-    name: Annotated[Optional[str], typer.Option(help="Name of these learners. Default: the host's name.")] = None,
+    name: Annotated[Optional[str], typer.Option(help="Name of these learners. Default: a new one each time.")] = None,
     runs: Annotated[Path, typer.Option(help="Folder for the logs.")] = Path("runs"),
     region: Annotated[str, typer.Option(help="Use the synchronizers of this region; see `plesio run --region`.")] = "",
     rank: OwnRanks = None,

@@ -159,8 +159,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         def epoch_now() -> object:  # a step in a validation counts as one in a new epoch
             return trainer.current_epoch if trainer.training else object()
 
-        for scheduler in followers() if trainer.max_steps <= 0 else ():  # the module may keep and step one itself
-            set_scale(scheduler, scale, epoch_now)
+        for scheduler in followers():  # the module may keep and step one itself
+            set_scale(scheduler, scale, epoch_now if trainer.max_steps <= 0 else None)
         for index, config in enumerate(self.lr_scheduler_configs):
             if config.interval != "epoch" or index in following:
                 set_scale(config.scheduler, scale)

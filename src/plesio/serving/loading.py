@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import inspect
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -41,6 +41,7 @@ class LoadedModel(NamedTuple):
 
     `run_samples`: returns the model's results for some samples. `inner`: modules inside of other attributes, such as a
     pipeline's model; they count for the version, too. `names`: what the user's class calls each of `modules`.
+    `add_end_tokens`: lets further tokens end a generated text; call it before `make_engine`.
     """
 
     modules: Sequence[torch.nn.Module]
@@ -50,6 +51,7 @@ class LoadedModel(NamedTuple):
     inner: Sequence[torch.nn.Module] = ()
     names: Sequence[str] = ()
     warning: str = ""
+    add_end_tokens: Callable[[set[int]], None] = lambda tokens: None
 
 
 def load(settings: ReplicaSettings) -> LoadedModel:
@@ -125,7 +127,7 @@ def _folder(settings: ReplicaSettings) -> Iterator[str]:
             f"class that builds it, and run `plesio serve FILE.py:CLASS --follow {settings.model}`"
         )
     with tempfile.TemporaryDirectory() as folder:
-        for name in files.keys() & {"config.json", "generation_config.json", "model.safetensors"}:
+        for name in ("config.json", "model.safetensors"):
             Path(folder, name).write_bytes(files[name])
         yield folder
 
@@ -210,9 +212,9 @@ def load_tokenizer(source: str, settings: ReplicaSettings) -> Any:
     return AutoTokenizer.from_pretrained(source, trust_remote_code=False)
 
 
-def vocabulary_of(model: Any, tokenizer: Any, context: int) -> Vocabulary:
+def vocabulary_of(model: Any, tokenizer: Any, context: int, further_ends: Iterable[int] = ()) -> Vocabulary:
     ends = model.generation_config.eos_token_id
-    ends = frozenset({tokenizer.eos_token_id, *(ends if isinstance(ends, list) else [ends])} - {None})
+    ends = frozenset({tokenizer.eos_token_id, *further_ends, *(ends if isinstance(ends, list) else [ends])} - {None})
     return Vocabulary(tokenizer, model.get_input_embeddings().num_embeddings, context, ends)
 
 
@@ -223,15 +225,18 @@ def _language_model(model: Any, tokenizer: Any, folder: str, settings: ReplicaSe
 
     vllm = VllmBatch(folder, settings) if settings.engine == "vllm" else None
     context = prepare_model(model) if vllm is None else vllm.context
-    vocabulary = vocabulary_of(model, tokenizer, context)
+    ends: set[int] = set()
 
     def batch_of(model: Any) -> ContinuousBatch:
         return ContinuousBatch(model, settings.batch_tokens, settings.max_batch)
 
     def make_engine(version: str) -> Engine:
+        vocabulary = vocabulary_of(model, tokenizer, context, ends)
         if vllm is None:
             return TextEngine(vocabulary, version, batch_of(model), batch_of, settings.restart)
         first = vllm.load(model) if settings.follow else vllm
         return TextEngine(vocabulary, version, first, vllm.load, settings.restart, most_versions=1)
 
-    return LoadedModel([model], lambda: score(model, tokenizer.encode(" ".join(SAMPLES))[:context]), make_engine)
+    return LoadedModel(
+        [model], lambda: score(model, tokenizer.encode(" ".join(SAMPLES))[:context]), make_engine, add_end_tokens=ends.update
+    )

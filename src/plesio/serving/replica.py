@@ -49,6 +49,7 @@ class NewVersions:
         self._weights = self._follow()
         for module, followed in zip(self.loaded.modules, self._copies, strict=True):
             torch_modules.copy_version(followed, module)
+        self.loaded.add_end_tokens(self._weights.end_tokens)
         version = self._name()
         threading.Thread(target=self._keep_up, args=(version,), daemon=True).start()
         return version

@@ -310,6 +310,7 @@ MODELS_DIFFER = "their models stay different"  # likewise
 TRAINS_REST = "the model is also trained on the later batches"  # likewise
 OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise
 TRAINED_TWICE = "some samples were trained twice"  # likewise
+WRONG_SCORES = "return wrong scores"  # likewise
 WRONG_RATE = (  # likewise
     "but the run's was", "but the run had", "with the last learning rate", "If the schedule should have",
 )  # fmt: skip

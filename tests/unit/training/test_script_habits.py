@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from plesio.errors import UserError
 from plesio.processes.logs import LOG_VARIABLE
+from plesio.training.learner.last_rate import LastRate
 from plesio.training.prepared.losses import GuessedLoss
 from plesio.training.prepared.order import BatchOrder
 from plesio.training.prepared.script import PreparedScript
@@ -144,3 +145,12 @@ def test_the_checksum_asks_a_data_set_only_in_ways_that_it_supports() -> None:
 def test_a_resumed_script_may_list_its_batches_in_a_later_epochs_order() -> None:
     assert not BatchOrder(DataLoader(numbers(), batch_sampler=[[1], [0]])).checksum(resumed=True)
     assert BatchOrder(DataLoader(numbers(), shuffle=True)).checksum(resumed=True)
+
+
+@pytest.mark.parametrize(("every", "follows_steps", "end"), [(1, True, 100), (1, False, None), (10, True, None)])
+def test_a_decay_has_ended_when_its_rate_stays_constant(every: int, follows_steps: bool, end: int | None) -> None:
+    optimizer, last = torch.optim.SGD([torch.zeros(1)]), LastRate()
+    for calls in range(100):
+        optimizer.param_groups[0]["lr"] = 100 - min(calls, 50) // every
+        found = last.since(optimizer, 2 * calls, calls, follows_steps)
+    assert found == end

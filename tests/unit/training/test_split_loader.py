@@ -209,3 +209,10 @@ def test_a_learner_warns_if_a_checkpoint_is_ahead_of_its_position(steps: int, ca
     list(trained(first := with_stream(Dealer())))
     at_own_step(steps).optimizer.load_state_dict(first.optimizer.state_dict())
     assert ("steps ahead" in capsys.readouterr().err) == (steps < 20)
+
+
+@pytest.mark.parametrize("index", [1, 1234])
+def test_an_added_learner_says_that_it_has_no_part_of_its_own(index: int, capsys: Any) -> None:
+    (learner := with_stream(Dealer())).script.index = index
+    counted_samples(learner)
+    assert capsys.readouterr().err.count("has another one's part") == (index > 1)

@@ -59,6 +59,7 @@ class Follower:
         self._timeout_s = timeout_s
         self._label = m.WeightsLabel("", Version(0, 0))
         self._tensors: dict[str, Tensor] = {}  # without models: the current version's tensors and files
+        self.end_tokens: set[int] = set()  # those that the configuration of the run's first model names
         self._frozen: tuple[str, dict[str, Tensor]] = "", {}  # the digest and the tensors of the frozen parameters
         self._gate, self._updating = loading.StepGate(), threading.Lock()
         self._pid = os.getpid()
@@ -224,7 +225,7 @@ class Follower:
         tensors = image.tensors() | frozen[1]
         tensors |= {name: tensors[first] for name, first in image.layout.aliases.items()}
         pairs = loading.match(self._models, without_files(tensors))
-        problem_types = loading.match_configs(self._models, tensors)
+        problem_types, self.end_tokens = loading.match_configs(self._models, tensors), loading.end_tokens(tensors)
         loaded = set(map(id, self._frozen[1].values()))
         pairs = [pair for pair in pairs if id(pair[1]) not in loaded]
 

@@ -16,7 +16,8 @@ from plesio.errors import ModelMismatch, UserError
 from plesio.training.tensors import buffers
 from plesio.training.tensors.models import by_file, config_of, in_words, problem_type, tensors_of
 
-PROBLEM_TYPES = "regression", "single_label_classification", "multi_label_classification"
+SINGLE_LABEL = "single_label_classification"
+PROBLEM_TYPES = "regression", SINGLE_LABEL, "multi_label_classification"
 SHOWN = 6  # how many differences an error names
 POLL_S = 0.002  # how often a coroutine looks whether an update has ended
 STILL_PINNED = (
@@ -57,7 +58,7 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
 
 
 def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[tuple[Any, str]]:
-    """Return each configuration of transformers that lacks a `problem_type`, with the run's value.
+    """Return each configuration of transformers whose `problem_type` is unset or the usual one, with the run's value.
 
     Raises ModelMismatch if a model has the run's labels in another order.
     """
@@ -65,12 +66,18 @@ def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[
     for number, model in enumerate(models):
         config = {} if problem_type(model) == "" else config_of(tensors, number)
         if isinstance(labels := config.get("id2label"), dict):
-            own = {str(index): label for index, label in (model.config.id2label or {}).items()}
-            if own != labels and sorted(map(repr, own.values())) == sorted(map(repr, labels.values())):
+            own, theirs = ({(str(n), str(x).lower()) for n, x in y.items()} for y in (model.config.id2label or {}, labels))
+            if {label for _, label in own - theirs} & {label for _, label in theirs - own}:
                 raise ModelMismatch("the model has the run's labels in another order; give it the script's `id2label`")
-        if problem_type(model) is None and config.get("problem_type") in PROBLEM_TYPES:
+        if problem_type(model) in (None, SINGLE_LABEL) and config.get("problem_type") in PROBLEM_TYPES:
             found.append((model.config, config["problem_type"]))
     return found
+
+
+def end_tokens(tensors: Mapping[str, Tensor]) -> set[int]:
+    """Return the tokens that end a text of the run's first model. A script can set them in either configuration."""
+    given = (config_of(tensors, 0, kind).get("eos_token_id") for kind in ("config", "generation_config"))
+    return {token for x in given for token in (x if isinstance(x, list) else [x]) if isinstance(token, int)}
 
 
 def copy(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:

@@ -8,11 +8,12 @@ from typing import Any
 from torch import Tensor
 
 from plesio.processes import logs
+from plesio.training.protocol import WRONG_SCORES
 from plesio.training.tensors.models import config_files, problem_type
 
 TOO_LATE = (
     "transformers has set the model's problem_type to {0!r} after the run had saved its config.json. With that file, "
-    "`plesio serve` and `pipeline` return wrong scores. Pass problem_type={0!r} when you create the model"
+    f"`plesio serve` and `pipeline` {WRONG_SCORES}. Pass problem_type={{0!r}} when you create the model"
 )
 
 

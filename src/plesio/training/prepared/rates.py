@@ -137,7 +137,7 @@ class EpochRates:
         self._found: tuple[tuple[float, ...], bool] = (), False  # the run's rates, and whether they replace the script's
         self._told: tuple[int, tuple[float, ...]] = -1, ()  # the newest epoch, and the first rates that it was shared with
         self.past = PastRates(script)
-        self._by_step = False  # whether the script has changed a rate within a pass
+        self.by_step = False  # whether the script has changed a rate within a pass
 
     def _groups(self) -> list[dict[str, Any]]:
         """Return the parameter groups without a scheduler; none if the script's passes are not the run's epochs."""
@@ -151,7 +151,7 @@ class EpochRates:
 
     def begin(self, epoch: int) -> None:
         """Call this at the start of a pass, before the learner asks for a batch."""
-        before, self._at_start = self._at_start, () if self._by_step else self._rates()
+        before, self._at_start = self._at_start, () if self.by_step else self._rates()
         self._set |= self._at_start != self._first and not self._script.engine.replica.optimizers.loaded.rates
         self._looks |= self._epoch == epoch > 0
         self._epoch, self._asked, self._recorded, self._found = epoch, False, False, ((), False)
@@ -161,7 +161,7 @@ class EpochRates:
     def end(self) -> None:
         """Call this after a complete pass."""
         self._script.engine.replica.optimizers.rates_of_step = []
-        self._by_step |= self._rates() != self._at_start
+        self.by_step |= self._rates() != self._at_start
 
     def find(self) -> None:
         """Call this when the learner has got a unit. In a late learner that has not trained yet, it handles messages."""

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from plesio.processes import logs
+from plesio.training.learner.last_rate import LastRate
 from plesio.training.prepared.checkpoints import Resumption
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
@@ -104,7 +105,7 @@ class Following:
         self.early = 0
         self.anchor = -1, 0  # (the script's `own_steps`, `calls`) at the first call after the newest step that counted
         self.done = 0  # how many steps the scheduler has taken to follow the run
-        self.zero_since: int | None = None  # the value of `done` since which all learning rates are 0
+        self._last_rate = LastRate()
         self.warned = self.used = False  # `used`: whether the script has stepped the scheduler outside of a replay
         self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
         self.late, self.rhythm = script.replaying, Rhythm(script.own_steps)
@@ -143,7 +144,7 @@ class Following:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
         if self.script.between_passes:
             return 1  # the script steps its schedule once an epoch
-        if self._is_older and self.for_share and self.script.passes and not self.calls:
+        if self._is_older and self.for_share and self.script.passes and self.calls <= self.early:
             self.scale, self.for_share = 1, False  # the script has prepared its training data in a later call
         self.calls, self.used = self.calls + 1, not self.script.replaying
         self._by_run_step = self.script.follows_steps
@@ -186,9 +187,8 @@ class Following:
         """
         if self.scale >= self.script.learners or not self.calls:
             return None
-        is_zero = not any(group["lr"] for group in scheduler.optimizer.param_groups)
-        self.zero_since = (self.zero_since or self.done) if is_zero and self.done > self.calls else None
-        end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None) or self.zero_since
+        since = self._last_rate.since(scheduler.optimizer, self.done, self.calls, self.script.follows_steps)
+        end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None) or since
         if not end or self.calls >= end:
             return None
         if self.used and not self.warned and end < 0.95 * self.done - SLACK:

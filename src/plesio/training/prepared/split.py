@@ -16,9 +16,14 @@ from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import is_endless, load
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import has_generator, mix
-from plesio.training.protocol import TOO_LONG
+from plesio.training.protocol import TOO_LONG, TRAINED_TWICE
 
-READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, because the run has passed them"
+READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
+SHARES_PART = (
+    "a stream is divided only among the {} learner(s) with which the run was started, so this learner has another one's "
+    f"part. If the stream is the same on both machines, {TRAINED_TWICE}. A learner with a new name also skips records. "
+    "Use a data set with `__getitem__` and `__len__`, or plesio.data"
+)
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
     f"may {TOO_LONG}. Let the data set end each epoch, or end the training by `run.step`"
@@ -118,10 +123,11 @@ class SplitLoader(PreparedLoader):
         return part
 
     def _tell(self) -> None:
-        """Warn the user that data can be lost if a learner dies. Only the learner with index 0 prints this, once."""
-        self._told = True
+        """Warn once. The learner with index 0 says that faults can lose data; an added learner, that it repeats data."""
+        self._told, in_order = True, isinstance(self._loader.dataset, IterableDataset)
+        if in_order and self._script.index >= self._script.learners:
+            logs.warn(SHARES_PART.format(self._script.learners))
         if self._script.index == 0 and self._script.learners > 1:
-            in_order = isinstance(self._loader.dataset, IterableDataset)
             why = (
                 "a DataLoader can only read its data in order"
                 if in_order

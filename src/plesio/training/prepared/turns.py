@@ -90,6 +90,8 @@ class TurnLoader(DealtLoader, SplitLoader):
     def _continue_after(self, former: TurnLoader) -> None:
         """Continue in the run's epochs where the loader `former` has ended."""
         former._review_last_pass()
-        former._activity, self.rates = None, former.rates
+        former._activity = None
+        if not former.rates.by_step:  # after a warm-up by hand, the next phase may set its rates between the epochs
+            self.rates = former.rates
         self._declared, self._epoch, self.accumulation = former._dataset(), former._epoch, former.accumulation
         self._had_trial, self._replays, self._behind = former._had_trial, former._replays, former._behind

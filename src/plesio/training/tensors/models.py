@@ -129,10 +129,10 @@ def problem_type(model: Any) -> str | None:
     return getattr(getattr(model, "config", None), "problem_type", "") if is_known else ""
 
 
-def config_of(tensors: Mapping[str, Tensor], number: int) -> dict[str, Any]:
-    """Return the content of a model's config.json among the `config_files`; {} if it is missing or invalid."""
+def config_of(tensors: Mapping[str, Tensor], number: int, kind: str = "config") -> dict[str, Any]:
+    """Return the content of one of a model's `config_files`; {} if it is missing or invalid."""
     try:
-        return dict(json.loads(tensors[_file_key("config", number)].numpy().tobytes()))
+        return dict(json.loads(tensors[_file_key(kind, number)].numpy().tobytes()))
     except (KeyError, TypeError, ValueError, RecursionError):
         return {}
 
