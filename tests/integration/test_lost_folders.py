@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -114,6 +115,7 @@ def test_a_future_of_a_lost_journal_does_not_stand_for_another_task(tmp_path: Pa
     with host(tmp_path, *words) as process:
         client = plesio.connect(address, token_file=tmp_path / "token")
         assert (old := client.submit("operator:add", 999, 1)).result(WAIT_S) == 1000
+        assert next(results := client.map("operator:neg", range(5))) == 0
         with plesio.connect(address, token_file=tmp_path / "token") as other:
             assert (closed := other.submit("operator:add", 499, 1)).result(WAIT_S) == 500
         process.terminate()
@@ -126,6 +128,10 @@ def test_a_future_of_a_lost_journal_does_not_stand_for_another_task(tmp_path: Pa
     shutil.rmtree(tmp_path / "pool")
     with host(tmp_path, *words), client:
         client.ask("counts", timeout=WAIT_S)
+        with mock.patch.object(client._connection, "command") as command:
+            del results  # this must not cancel the new journal's tasks with the same names
+            client.flush(WAIT_S)
+        assert not command.called
         for future in (old, closed):
             with pytest.raises(TaskFailed, match="with its journal"):
                 client.submit("operator:add", future, 1)

@@ -25,7 +25,7 @@ from plesio.pool.client.error_texts import CLOSED, NOT_A_KEY
 from plesio.pool.client.functions import ExceptionClasses, imported, recipe_of
 from plesio.pool.client.future import Future
 from plesio.pool.client.locks import Lock, ReadWriteLock
-from plesio.pool.client.map_results import MappedTasks, combine_all, discards_result
+from plesio.pool.client.map_results import MappedTasks, cancel_abandoned, combine_all, discards_result
 from plesio.pool.client.periodic import PeriodicTask, check_call, timetable
 from plesio.pool.client.queues import MessageQueue, Topic
 from plesio.pool.core import stimuli as s
@@ -182,8 +182,7 @@ class Client(AsyncExecutor):
     ) -> tuple[bytes, tuple[int, ...]]:
         """Return what `encode_call` returns. Append the futures in the arguments to `inputs`."""
         if Future in map(type, args):
-            refer = functools.partial(self._refer, inputs)
-            args = tuple(refer(arg) if type(arg) is Future else arg for arg in args)
+            args = tuple(self._refer(inputs, arg) if type(arg) is Future else arg for arg in args)
         try:
             return encode_call(args, kwargs, self._connection.large.shares)
         except CannotSend:  # search the arguments only now, because most have no futures inside
@@ -222,6 +221,7 @@ class Client(AsyncExecutor):
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
         A thread that has submitted since its last flush ignores other running threads, unless either is the main thread.
         """
+        cancel_abandoned(self._submitter)
         self._submitter.confirm(timeout)
         self._connection.requests.confirm(timeout)
 

@@ -234,8 +234,11 @@ class Future(concurrent.futures.Future[Any]):
     def has_waiters(self) -> bool:
         return bool(self.callbacks or self._waiters)
 
+    def is_of_journal(self, first_term: int) -> bool:
+        return self._first_term in (0, first_term)  # another journal may have another task with this name
+
     def check_journal(self, first_term: int) -> None:
-        if self._first_term not in (0, first_term):  # the other journal may have another task with this name
+        if not self.is_of_journal(first_term):
             raise TaskFailed("lost", f"the pool has lost task {self.name} with its journal; submit the task again")
 
     def reference(self, token: str) -> Ref:

@@ -7,7 +7,7 @@ import itertools
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from opcode import opmap
 from types import FrameType
 from typing import Any
@@ -89,10 +89,10 @@ class MappedTasks:
         except GeneratorExit:  # the garbage collector can raise this in a thread that holds any of the client's locks
             for future in self._pending:
                 future.mark_handled()
-            self._submitter.abandoned.add(tuple(future.id for future in self._pending))
+            self._submitter.abandoned.add(tuple(self._pending))
             raise
         except BaseException:
-            self._submitter.cancel([future.id for future in self._pending])
+            _cancel(self._submitter, self._pending)
             raise
 
     def _next(self, ordered: bool, timeout: float | None) -> Future:
@@ -107,9 +107,13 @@ class MappedTasks:
 
 def cancel_abandoned(submitter: TaskSubmitter) -> None:
     """Cancel the remaining tasks of the maps whose iterators the program has dropped. Any thread may call this."""
-    for ids in submitter.abandoned.copy():
-        submitter.cancel(ids)
-        submitter.abandoned.discard(ids)
+    for futures in submitter.abandoned.copy():
+        _cancel(submitter, futures)
+        submitter.abandoned.discard(futures)
+
+
+def _cancel(submitter: TaskSubmitter, futures: Iterable[Future]) -> None:
+    submitter.cancel([future.id for future in futures if future.is_of_journal(submitter.first_term)])
 
 
 def combine_all(futures: Iterator[Future], combine: Callable[[Future, Future], Future], tree: bool) -> Future:

@@ -53,7 +53,7 @@ class TaskSubmitter:
         self._recipes: dict[Recipe, Recipe] = {}
         self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
         self._large_released = False
-        self.abandoned: set[tuple[int, ...]] = set()  # see `cancel_abandoned`
+        self.abandoned: set[tuple[Future, ...]] = set()  # see `cancel_abandoned`
         self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
         self.inherited: UserError | None = None  # set if this object belongs to the parent of this forked process
         self.confirms_each = False  # whether `submit` waits for the pool's answer, because the process may be killed
