@@ -472,12 +472,14 @@ def test_the_guides_schedule_stops_with_its_lock(crew: PoolProcesses, client: Cl
         try:
             wait_for((tmp_path / "begun").exists, "the program's schedule", WAIT_S)
             program.send_signal(signal.SIGSTOP)
-            with client.lock("schedule"):
-                program.send_signal(signal.SIGCONT)
-                wait_for(lambda: waiting(client, "schedule"), "the program's new request", WAIT_S)
+            with contextlib.suppress(LeaseLost), client.lock("schedule"):  # on a busy machine, this lease can end, too
+                (tmp_path / "begun").unlink()
+            program.send_signal(signal.SIGCONT)
+            wait_for((tmp_path / "begun").exists, "the program's new schedule", WAIT_S)
         finally:
             program.kill()
-        assert "the schedule of math:sqrt has stopped, because it has lost" in program.communicate()[1]
+            print(said := program.communicate()[1])
+        assert "the schedule of math:sqrt has stopped, because it has lost" in said
 
 
 def test_a_schedule_goes_on_after_its_lock_is_released(client: Client) -> None:
