@@ -28,7 +28,7 @@ def inner(model: Any) -> Named:
 
 
 def copy_version(new: Any, module: Any) -> None:
-    """Load the weights of `new` into a module. A classifier of transformers also gets the way that it computes scores."""
+    """Load the weights of `new` into a module. A classifier of transformers also gets the `problem_type` of `new`."""
     module.load_state_dict(new.state_dict())
     module = getattr(module, "_orig_mod", module)  # the model inside a result of torch.compile
     if hasattr(type(module), "base_model_prefix") and (kind := getattr(getattr(new, "config", None), "problem_type", None)):

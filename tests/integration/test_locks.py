@@ -472,10 +472,14 @@ def test_the_guides_schedule_stops_with_its_lock(crew: PoolProcesses, client: Cl
         try:
             wait_for((tmp_path / "begun").exists, "the program's schedule", WAIT_S)
             program.send_signal(signal.SIGSTOP)
-            with contextlib.suppress(LeaseLost), client.lock("schedule"):  # on a busy machine, this lease can end, too
-                (tmp_path / "begun").unlink()
-            program.send_signal(signal.SIGCONT)
-            wait_for((tmp_path / "begun").exists, "the program's new schedule", WAIT_S)
+            with contextlib.suppress(LeaseLost), client.lock("schedule") as held:  # on a busy machine, this lease can end
+                (begun := tmp_path / "begun").unlink()
+                program.send_signal(signal.SIGCONT)
+                wait_for(lambda: waiting(client, "schedule") or begun.exists(), "the program's new request", WAIT_S)
+                has_begun = begun.exists()
+                held.check()
+                assert not has_begun, "the schedule must not begin while another client holds its lock"
+            wait_for(begun.exists, "the program's new schedule", WAIT_S)
         finally:
             program.kill()
             print(said := program.communicate()[1])

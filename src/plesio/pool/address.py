@@ -16,6 +16,7 @@ import msgspec
 
 from plesio import permissions
 from plesio.errors import StoreError
+from plesio.processes.frozen import stat_fields
 
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
 SOCKET = "socket"  # the pool's Unix socket, in the same folder; it is three times as fast as TCP
@@ -173,8 +174,7 @@ def withdraw(folder: Path) -> None:
 
 def start_ticks(pid: int) -> int:
     """Return when a process started, in clock ticks since boot; 0: it is a zombie. Raises OSError if it does not exist."""
-    with open(f"/proc/{pid}/stat", "rb") as file:
-        fields = file.read().rpartition(b")")[2].split()
+    fields = stat_fields(pid)
     return 0 if fields[0] == b"Z" else int(fields[19])
 
 

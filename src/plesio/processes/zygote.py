@@ -18,12 +18,12 @@ import signal
 import socket
 import sys
 import time
-from pathlib import Path
 
 import msgspec
 
 from plesio.processes import child
 from plesio.processes.child import ProcessJob
+from plesio.processes.frozen import stat_fields
 from plesio.processes.launcher import succeeded
 
 MAX_SOCKETS = 64  # the most sockets that one process can be given
@@ -169,7 +169,7 @@ class Zygote:
     def _abandon_if_stuck(self, id: str, pid: int) -> int | None:
         """If a child has been exiting for DYING_S, kill it and return its wait status. `waitpid` may never report it."""
         with contextlib.suppress(OSError):
-            fields, now_s = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split(), time.monotonic()
+            fields, now_s = stat_fields(pid), time.monotonic()
             if fields[0] == b"Z" and now_s - self._dying_s.setdefault(id, now_s) > DYING_S:
                 os.kill(pid, signal.SIGKILL)
                 return int(fields[49])  # see exit_code in proc_pid_stat(5)

@@ -26,7 +26,7 @@ from plesio.training.followers.follower import Follower, follow
 
 HEADS = ("classifier.", "score.")  # the weights with which models of transformers classify
 NO_POOLING = (
-    "warning: a run does not save how its script pools, so each embedding is the mean of its tokens, and is not normalized. "
+    "warning: a run does not save its pooling method, so the server uses mean pooling without normalization. "
     "To use the pooling of a model from sentence-transformers, write `plesio serve MODEL --follow {}`"
 )
 SAMPLES = (

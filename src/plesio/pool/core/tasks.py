@@ -166,7 +166,7 @@ class TaskTable:
     def room(self, name: str, depth: int = 0) -> int:
         """Return how many more tasks of this `Recipe.depth` a queue can take. Does not create the queue.
 
-        Ready tasks of a lower depth do not count. Otherwise they could keep out the children for which all slots wait.
+        Ready tasks of a lower depth do not count. Otherwise they could fill the queue while all slots wait for children.
         """
         if (queue := self.queues.get(name)) is None:
             return QueueSettings().capacity

@@ -178,7 +178,7 @@ class WorkerSlot:
         self._leave()
 
     def _await_revocations(self) -> None:
-        """Wait until the pool has read this slot's results. Until then, it may give the queued tasks to other slots."""
+        """Wait until the pool has read this slot's results. Until then, the pool may revoke the queued tasks."""
         self._awaits_reply = True
         self.send(m.Query(0, "embedded"))
         while self._awaits_reply and not self.leaving:

@@ -59,7 +59,7 @@ class Follower:
         self._timeout_s = timeout_s
         self._label = m.WeightsLabel("", Version(0, 0))
         self._tensors: dict[str, Tensor] = {}  # without models: the current version's tensors and files
-        self.end_tokens: set[int] = set()  # those that the configuration of the run's first model names
+        self.end_tokens: set[int] = set()  # the tokens that end a text of the run's first model
         self._frozen: tuple[str, dict[str, Tensor]] = "", {}  # the digest and the tensors of the frozen parameters
         self._gate, self._updating = loading.StepGate(), threading.Lock()
         self._pid = os.getpid()

@@ -58,7 +58,7 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
 
 
 def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[tuple[Any, str]]:
-    """Return each configuration of transformers whose `problem_type` is unset or the usual one, with the run's value.
+    """Return (configuration, the run's `problem_type`) for each model whose own value is None or SINGLE_LABEL.
 
     Raises ModelMismatch if a model has the run's labels in another order.
     """

@@ -123,7 +123,7 @@ class SplitLoader(PreparedLoader):
         return part
 
     def _tell(self) -> None:
-        """Warn once. The learner with index 0 says that faults can lose data; an added learner, that it repeats data."""
+        """Warn once. Learner 0 warns that a fault can lose data. An added learner warns that it repeats data."""
         self._told, in_order = True, isinstance(self._loader.dataset, IterableDataset)
         if in_order and self._script.index >= self._script.learners:
             logs.warn(SHARES_PART.format(self._script.learners))
