@@ -57,3 +57,19 @@ def test_a_wait_behind_plain_tasks_needs_no_question_and_no_message() -> None:
     pool.handle(s.DeclareConcurrent("x", "1", "m:forever"))
     pool.submit(1, 3)
     assert not asked(pool, 40) and not said(pool)
+
+
+def test_only_tasks_that_a_slot_has_not_started_are_taken_back() -> None:
+    def revoked(slow: int, seconds: int) -> list[int]:
+        effects: list[e.Effect] = []
+        for _ in range(seconds):
+            effects += pool.handle(s.NodeUp("node of x", (("x", "1"),), slow=(slow,))) + pool.wait(1.0)
+        return [id for x in effects if isinstance(x, e.Revoke) for id in x.ids]
+
+    pool = Bench("x")
+    pool.state.volatile.costs_s[FN] = 1e-5
+    first, second, third, fourth = (pool.task(number).id for number in runs(pool.submit(1, 4))["x"])
+    assert revoked(0, 2) == [], "the results may be on their way"
+    assert revoked(third, 1) == [fourth]
+    assert revoked(0, 4) == [second, third], "the slot's process may be stopped"
+    assert list(pool.state.volatile.slots["x"].tasks) == [first]

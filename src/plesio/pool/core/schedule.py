@@ -23,6 +23,7 @@ LONG_S = 1e6  # a task that can yield its slot is assumed to take this many seco
 SHORT_S = 0.02  # a slot with one task receives a second task if each of the two takes at most this many seconds
 WELL_KNOWN = 8  # after this many measurements, the cost of a function is considered reliable
 BURST = 4096  # a transaction stops leasing after this many tasks, so that the coordinator can read new messages
+UNCONFIRMED_S = 5.0  # a stuck slot loses its queued tasks after this time, even if its node names no slow task
 Rank = tuple[float, int]  # (rank by the ordering policy, order of submission); the lowest rank starts first
 
 
@@ -197,15 +198,22 @@ def rebalance(tx: PoolTransaction) -> None:
     """Work stealing: revoke and requeue the tasks that wait behind a stuck task, so that other slots can run them."""
     for slot in tx.volatile.slots.values():
         if len(slot.tasks) > 1 and _is_stuck(tx, slot):
-            leases = tx.tasks.leases.get(slot.name, {})
-            order, waiting = list(slot.tasks), tx.volatile.waiting.get(slot.name, 0)
-            behind = order[order.index(waiting) + 1 if waiting in order else 1 :]
+            leases, behind = tx.tasks.leases.get(slot.name, {}), _not_started(tx, slot)
             ids = tuple(id for id in behind if id in leases)
             for id in behind:
                 slot.drop(id)
             if ids:
                 tx.order(e.Revoke(slot.name, ids, requeued=True))
                 tx.emit(f.TasksReturned(slot.name, ids, "taken back"))
+
+
+def _not_started(tx: PoolTransaction, slot: SlotSchedule) -> list[int]:
+    """Return the tasks that a stuck slot has not started. Only its node knows them, because results can be delayed."""
+    order = list(slot.tasks)
+    for running in (tx.volatile.waiting.get(slot.name, 0), slot.slow):
+        if running in slot.tasks:
+            return order[order.index(running) + 1 :]
+    return order[1:] if tx.now_s - slot.progress_s > UNCONFIRMED_S else []
 
 
 def speculate(tx: PoolTransaction) -> None:

@@ -112,12 +112,14 @@ class NodeUp(Stimulus, frozen=True):
     `slots`: (name, id of the slot's process) for each slot whose process is alive.
     `running`: for each of these slots, the id of the task that it runs; 0: none.
     `waiting`: names of the slots whose task waits for the pool.
+    `slow`: for each slot, a task that takes so long that the slot will ask the pool before it starts another one; 0: none.
     """
 
     node: str
     slots: tuple[tuple[str, str], ...]
     running: tuple[int, ...] = ()
     waiting: tuple[str, ...] = ()
+    slow: tuple[int, ...] = ()
 
 
 class NodeLost(Stimulus, frozen=True):

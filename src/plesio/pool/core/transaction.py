@@ -43,7 +43,7 @@ class SlotSchedule:
 
     __slots__ = (
         "asked", "backlog_s", "copied_in_vain", "exit_message", "exited", "leaving", "name", "node", "progress_s", "reports",
-        "reserved", "spare", "speed", "tags", "tasks",
+        "reserved", "slow", "spare", "speed", "tags", "tasks",
     )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
@@ -57,6 +57,7 @@ class SlotSchedule:
         self.backlog_s = 0.0  # expected seconds of all tasks together
         self.copied_in_vain = 0  # id of this slot's task whose second copy hung, too
         self.asked: set[str] = set()  # the functions about which the pool has asked this slot; see hangs.py
+        self.slow = 0  # the task that occupies the slot, as its node has reported; see NodeUp
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
         self.exited = ""  # how the slot's process has ended, although its connection is still open; see failures.py
@@ -73,6 +74,8 @@ class SlotSchedule:
         """Remove a task from the slot's tasks, if it is one of them."""
         cost_s = self.tasks.pop(id, 0.0)
         self.reports.pop(id, None)
+        if id == self.slow:
+            self.slow = 0
         self.backlog_s = self.backlog_s - cost_s if self.tasks else 0.0
 
 

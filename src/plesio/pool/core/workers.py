@@ -38,6 +38,9 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
             tx.heartbeats(record.name).beat(tx.now_s)
         elif record.name not in tx.volatile.slots:
             end_slot(tx, record, "gone")
+    for (name, incarnation), id in zip(stimulus.slots, stimulus.slow, strict=False):
+        if name in tx.volatile.slots and _find_slot(tx, name, incarnation) is not None:
+            tx.volatile.slots[name].slow = id
     for (name, incarnation), id in zip(stimulus.slots, stimulus.running, strict=False):
         if _find_slot(tx, name, incarnation) is not None:
             spares.set_waiting(tx, name, id if name in stimulus.waiting else None)

@@ -100,6 +100,7 @@ class WorkerNode:
         self.quiet_until_s = 0.0  # before this time, the node does not report that the pool is unreachable
         self._leaving_s = 0.0
         self._waiting: dict[str, int] = {}  # slot -> its task that waits for the pool
+        self._slow: tuple[int, ...] = ()  # the slow tasks in the last heartbeat
         self._pauses = ReconnectPauses()
         self._joined_s, self._flaps = -FLAP_S, 0
         self._told = ""  # what the user was told since the last connection failed
@@ -136,7 +137,7 @@ class WorkerNode:
                     for slot in self.slots:
                         if slot.alive:
                             slot.enforce_limits(now_s)
-                if self.channel is not None and now_s - heartbeat_s >= HEARTBEAT_S:
+                if self.channel is not None and (now_s - heartbeat_s >= HEARTBEAT_S or self._has_new_slow_task()):
                     heartbeat_s = now_s
                     self._send_heartbeat()
                 self._wait(wake, CHECK_S if self.channel is not None else min(CHECK_S, max(0.01, retry_s - now_s)))
@@ -218,7 +219,11 @@ class WorkerNode:
         alive = [slot for slot in self.slots if slot.alive]
         slots = tuple((slot.name, slot.incarnation) for slot in alive)
         waiting = tuple(slot.name for slot in alive if slot.waiting)
-        self._send(s.NodeUp(self.settings.name, slots, tuple(slot.running for slot in alive), waiting))
+        self._slow = tuple(slot.status.slow_task() for slot in alive)
+        self._send(s.NodeUp(self.settings.name, slots, tuple(slot.running for slot in alive), waiting, self._slow))
+
+    def _has_new_slow_task(self) -> bool:
+        return not {slot.status.slow_task() for slot in self.slots if slot.alive} <= {0, *self._slow}
 
     def _wait(self, wake: int, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a signal or messages, and handle the messages. `wake`: a pipe that signals write to."""

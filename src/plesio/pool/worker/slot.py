@@ -31,7 +31,7 @@ from plesio.pool.transfers.repeated import RepeatedValues
 from plesio.pool.worker import command_line, context, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.settings import ConcurrentCalls, QueuedTask, SlotSettings
-from plesio.pool.worker.status import SlotStatus
+from plesio.pool.worker.status import STUCK_S, SlotStatus
 from plesio.processes.child import handle_sigterm
 from plesio.values import SegmentStore, decode, decode_call, encode
 from plesio.wire.blocking import BlockingChannel, connect
@@ -41,7 +41,6 @@ from plesio.wire.tls import Tls
 IDLE_S = 0.25  # how long an idle slot waits for messages before it checks again whether it must end
 BUSY_S = 0.001  # while tasks wait in its queue, the slot reads and sends messages at most once in this time
 FLUSH_S = 0.02  # while a task runs, a thread sends the results of earlier tasks after this many seconds
-STUCK_S = 0.025  # after a task of this length, the pool may have taken back the queued ones; see `Stealing.after_s`
 RECENT = 512  # how many sent messages a slot repeats after a reconnection; must exceed WINDOW in core/schedule.py
 MESSAGE_LENGTH = 8000
 EARLY_S = 0.01  # the timer of a task's timeout may fire this many seconds before the deadline
@@ -84,7 +83,7 @@ class WorkerSlot:
         self._yields = False  # whether to interrupt the running task when the slot must end
         self._stopped = 0  # id of the last task that was interrupted; the slot does not interrupt it a second time
         self._last_attempts = 0
-        self._awaits_reply = False  # see `_await_revocations`
+        self._awaits_reply = False  # whether the pool may still revoke queued tasks; see `_ask_for_revocations`
 
     def serve(self) -> None:
         """Run tasks until the process must end, as after SIGTERM. Raises AccessRefused if the pool refuses the slot."""
@@ -145,11 +144,14 @@ class WorkerSlot:
             self.send(message)
 
     def _work(self) -> None:
-        received_s = 0.0
+        received_s, self._awaits_reply = 0.0, False
         while not self.leaving:
+            self.status.note_taken(0, 0.0)
             busy_s = time.monotonic() - received_s
             was_stuck = busy_s > STUCK_S or (busy_s > BUSY_S and self.status.waited_s() > received_s)
-            if not (self.queue or was_stuck):
+            if was_stuck and received_s and not self._awaits_reply:
+                self._ask_for_revocations()
+            if self._awaits_reply or not self.queue:
                 self.flush()
                 self.receive(IDLE_S if self.concurrent is None else BUSY_S)
                 if self.concurrent is not None and not self.queue:
@@ -159,17 +161,17 @@ class WorkerSlot:
             if busy_s > BUSY_S:
                 self.flush()
                 self.receive(0.0)
-                if self.queue and received_s and was_stuck:
-                    self._await_revocations()
                 received_s = time.monotonic()
                 if not self.queue or self.leaving:
                     continue
             item = self.queue.popleft()
+            self.status.note_taken(item.id, time.monotonic())
             if self.result_ids and item.fn not in self._is_concurrent:  # an import must not look like a stuck earlier task
                 self.flush_soon.set()
             if not self.load(item):
                 continue
             if self.is_concurrent(item):
+                self.status.note_taken(0, 0.0)
                 if self.concurrent is None:
                     self.concurrent = self._make_concurrent(self)
                 self.concurrent.run(item)
@@ -177,12 +179,11 @@ class WorkerSlot:
                 self.run_item(item)
         self._leave()
 
-    def _await_revocations(self) -> None:
-        """Wait until the pool has read this slot's results. Until then, the pool may revoke the queued tasks."""
+    def _ask_for_revocations(self) -> None:
+        """Send the results, and then a query. The pool may revoke queued tasks until it has read the results."""
+        self.flush()
         self._awaits_reply = True
         self.send(m.Query(0, "embedded"))
-        while self._awaits_reply and not self.leaving:
-            self.receive(IDLE_S)
 
     def receive(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for messages, and handle them."""

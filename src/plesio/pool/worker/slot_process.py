@@ -67,6 +67,7 @@ class SlotProcess:
         self.incarnation = secrets.token_hex(8)
         self._killed, self._stopping, self._culprit, self._cancelled = ("", ""), (0, 0.0), 0, {}
         self.status.begin(0)
+        self.status.note_taken(0, 0.0)
         self.status.set_concurrent(False)
         self.status.set_replaced(False)
         self.process.start()

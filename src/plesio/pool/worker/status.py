@@ -13,6 +13,9 @@ _WAITING = struct.Struct("<Qd")  # id of the task that last waited for the pool 
 _WAITING_OFFSET, _CONCURRENT_OFFSET, _REPLACED_OFFSET = 40, 56, 57
 _TURN = struct.Struct("<dd")  # see `last_turn`
 _TURN_OFFSET = 64
+_TAKEN = struct.Struct("<Qd")  # see `note_taken`
+_TAKEN_OFFSET = 16
+STUCK_S = 0.025  # after a task of this length, the pool may take back the tasks that the slot has queued
 WAITING_S = 0.6  # a task counts as waiting for this long after its last `note_waiting`
 
 
@@ -33,6 +36,16 @@ class SlotStatus:
         """Return the id of the running task and its deadline, or (0, 0.0) if the slot is idle."""
         id, deadline_s = _RUNNING.unpack_from(self._memory, 0)
         return id, deadline_s
+
+    def note_taken(self, id: int, at_s: float) -> None:
+        """Record which task the slot imports, runs or encodes the result of, and since when. `id` 0: none."""
+        _TAKEN.pack_into(self._memory, _TAKEN_OFFSET, id, at_s)
+
+    def slow_task(self) -> int:
+        """Return the task that has occupied the slot for more than STUCK_S; 0: none."""
+        now_s = time.monotonic()  # first, because the task may end before the next line
+        id, at_s = _TAKEN.unpack_from(self._memory, _TAKEN_OFFSET)
+        return id if 0.0 < at_s < now_s - STUCK_S else 0
 
     def set_concurrent(self, active: bool) -> None:
         """Record whether the slot runs concurrent tasks. `running` does not show these."""

@@ -240,7 +240,8 @@ class SimNode(SimPeer):
     def _heartbeat(self) -> None:
         alive = [slot for slot in self.slots.values() if slot is not None]
         slots = tuple((slot.name, slot.incarnation) for slot in alive)
-        self.send(s.NodeUp(self.name, slots, tuple(slot.current for slot in alive)))
+        running = tuple(slot.current for slot in alive)
+        self.send(s.NodeUp(self.name, slots, running, slow=running))
 
     def _send_heartbeats(self) -> None:
         if self.alive:
