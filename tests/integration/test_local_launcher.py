@@ -411,3 +411,17 @@ def test_a_zygote_that_is_killed_while_it_imports_torch_is_started_again(play, l
         assert Exit(await starting, "d", 0) == await launcher.wait_exit()
 
     play(scene)
+
+
+@linux
+def test_the_end_of_a_child_is_noticed_although_the_zygote_was_stopped(play, script, monkeypatch):
+    monkeypatch.setattr("plesio.processes.zygote_link._CONTINUE_S", 0.1)
+    path = script("import time\ntime.sleep(600)\n")
+
+    async def scene(launcher: Launcher) -> None:
+        id = await launcher.start(ProcessSpec(name="a", script=path))
+        os.kill(parent(launcher.pid(id)), signal.SIGSTOP)
+        os.kill(launcher.pid(id), signal.SIGKILL)
+        assert await launcher.wait_exit() == Exit(id, "a", -9)
+
+    play(scene)

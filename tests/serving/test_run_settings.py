@@ -15,6 +15,7 @@ from plesio.errors import ModelMismatch
 from plesio.serving import loading
 from plesio.serving.messages import ReplicaSettings
 from plesio.training.followers.loading import end_tokens, match_configs
+from plesio.training.learner.configs import UploadedConfigs
 from plesio.training.tensors.models import config_files
 from tests import background
 from tests.pages import WAIT_S
@@ -100,3 +101,13 @@ def test_a_server_says_that_it_guesses_the_pooling_of_a_run(tmp_path: Path, monk
 def test_the_end_tokens_of_both_configurations_count() -> None:
     (model := tiny.model()).config.eos_token_id = 6
     assert end_tokens(config_files([model])) == {6, tiny.END}
+
+
+def test_a_model_of_peft_says_that_the_run_lacks_its_problem_type(capsys: pytest.CaptureFixture[str]) -> None:
+    class Adapted:
+        config, get_base_model = transformers.BertConfig(), None
+
+    (configs := UploadedConfigs([Adapted()])).files()
+    Adapted.config.problem_type = "regression"
+    configs.check(uploads_again=True)
+    assert "Pass problem_type='regression'" in capsys.readouterr().err

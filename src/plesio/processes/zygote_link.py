@@ -22,6 +22,7 @@ from plesio.processes.child import ProcessJob
 from plesio.processes.zygote import LENGTH_BYTES, ChildExited, Fork, Forked, Notice, Request, Signal, frame
 
 _END_S = 10.0  # how long `close` waits for the zygote before it kills it
+_CONTINUE_S = 5.0  # the time between two calls of `_keep_running`
 
 
 class ZygoteLink:
@@ -71,6 +72,14 @@ class ZygoteLink:
     def listen(self) -> None:
         """Start to receive the zygote's notices on the running event loop."""
         asyncio.get_running_loop().add_reader(self._end, self._receive)
+        self._keep_running()
+
+    def _keep_running(self) -> None:
+        """Continue the zygote if a signal has stopped it. Otherwise no child's end would be noticed."""
+        if self.alive and self._process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._process.pid, signal.SIGCONT)
+            asyncio.get_running_loop().call_later(_CONTINUE_S, self._keep_running)
 
     def _send(self, request: Request, descriptors: list[int]) -> None:
         # Sending does not block: the launcher starts one process at a time, so the socket has room for the request.

@@ -12,7 +12,7 @@ from plesio.training.protocol import WRONG_SCORES
 from plesio.training.tensors.models import config_files, problem_type
 
 TOO_LATE = (
-    "transformers has set the model's problem_type to {0!r} after the run had saved its config.json. With that file, "
+    "transformers has set the model's problem_type to {0!r} during the training, and the run cannot save it. Without it, "
     f"`plesio serve` and `pipeline` {WRONG_SCORES}. Pass problem_type={{0!r}} when you create the model"
 )
 
@@ -32,6 +32,7 @@ class UploadedConfigs:
     def check(self, uploads_again: bool) -> None:
         """Call this after a step. `uploads_again`: whether the run will get another upload, as in synchronous rounds."""
         models, self._undecided = self._undecided, []
-        for model in () if uploads_again else models:
-            if problem_type(model) in ("regression", "multi_label_classification"):
+        for model in models:
+            matters = problem_type(model) in ("regression", "multi_label_classification")
+            if matters and not (uploads_again and config_files([model])):  # a model of PEFT has no config.json
                 logs.warn(TOO_LATE.format(problem_type(model)))

@@ -125,7 +125,8 @@ def _file_key(kind: str, number: int) -> str:
 
 def problem_type(model: Any) -> str | None:
     """Return how a model of transformers turns logits into scores; None until its first labels, and '' for other models."""
-    is_known = hasattr(type(getattr(model, "_orig_mod", model)), "base_model_prefix")
+    own_class = type(getattr(model, "_orig_mod", model))
+    is_known = hasattr(own_class, "base_model_prefix") or hasattr(own_class, "get_base_model")  # the second: PEFT
     return getattr(getattr(model, "config", None), "problem_type", "") if is_known else ""
 
 
