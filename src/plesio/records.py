@@ -36,6 +36,7 @@ class Fragment(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 WHOLE = Fragment(None, 1)
 
+NO_PART = -1  # the part of a learner that has joined while other learners had all parts of the stream
 MOST_LOADERS = 16  # in a DataPosition, all further loaders share the last entry
 MOST_BATCHES = 4096.0  # the most batches in one step; a huge number would keep a late learner skipping for ever
 BatchCount = Annotated[float, msgspec.Meta(ge=0, le=MOST_BATCHES)]

@@ -3,7 +3,7 @@
 A program is a file `AREA/NAME.py`, or a folder `AREA/NAME/` with a `main.py` somewhere in it. The comment lines at its top
 say what must happen:
 
-# run: plesio run --learners 2 FILE    a shell command; default: python FILE
+# run: plesio run --learners 2 FILE    a shell command; default: python FILE. FREE_PORT stands for a port
 # exit: 1                              the command's exit code; default: 0
 # prints: the sum is ...               a whole line of stdout or stderr; `...` stands for any text. Repeat it for later lines
 # never: Traceback                     a text that must not be in the output
@@ -25,7 +25,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.waiting import wait_for
+from chaos.waiting import free_port, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +86,7 @@ def test_a_program_prints_what_its_header_says(program: Path, tmp_path: Path) ->
     file = copy(program, folder)
     header = read_header(file)
     [command], [code] = header["run"] or ["python FILE"], header["exit"] or ["0"]
+    command = command.replace("FREE_PORT", str(free_port()))
     assert run(command.replace("FILE", str(file.relative_to(folder))), folder, log) == int(code)
     output = log.read_text()
     lines = iter(output.splitlines())

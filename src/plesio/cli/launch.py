@@ -190,9 +190,9 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     if spec.ranks > 1 and (store or options.url or options.region):
         raise UserError("--ranks cannot be combined with --store, --dir or --region; remove one of them")
     ranks = LocalRanks(spec.ranks, options.own_ranks, address[0], token="-")
-    names = ranks.names(f"learner-{i}" for i in range(spec.learners))
-    slowdowns = faults.read_slowdowns(options.slow, spec.learners)
-    injected = faults.parse(options.chaos, spec.learners, names)
+    names = ranks.names(f"learner-{i}" for i in range(spec.started_learners))
+    slowdowns = faults.read_slowdowns(options.slow, spec.started_learners)
+    injected = faults.parse(options.chaos, spec.started_learners, names)
     if options.tensorboard:
         extras.require("--tensorboard", "tensorboard", "tensorboard")
     copy = WorkingCopy(RemoteFiles(options.url, say), run_dir, say) if options.url else None
@@ -230,10 +230,10 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         ranks=ranks,
     )  # fmt: skip
     script = " ".join((scripts.name_of(spec.script), *spec.argv))
-    first = f"{plan.prefix}-0"
-    title = f"{plural(spec.learners, 'learner')} will train `{script}`\n        output of {first} (all logs: {logs}):"
+    first, learners = f"{plan.prefix}-0", plural(spec.started_learners, "learner")
+    title = f"{learners} will train `{script}`\n        output of {first} (all logs: {logs}):"
     stack.enter_context(page.beside_run(options.page, run_dir, tls.text if tls else ""))
-    output = FirstLearnerOutput([logs / f"{plan.prefix}-{i}.log" for i in range(max(1, spec.learners))])
+    output = FirstLearnerOutput([logs / f"{plan.prefix}-{i}.log" for i in range(max(1, spec.started_learners))])
     table = LiveTable(title, output=output)
     show = table.show
     supervisor = FailoverSupervisor(plan, show, table.say, leader) if store else Supervisor(plan, show, table.say)
@@ -278,7 +278,8 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
     if is_loopback(read_address(options.listen, "--listen")[0]) and not is_loopback(leader.host):
         raise UserError("other machines could not reach this standby; add --listen, e.g. --listen 0.0.0.0:7700")
     checks.report_differences(own, spec, say)
-    return msgspec.structs.replace(spec, script=own.script, argv=own.argv, learners=own.learners), leader
+    counts = {"learners": own.started_learners, "expected_guests": 0}
+    return msgspec.structs.replace(spec, script=own.script, argv=own.argv, **counts), leader
 
 
 async def _supervise(supervisor: Supervisor, copy: WorkingCopy | None, store: str) -> None:

@@ -52,6 +52,7 @@ CODEC_HELP = (
     "for strategies that send gradients, none."
 )
 EVERY_HELP = "Local steps between two pushes. 'auto': steps and codec follow the link. Default: see `plesio strategies`."
+TOTAL_HELP = "How many learners all machines will have together. An IterableDataset is divided into this many parts."
 START_HELP = "Synchronous rounds before the local steps. Default: up to 60 for decoupled and streaming."
 TENSORBOARD_HELP = "Write TensorBoard event files to RUN/tensorboard. Needs `pip install 'plesio\\[tensorboard]'`."
 KEEP_HELP = "How many of the newest snapshots to keep. A few older ones, spread over the run, are also kept."
@@ -109,6 +110,7 @@ def run(
     script: Script,
     module: Module = False,
     learners: Annotated[int, typer.Option(help="How many processes train.", min=0)] = 2,
+    total_learners: Annotated[Optional[int], typer.Option(help=TOTAL_HELP, min=1, max=4096)] = None,
     ranks: Annotated[int, typer.Option(help=RANKS_HELP, min=1, max=64)] = 1,
     rank: OwnRanks = None,
     strategy: Annotated[str, typer.Option(help=STRATEGY_HELP)] = "decoupled",
@@ -184,18 +186,28 @@ def run(
     )
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}
-        unused |= {"--ranks": ranks > 1, "--web (give it to `plesio up`)": page_listener}
+        unused |= {"--ranks": ranks > 1, "--web (give it to `plesio up`)": page_listener, "--total-learners": total_learners}
         unused |= {"--store": bool(store) and store != os.environ.get("PLESIO_STORE"), "--standby": standby}
         if wrong := [option for option, given in (unused | {"--dir": folder, "--region": region}).items() if given]:
             raise UserError(f"{', '.join(wrong)} cannot be combined with --on; remove one of them")
         pool_runs.start(spec, on, token_file, tls, priority, require, detach, as_json)
         return
+    if total_learners is not None:
+        _check_total(total_learners, learners, listen)
+        spec = msgspec.structs.replace(spec, learners=total_learners, expected_guests=total_learners - learners)
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, slow=slow, chaos=chaos, tensorboard=tensorboard,
         keep_snapshots=keep_snapshots, as_json=as_json, url=url, store=store or "", standby=standby, region=region,
         own_ranks=tuple(rank or ()), page=page_listener,
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=False)
+
+
+def _check_total(total: int, own: int, listen: str) -> None:
+    if total < own:
+        raise UserError(f"--total-learners includes the {own} learners on this machine; raise it, or lower --learners")
+    if total > own and not read_address(listen, "--listen")[1]:
+        raise UserError("--total-learners expects other machines, but none can join; add e.g. --listen 0.0.0.0:7700")
 
 
 def _check_parent(context: typer.Context) -> None:

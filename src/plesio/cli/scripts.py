@@ -14,7 +14,10 @@ from plesio.errors import UserError
 from plesio.processes.launcher import MODULE
 
 # Options of plesio that few scripts have. If one stands after the script, the user has probably misplaced it.
-OWN_OPTIONS = ("--learners", "--until-tokens", "--start-rounds", "--keep-snapshots", "--token-file", "--web", "--web-listen")
+OWN_OPTIONS = (
+    "--learners", "--total-learners", "--until-tokens", "--start-rounds", "--keep-snapshots", "--token-file", "--web",
+    "--web-listen",
+)  # fmt: skip
 
 
 class ScriptCommand(TyperCommand):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from plesio.errors import WireError
-from plesio.records import Contribution, DataPosition, Dataset, Version
+from plesio.records import NO_PART, Contribution, DataPosition, Dataset, Version
 from plesio.training import protocol
 from plesio.training.core import coordinator as core
 from plesio.training.core import effects as e
@@ -25,11 +25,12 @@ from plesio.training.strategies.schedule import Schedule
 class Members:
     """A run with two learners that has merged one round, and the messages that they got."""
 
-    def __init__(self, names: tuple[str, str] = ("learner-0", "learner-1")) -> None:
+    def __init__(self, names: tuple[str, str] = ("learner-0", "learner-1"), guests: int = 0) -> None:
         self.state, self.now_s = RunState(), 0.0
         self.first: dict[str, bool] = {}  # by learner: what the coordinator told it last
         self.granted: dict[str, int] = {}  # by learner: number of units
-        self.give(s.TakeLead(1), s.StartRun(RunSpec(run="r", learners=2, schedule=Schedule.of(Sync()))))
+        self.give(s.TakeLead(1))
+        self.give(s.StartRun(RunSpec(run="r", learners=2, schedule=Schedule.of(Sync()), expected_guests=guests)))
         self.give(s.SynchronizerUp("y", None))
         for name in reversed(names):
             self.join(name, "x")
@@ -192,3 +193,41 @@ def test_a_push_with_an_impossible_position_is_refused(batches: tuple[float, ...
     send(DataPosition(1, (4.0,)))
     with pytest.raises(WireError):
         send(DataPosition(1, batches))
+
+
+def with_stream() -> Members:
+    """Return a run with one guest. Each learner has pushed 3 steps, and the first 2 are committed."""
+    members = Members(("learner-0", "laptop"), guests=1)
+    for seq in (2, 3):
+        for sender in ("learner-0", "laptop"):
+            push = Contribution("r", sender, 1, seq, (Version(1, seq - 1),), 8, 1, position=DataPosition(seq, (1.0,)))
+            members.give(s.PushArrived("y", push))
+        members.give(s.Merged("y", Version(1, seq)))
+    members.give(s.SnapshotWritten("y", Version(1, 2), "file", "digest"))
+    return members
+
+
+def welcome(members: Members, name: str, incarnation: str = "x2") -> tuple[int | None, ...]:
+    """Let a learner join. Return its part, its position, and its position after a roll-back."""
+    effects = core.handle(members.state, members.now_s, s.Join(name, incarnation, "m", 10))[1]
+    found = next(effect for effect in effects if isinstance(effect, e.WelcomeLearner))
+    return found.part, found.position.steps, found.committed_position.steps
+
+
+@pytest.mark.parametrize("end", [s.ProcessEnded("laptop", "x", "killed"), s.ConnectionClosed("laptop", 1)])
+def test_a_new_name_continues_the_part_of_a_lost_learner(end: s.Stimulus) -> None:
+    members = with_stream()
+    assert welcome(members, "surplus") == (NO_PART, None, None)
+    members.give(end)
+    assert welcome(members, "surplus", "x2.1")[0] == NO_PART  # its process already reads another part
+    assert welcome(members, "new") == (1, 3, 2)
+    assert welcome(members, "laptop", "x.1")[0] == NO_PART
+    members.give(s.SynchronizerUp("z", None))
+    assert welcome(members, "new", "x3") == (1, 2, 2)
+
+
+@pytest.mark.parametrize("standbys", [False, True])
+def test_the_part_of_an_own_learner_moves_only_in_a_run_with_standbys(standbys: bool) -> None:
+    members = with_stream()
+    members.give(*[s.AllowStandbys(False)] * standbys, s.ProcessEnded("learner-0", "x", "killed"))
+    assert welcome(members, "new") == ((0, 3, 2) if standbys else (NO_PART, None, None))

@@ -45,6 +45,7 @@ class Dealer:
         self.done: list[tuple[int, int]] = []
         self.shared: dict[str, tuple[float, ...]] = {}
         self.position = DataPosition()  # for the next learner that joins
+        self.part: int | None = None  # likewise
 
     def take(self, epoch: int | None, units: int) -> tuple[int, int] | None:
         if epoch is None:
@@ -70,7 +71,7 @@ class Engine:
         )
         self.arrivals = SimpleNamespace(
             spec=SimpleNamespace(learners=LEARNERS, epochs=None, started_unix_s=dealer.started_unix_s),
-            steps=base * LEARNERS, run_over=False, position=dealer.position,
+            steps=base * LEARNERS, run_over=False, position=dealer.position, part=dealer.part,
         )  # fmt: skip
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
         optimizers.searching, optimizers.loaded = "", LoadedSettings()

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
 from torch.utils.data import DataLoader, IterableDataset
 
-from plesio.records import DataPosition
+from plesio.records import NO_PART, DataPosition
 from plesio.training.prepared.accelerated import AcceleratedLoader
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
 
@@ -211,8 +211,18 @@ def test_a_learner_warns_if_a_checkpoint_is_ahead_of_its_position(steps: int, ca
     assert ("steps ahead" in capsys.readouterr().err) == (steps < 20)
 
 
-@pytest.mark.parametrize("index", [1, 1234])
-def test_an_added_learner_says_that_it_has_no_part_of_its_own(index: int, capsys: Any) -> None:
-    (learner := with_stream(Dealer())).script.index = index
-    counted_samples(learner)
-    assert capsys.readouterr().err.count("has another one's part") == (index > 1)
+@pytest.mark.parametrize("part", [1, NO_PART])
+def test_an_added_learner_reads_its_part_or_says_that_it_has_none(part: int, capsys: Any) -> None:
+    (dealer := Dealer()).part = part
+    samples = counted_samples(Learner(dealer, 1234, DataLoader(Stream())))
+    assert samples == 4 * [n + (part == 1) for n in OWN]
+    assert capsys.readouterr().err.count("has another one's part") == (part == NO_PART)
+
+
+@pytest.mark.parametrize("group", [1, 4])
+@pytest.mark.parametrize("looks_at", [0, 1, SAMPLES + 1])
+def test_a_late_learner_trains_all_of_a_new_part(group: int, looks_at: int) -> None:
+    late = at_own_step(0)
+    seen = values(itertools.islice(late.loaders[0], looks_at))
+    assert len(seen) == len(set(seen)) == min(looks_at, SAMPLES)
+    assert counted_samples(late, group) == 4 * OWN

@@ -105,6 +105,11 @@ class Arrivals(msgspec.Struct):
             return DataPosition()
         return self.welcome.position if self.lineage == self.welcome.lineage else self.welcome.committed_position
 
+    @property
+    def part(self) -> int | None:
+        """The learner's part of a stream; see WelcomeLearner."""
+        return None if self.welcome is None else self.welcome.part
+
     def pull(self) -> float:
         """Return `Strategy.pull` for the next push."""
         assert self.spec is not None

@@ -26,6 +26,7 @@ from plesio.training.core import (
     repeats,
     rounds,
     shared,
+    stream_parts,
 )
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
@@ -165,7 +166,8 @@ def _join(tx: RunTransaction, stimulus: s.Join) -> None:
     beats.beat(tx.now_s)
     beats.base = None  # a learner that joins has not loaded a version yet
     tx.order(e.Admit(name, member.generation, member.incarnation))
-    tx.order(e.WelcomeLearner(name, member.generation, durable.spec, durable.lineage, *durable.positions_of(name)))
+    in_stream = stream_parts.for_welcome(durable, name)
+    tx.order(e.WelcomeLearner(name, member.generation, durable.spec, durable.lineage, *in_stream))
     recovery.tell_first(tx, member)
 
 
@@ -179,14 +181,14 @@ def _other_model(name: str, parameters: int, signature: str, expected: str) -> s
 def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Member:
     """Start a new generation of a learner that joins. `former`: its last generation, which ends now if still live."""
     durable, name = tx.durable, stimulus.name
+    same = former is not None and process_of(former.incarnation) == process_of(stimulus.incarnation)
     if former is not None and former.live:
-        same = process_of(former.incarnation) == process_of(stimulus.incarnation)
         recovery.end_member(tx, former, "rejoined" if same else "replaced")
     generation = 1 + (former.generation if former else durable.forgotten_generation)
     if not durable.signature:
         tx.emit(f.ModelDeclared(stimulus.signature, stimulus.parameters))
-    known = list(durable.members)
-    tx.emit(f.MemberJoined(name, generation, stimulus.incarnation, names.owner_of(stimulus.proof)))
+    known, part = list(durable.members), stream_parts.choose(tx, name, is_new_process=not same)
+    tx.emit(f.MemberJoined(name, generation, stimulus.incarnation, names.owner_of(stimulus.proof), part))
     for other in known:
         if other not in durable.members:
             tx.order(e.Forget(other))

@@ -24,6 +24,7 @@ class WelcomeLearner(ToLearner, frozen=True):
     lineage: int
     position: DataPosition = DataPosition()  # where you continue in your data
     committed_position: DataPosition = DataPosition()  # replaces `position` if the run rolls back before you begin
+    part: int | None = None  # which part of a stream you read, or NO_PART; None: an older coordinator
 
 
 REWOUND = "the run has continued from an earlier state"

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from plesio.records import Contribution, DataPosition
+from plesio.records import Contribution, DataPosition, PushId
 
 
 class PushedPositions(msgspec.Struct):
@@ -33,3 +33,24 @@ class PushedPositions(msgspec.Struct):
         known = self.newest or next((other.newest for other in others if other.newest), DataPosition())
         without_steps = DataPosition(None, known.batches)
         return self.newest or without_steps, self.committed or without_steps
+
+
+class StreamPart(msgspec.Struct):
+    """One part of a stream, and how far its successive holders have read it. A part of DurableRun."""
+
+    holder: str = ""  # the learner that has the part, or had it last
+    committed: DataPosition | None = None
+    uncommitted: list[tuple[PushId, DataPosition]] = []  # oldest first
+
+    @property
+    def newest(self) -> DataPosition | None:
+        return self.uncommitted[-1][1] if self.uncommitted else self.committed
+
+    @property
+    def steps(self) -> int:
+        return (self.newest and self.newest.steps) or 0
+
+    def commit(self, pushes: set[PushId]) -> None:
+        """Record that a committed version contains these pushes."""
+        while any(push in pushes for push, _ in self.uncommitted):
+            self.committed = self.uncommitted.pop(0)[1]

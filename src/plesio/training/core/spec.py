@@ -34,6 +34,12 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     started_unix_s: float = 0.0
     own_learners: bool = False  # whether learners are started on the synchronizer's machine
     used_tls: bool = False  # whether a command of this run has had --tls
+    expected_guests: int = 0  # how many of `learners` other machines add; see --total-learners
+
+    @property
+    def started_learners(self) -> int:
+        """How many learners the run's own command or pool starts."""
+        return self.learners - self.expected_guests
 
     def uplink_of(self, kind: Kind) -> str:
         """Return the codec of the learners' pushes in rounds of this kind; see Strategy.kind."""

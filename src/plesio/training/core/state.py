@@ -14,10 +14,10 @@ from plesio.core.failure_detector import process_of
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.core.task_states import TaskState
 from plesio.journal.fold import Fold
-from plesio.records import Contribution, DataPosition, Dataset, PushId, Span, Version
+from plesio.records import NO_PART, Contribution, Dataset, PushId, Span, Version
 from plesio.training.core import facts as f
 from plesio.training.core.losses import Losses
-from plesio.training.core.positions import PushedPositions
+from plesio.training.core.positions import PushedPositions, StreamPart
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.units import UnitRecord, UnitTable, ids_in
 from plesio.training.strategies.base import Strategy
@@ -92,6 +92,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     incidents: list[f.Incident] = []  # the newest incidents, to warn the user
     owners: dict[str, str] = {}  # name -> see MemberJoined; kept for deleted members, too, or a guest could take their names
     undone: bool = False  # whether a fault has undone merged work, and no round has been merged since
+    parts: dict[int, StreamPart] = {}  # by number; see stream_parts.py
 
     @property
     def live_members(self) -> list[Member]:
@@ -133,9 +134,9 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
         assert self.committed is not None
         return self.timeline.as_of(self.committed.number).at(self.committed.number + 1)
 
-    def positions_of(self, name: str) -> tuple[DataPosition, DataPosition]:
-        """Return where a learner continues in its data: now, and after a roll-back."""
-        return self.members[name].positions.for_welcome(member.positions for member in self.members.values())
+    def part_of(self, name: str) -> int:
+        """Return the part of a stream whose newest holder is this learner, or NO_PART."""
+        return next((number for number, part in self.parts.items() if part.holder == name), NO_PART)
 
 
 def apply(state: DurableRun, fact: Fact) -> None:
@@ -164,6 +165,8 @@ def _member_joined(state: DurableRun, fact: f.MemberJoined) -> None:
     state.members[fact.name] = Member(fact.name, fact.generation, fact.incarnation, joined=joined, positions=positions)
     if fact.owner:
         state.owners[fact.name] = fact.owner
+    if fact.part is not None:
+        state.parts.setdefault(fact.part, StreamPart()).holder = fact.name
     _forget_ended_members(state)
 
 
@@ -227,6 +230,8 @@ def _contribution_accepted(state: DurableRun, fact: f.ContributionAccepted) -> N
     push = fact.contribution
     state.members[push.contributor].seq = push.seq
     state.members[push.contributor].positions.add(push)
+    if push.position is not None and (number := state.part_of(push.contributor)) != NO_PART:
+        state.parts[number].uncommitted.append((push.id, push.position))
     state.held.append(push)
     for unit_id in ids_in(push.ended):
         unit = state.unit_table.units[unit_id]
@@ -277,7 +282,10 @@ def _version_committed(state: DurableRun, fact: f.VersionCommitted) -> None:
     committed = [closed for closed in state.provisional if closed.version.number <= number]
     state.tokens += sum(closed.tokens for closed in committed)
     state.steps = committed[-1].steps if committed else state.steps
-    for name, generation, seq in (push for closed in committed for push in closed.pushes):
+    pushes = {push for closed in committed for push in closed.pushes}
+    for part in state.parts.values():
+        part.commit(pushes)
+    for name, generation, seq in pushes:
         member = state.members[name]
         member.positions.commit(generation, seq)
         if member.generation == generation:
@@ -310,6 +318,8 @@ def _rolled_back(state: DurableRun, fact: f.RolledBack) -> None:
             state.members[name].void(seq)
     for member in state.members.values():
         member.positions.uncommitted.clear()
+    for part in state.parts.values():
+        part.uncommitted.clear()
     state.held, state.provisional, state.merging, state.clocks = [], [], None, {}
     state.losses.candidates = {}
     state.lineage, state.ends = fact.lineage, state.timeline.as_of(fact.to.number).ends

@@ -38,6 +38,11 @@ DRAINED_PER_S, LONGEST_DRAIN_S = 1e6, 900.0  # DRAIN_S grows by a second for thi
 CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the run is finished
 SILENT_S = 120.0  # likewise, if the coordinator is silent; this is enough to restart a frozen one
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
+WAITS_FOR_PARTS = "the scripts on this machine have ended; the run waits for the stream's other parts, on {}"
+UNEQUAL_PARTS = (
+    "the stream's parts got different numbers of steps: {}. If a part's learner was missing or has left early, the rest of "
+    "that part is not in the model"
+)
 UNDONE = (
     "the run is not finished: all scripts have ended, but a fault has undone their last work; `{}` trains on "
     "these batches again. If the script would load its own checkpoint and skip them, move that checkpoint away first. "
@@ -73,7 +78,7 @@ class Supervisor(ProcessGroup):
     """Owns all processes of a run on this machine, and the sockets on which they listen."""
 
     def __init__(self, plan: Plan, show: Callable[[m.Status], None], say: Callable[[str], None]) -> None:
-        own = plan.ranks.names(f"{plan.prefix}-{i}" for i in range(plan.spec.learners * plan.local))
+        own = plan.ranks.names(f"{plan.prefix}-{i}" for i in range(plan.spec.started_learners * plan.local))
         super().__init__(plan.run_dir, ["coordinator", "synchronizer", *own], plan.token, say, plan.tls, show)
         self.plan, self.ranks = plan, plan.ranks
         self.secret = self.name_secret = secrets.token_hex(16)  # see `protocol.TRUSTED_ROLES`
@@ -93,7 +98,10 @@ class Supervisor(ProcessGroup):
             "run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY,
             m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, *m.WRONG_RATE,
         )  # fmt: skip
-        found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
+        found = [x for child in self.learners for x in child.warnings if any(mark in x for mark in marks)]
+        steps = [count for _, count in self.status.parts] if self.status is not None and self.finished.is_set() else []
+        if steps and min(steps) + 1 < max(steps):
+            found.append(UNEQUAL_PARTS.format(", ".join(map(str, steps))))
         return list(dict.fromkeys(map(printable_lines, found)))
 
     async def connect(self) -> None:
@@ -196,7 +204,7 @@ class Supervisor(ProcessGroup):
         """Ask the coordinator to finish the run whenever some scripts have ended, and all others pause for too long."""
         while not self.finished.is_set() and not self.ending:
             left, status = self.unfinished(), self.status
-            if status is not None and 0 < len(left) < self.plan.spec.learners:
+            if status is not None and 0 < len(left) < self.plan.spec.started_learners:
                 stuck = {hangs.HANGS, hangs.STALLS} if status.undone else {hangs.HANGS}  # an undone run never finishes
                 if set(left.values()) <= stuck and not status.live:
                     await self._conclude()
@@ -210,6 +218,7 @@ class Supervisor(ProcessGroup):
 
     async def _conclude(self) -> None:
         """All scripts have ended: finish the run. If other machines still train, ask their learners to leave."""
+        await self._wait_for_parts()
         await self._ask_to_finish(CONCLUDE_S)
         if self._is_unsettled() and self.status is not None and self.status.live:
             await self._announce_stop()
@@ -220,6 +229,18 @@ class Supervisor(ProcessGroup):
             await self._drain()
         if not self.finished.is_set():
             self.give_up(PlesioError((UNDONE if undone else UNFINISHED).format(self.resume_command())))
+
+    async def _wait_for_parts(self) -> None:
+        """Wait while learners on other machines train their parts of a stream, because no other learner reads these."""
+        own, said = {child.member for child in self.learners}, False
+        while self._is_unsettled() and self.status is not None:
+            if not (holders := sorted({name for name, _ in self.status.parts if name} - own)):
+                return
+            if not said:
+                said = True
+                self.say(WAITS_FOR_PARTS.format(", ".join(holders)))
+            self.send(s.AllEnded())  # this removes learners that hang
+            await asyncio.sleep(0.5)
 
     def _is_unsettled(self) -> bool:
         return not (self.finished.is_set() or self.ending or self.stop_requested.is_set())

@@ -92,6 +92,7 @@ class PreparedScript:
         self._loss: Any = None
         self.late = self.replaying = engine.participant.came_late
         self.position = PositionTracker(engine.arrivals.position, self.steps // self.learners, len(optimizers), self.late)
+        self.part = index % self.learners if (part := engine.arrivals.part) is None or part < 0 else part  # of a stream
         self.missed = self.position.joined  # how many steps a replay has yet to pass over
         self.plateaus, self.kept, self.guess = Plateaus(self), KeptState(self), GuessedLoss()
         self._changes, self._adversaries, self._early = ModelChanges(models), Adversaries(), EarlyEdits(engine)

@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.processes import logs
+from plesio.records import NO_PART
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import is_endless, load
 from plesio.training.prepared.script import PreparedScript
@@ -20,9 +21,9 @@ from plesio.training.protocol import TOO_LONG, TRAINED_TWICE
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
 SHARES_PART = (
-    "a stream is divided only among the {} learner(s) with which the run was started, so this learner has another one's "
-    f"part. If the stream is the same on both machines, {TRAINED_TWICE}. A learner with a new name also skips records. "
-    "Use a data set with `__getitem__` and `__len__`, or plesio.data"
+    "the run divides its stream into {} part(s), and none is free, so this learner has another one's part. If the stream "
+    f"is the same on both machines, {TRAINED_TWICE}. Start the run with `--total-learners N`, where N counts the learners "
+    "on all machines"
 )
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
@@ -38,7 +39,7 @@ class SplitLoader(PreparedLoader):
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._told = self._told_of_reading = self._told_of_break = False
+        self._told = self._told_of_reading = self._told_of_break = self._told_of_sharing = False
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
@@ -65,6 +66,8 @@ class SplitLoader(PreparedLoader):
                 self._left = False
                 if not self._told and script.activity != before:
                     self._tell()
+                if script.engine.arrivals.part == NO_PART and script.activity != before:
+                    self._warn_of_sharing()
             skipped = missed - self._missed - (self._got[0] - got)
             if skipped > 0 and script.activity == before and not self.trains:
                 if self._reads_ahead and self._missed < 0:
@@ -90,6 +93,13 @@ class SplitLoader(PreparedLoader):
         if not any(model.training for model in self._script.models):
             yield from part
             return
+        if self._script.late and self._script.position.is_own and not self._script.position.joined:
+            for batch in part:  # a late learner's first steps are ignored, so it must get these batches again
+                yield batch
+                if not self._script.late:
+                    break
+            else:
+                return
         self._measured.skipped |= self._missed > 0
         batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._per_step)
         for batch in self._without_loading(part, max(1, repeated)) if self._missed > max(1, repeated) else part:
@@ -122,11 +132,14 @@ class SplitLoader(PreparedLoader):
             return load(part, samples[skipped:] if isinstance(samples, list) else itertools.chain([last], rest))
         return part
 
-    def _tell(self) -> None:
-        """Warn once. Learner 0 warns that a fault can lose data. An added learner warns that it repeats data."""
-        self._told, in_order = True, isinstance(self._loader.dataset, IterableDataset)
-        if in_order and self._script.index >= self._script.learners:
+    def _warn_of_sharing(self) -> None:
+        if not self._told_of_sharing and isinstance(self._loader.dataset, IterableDataset):
+            self._told_of_sharing = True
             logs.warn(SHARES_PART.format(self._script.learners))
+
+    def _tell(self) -> None:
+        """In learner 0, say once that a fault can lose data."""
+        self._told, in_order = True, isinstance(self._loader.dataset, IterableDataset)
         if self._script.index == 0 and self._script.learners > 1:
             why = (
                 "a DataLoader can only read its data in order"
@@ -136,15 +149,15 @@ class SplitLoader(PreparedLoader):
                 else "plesio cannot track the batches of one of the script's DataLoaders"
             )
             print(
-                f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, no other "
-                "learner trains on its part in this epoch. A fault can skip or repeat batches; "
+                f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, its part waits "
+                "until it is restarted or replaced. A fault can skip or repeat batches; "
                 "see docs/guides/port-a-script.md",
                 file=sys.stderr,
             )
 
     def _parts(self, epoch: int) -> Iterator[DataLoader[Any]]:
         """Yield a loader for this learner's part of the data, and then loaders for the parts of the other learners."""
-        loader, index, count = self._loader, self._script.index % self._script.learners, self._script.learners
+        loader, index, count = self._loader, self._script.part, self._script.learners
         if isinstance(loader.dataset, IterableDataset):
             for turn in range(count):
                 part = load(loader, loader.sampler if loader.batch_sampler is None else loader.batch_sampler)

@@ -15,6 +15,7 @@ from plesio.core.refusals import printable_lines
 from plesio.core.shared_facts import Fact, LeaderElected
 from plesio.training import protocol as m
 from plesio.training.core import facts as f
+from plesio.training.core import stream_parts
 from plesio.training.core.commits import why_over
 from plesio.training.core.transaction import RunState, RunTransaction
 from plesio.training.reports.events import event_of
@@ -129,6 +130,7 @@ class StatusBoard:
             trouble=self.trouble,
             saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
             undone=durable.undone,
+            parts=stream_parts.progress(durable),
             regions=durable.regions.regions,
         )
 

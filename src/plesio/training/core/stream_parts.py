@@ -1,0 +1,82 @@
+"""Decides which learner reads which part of a stream. Pure.
+
+A stream has one part for each of `RunSpec.learners`. A process keeps its part, because it cannot read backwards. When the
+process has ended, a new learner can take the part, and continues at the part's position.
+"""
+
+from __future__ import annotations
+
+import re
+
+from plesio.records import NO_PART, DataPosition
+from plesio.training.core import recovery
+from plesio.training.core.positions import StreamPart
+from plesio.training.core.state import DurableRun
+from plesio.training.core.transaction import RunTransaction
+
+
+def has_stream(durable: DurableRun) -> bool:
+    """Return whether the run's script trains only on data that the coordinator does not deal."""
+    return any(part.steps for part in durable.parts.values())
+
+
+def live_holder(durable: DurableRun, number: int) -> str:
+    """Return the live learner that has this part, or ''."""
+    member = durable.members.get(durable.parts.get(number, StreamPart()).holder)
+    return member.name if member is not None and member.live else ""
+
+
+def choose(tx: RunTransaction, name: str, is_new_process: bool) -> int | None:
+    """Return the part for a learner that joins; None if there is none. Take it from a lost learner if necessary."""
+    durable = tx.durable
+    assert durable.spec is not None
+    if (former := durable.part_of(name)) != NO_PART:
+        return former
+    if (own := _own_part(durable, name)) is not None and own not in durable.parts:
+        return own
+    if not is_new_process:
+        return None
+    # The run's own learners always come back, unless a standby replaces their machine.
+    numbers = list(range(durable.spec.started_learners, durable.spec.learners))
+    numbers += durable.parts if tx.volatile.standbys else ()
+    if free := [number for number in numbers if not live_holder(durable, number)]:
+        return min(free, key=lambda number: durable.parts.get(number, StreamPart()).steps)
+    may_have_stream = has_stream(durable) or (durable.spec.expected_guests and durable.dataset is None)
+    return _take_from_lost(tx, numbers) if may_have_stream else None
+
+
+def _take_from_lost(tx: RunTransaction, numbers: list[int]) -> int | None:
+    """End the holder of these parts that has been unreachable for longest, and return its part; None if all answer."""
+    holders = [tx.durable.parts[number].holder for number in numbers]
+    for name in sorted(holders, key=lambda name: tx.heartbeats(name).last_s):
+        beats = tx.heartbeats(name)
+        if name not in tx.volatile.hung and (not beats.connected or beats.suspected(tx.now_s)):
+            recovery.end_member(tx, tx.durable.members[name], "silent")
+            return tx.durable.part_of(name)
+    return None
+
+
+def for_welcome(durable: DurableRun, name: str) -> tuple[DataPosition, DataPosition, int]:
+    """Return (where a learner continues in its data, where it continues after a roll-back, its part)."""
+    assert durable.spec is not None
+    number, members = durable.part_of(name), durable.members
+    newest, committed = members[name].positions.for_welcome(member.positions for member in members.values())
+    if number == NO_PART:
+        return newest, committed, number
+    if durable.spec.expected_guests and has_stream(durable):  # no other learner trains the records that it would skip
+        newest = committed = DataPosition(0, newest.batches)
+    part = durable.parts[number]
+    return part.newest or newest, part.committed or committed, number
+
+
+def progress(durable: DurableRun) -> tuple[tuple[str, int], ...]:
+    """Return (live holder or '', steps) for each part; nothing unless other machines are meant to read parts."""
+    if durable.spec is None or not durable.spec.expected_guests or not has_stream(durable):
+        return ()
+    return tuple((live_holder(durable, x), durable.parts.get(x, StreamPart()).steps) for x in range(durable.spec.learners))
+
+
+def _own_part(durable: DurableRun, name: str) -> int | None:
+    assert durable.spec is not None
+    found = re.fullmatch(r"learner-(\d+)" if durable.spec.own_learners else r"(?:learner|pool)-(\d+)", name)
+    return int(found[1]) if found and int(found[1]) < durable.spec.started_learners else None
