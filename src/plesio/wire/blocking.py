@@ -33,6 +33,7 @@ SEND_S = 60.0  # the connection is closed when the peer reads nothing for this t
 RECEIVE_S = 0.25  # the longest wait of one `recv`
 POLL_S = 0.0006  # a receiver polls this long before it blocks, if the last message was shorter than SHORT_BYTES
 SHORT_BYTES = 512
+STALLED_S = 1.0  # a frame no longer counts as arriving after a pause of this length
 _TIMEVAL = struct.Struct("ll")  # seconds and microseconds of a socket's timeout
 LIMITS = Limits(256 << 20, 0)  # the largest frame that the server may send after authentication
 
@@ -48,6 +49,7 @@ class BlockingChannel:
         self._polls = False  # true after a short message: `wait` then polls first, because another may follow
         self._poller = AdaptivePoller()
         self._buffer = bytearray()
+        self._partial_s = 0.0  # when the newest bytes of an incomplete frame arrived
         self._sending = threading.Lock()
         self._uses_tls = hasattr(sock, "pending")
         self._readable = select.poll()
@@ -57,6 +59,10 @@ class BlockingChannel:
     def closed(self) -> bool:
         """Has this side closed the channel?"""
         return self.sock.fileno() < 0
+
+    def is_receiving(self) -> bool:
+        """Return whether a frame has partly arrived, and its bytes keep coming."""
+        return bool(self._buffer) and time.monotonic() - self._partial_s < STALLED_S
 
     def send(self, body: bytes, payload: bytes | memoryview = b"") -> None:
         """Send one frame. Raises WireError when the connection is lost."""
@@ -174,6 +180,8 @@ class BlockingChannel:
             at = end
         if at:
             del buffer[:at]
+        if buffer:
+            self._partial_s = time.monotonic()
         return bodies
 
     def close(self) -> None:

@@ -507,3 +507,33 @@ def test_a_short_plain_task_does_not_join_a_coroutine_in_its_slot(declared: bool
         pool.handle(s.DeclareConcurrent("x", "1", "m:coroutine"))
     assert not runs(pool.submit(3))
     assert runs(pool.finish("x", 2)) == {"x": [3]}
+
+
+def test_the_pool_forgets_the_client_that_left_first_and_requeues_its_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clients_of, "CLIENTS_KEPT", 2)
+    pool = Bench()
+    pool.handle(s.ClientUp(BEN), s.ClientLost(BEN))
+    pool.wait(1.0)
+    pool.handle(s.ClientLost(ANN), s.ClientUp("c" * 16))
+    assert ANN in pool.state.durable.clients
+    pool.handle(s.ClientUp(ANN), s.TakeMessages(ANN, 1, "default", 1))
+    pool.submit(1, fn=MESSAGE)
+    assert pool.task(1).state is TaskState.LEASED
+    pool.handle(s.ClientLost(ANN), s.ClientUp("d" * 16))
+    assert ANN not in pool.state.durable.clients and pool.task(1).state is TaskState.READY
+
+
+@pytest.mark.parametrize("ben", ["answers", "hangs", "leaves"])
+def test_room_in_a_full_queue_goes_to_the_client_that_has_waited_longest(ben: str) -> None:
+    pool, of_ben = Bench(), s.Submit(BEN, 1, Recipe(FN), (b"x",))
+    pool.handle(s.ClientUp(BEN), s.SetQueue("default", QueueChange(capacity=1)))
+    pool.submit(1)
+    pool.handle(of_ben)
+    assert e.InviteRetry(BEN, 1) in pool.handle(s.Cancel((task_id(1, 1),)))
+    assert [type(effect) for effect in pool.submit(2)] == [e.DeclineTasks]
+    if ben == "answers":
+        assert isinstance(pool.handle(of_ben)[0], e.AcceptTasks)
+        pool.handle(s.Cancel((task_id(2, 1),)))
+    else:
+        assert e.InviteRetry(ANN, 2) in (pool.wait(7.0) if ben == "hangs" else pool.handle(s.ClientLost(BEN)))
+    assert isinstance(pool.submit(2)[0], e.AcceptTasks)

@@ -121,8 +121,6 @@ class PoolConnection:
         if self._closed:
             raise WireError(CLOSED)
 
-    # -- sending
-
     def flush(self) -> None:
         """Send all submitted tasks that were not sent yet."""
         with self._sending:
@@ -163,7 +161,9 @@ class PoolConnection:
         """Send a command, and repeat it after each reconnection until the pool has stored it."""
         self.requests.command(command)
 
-    # -- receiving
+    def is_receiving(self) -> bool:
+        """Return whether a long message is arriving now."""
+        return self._channel is not None and self._channel.is_receiving()
 
     def wait_until(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         """Handle the pool's messages until `condition()` is true. Return False if that takes more than `timeout` seconds."""
@@ -282,8 +282,6 @@ class PoolConnection:
             self.requests.receive(message)
         elif isinstance(message, m.QueryReply) and message.number == QUERY_NUMBER and not message.error:
             self.requirements.receive(message.body)
-
-    # -- connecting and closing
 
     def _connect(self, broken: BlockingChannel | None) -> None:
         """Connect, and repeat all messages that the pool has not confirmed. `broken`: the connection to replace, if any."""

@@ -20,10 +20,6 @@ from plesio.pool.core.options import check_timeout, name_of
 ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
 
 
-def _is_short(timeout: float | None) -> bool:
-    return timeout is not None and timeout < ROUND_TRIP_S
-
-
 class MessageConsumer:
     """Takes messages from queues, for all threads of one client. To settle a message means to ack or nack it."""
 
@@ -55,7 +51,7 @@ class MessageConsumer:
             self._link.send(request)
             if timeout == 0:
                 self._link.ask("waiting", queue)  # the pool answers after it has sent the messages that the queue has now
-            elif not self._link.wait_until(lambda: self.messages.arrived(request.number), timeout) and _is_short(timeout):
+            elif not self._link.wait_until(lambda: self.messages.arrived(request.number), timeout) and self._is_due(timeout):
                 self._wait_for_pool(queue)
         except BaseException:
             self._end(request.number, keep=False)
@@ -77,13 +73,17 @@ class MessageConsumer:
             else:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(arrived.wait(), timeout)
-                if not arrived.is_set() and _is_short(timeout):
+                if not arrived.is_set() and self._is_due(timeout):
                     await asyncio.to_thread(self._wait_for_pool, queue)
             self._link.check()
         except BaseException:
             self._end(request.number, keep=False)
             raise
         return self._end(request.number)
+
+    def _is_due(self, timeout: float | None) -> bool:
+        """Return whether a delivery may be on its way after this timeout has expired."""
+        return timeout is not None and (timeout < ROUND_TRIP_S or self._link.is_receiving())
 
     def _wait_for_pool(self, queue: str) -> None:
         """Wait for one round trip. Otherwise a shorter timeout would never get a message, even from a full queue."""
@@ -102,7 +102,10 @@ class MessageConsumer:
         return delivered
 
     def settle(self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False) -> int:
-        """Ack messages, or with ok=False requeue them after `delay_s` seconds. Return the `number` for `wait_settled`."""
+        """Ack messages, or with ok=False requeue them after `delay_s` seconds. Return the `number` for `wait_settled`.
+
+        `is_unread`: the program has not seen the messages. They are requeued at once, and no attempt counts as failed.
+        """
         with self._lock:
             settlement = self.messages.settle(ids, ok, delay_s, is_unread)
         self._link.send(settlement)

@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar, overload
 
 from msgspec.structs import replace
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.pool.client import reloads
 from plesio.pool.client.arguments import refuse_task_option
@@ -126,6 +127,7 @@ def from_anywhere(name: str) -> str:
     """If a function's name contains a script's path, make the path absolute, so that workers in other folders find it."""
     module, colon, path = name.rpartition(":")
     if module.endswith(".py") and Path(module).is_file():
+        permissions.check_way(Path(module), must_exist=True)  # the workers will not see the links on this way
         return f"{Path(module).resolve()}{colon}{path}"
     return name
 

@@ -39,7 +39,7 @@ def held_here() -> list[HeldLock]:
 class HeldLock:
     """A lock that a thread has acquired. `token`: a number, larger than that of any earlier acquisition in the pool.
 
-    A token needs 64 bits. Tokens also grow after the pool is restored from a backup, unless a clock is wrong.
+    Store the token as a 64-bit integer. Tokens keep growing after a backup is restored, unless a clock is wrong.
     """
 
     def __init__(self, lock: Lock, owner: str, number: int, token: int, key: object, thread: object) -> None:
@@ -196,7 +196,7 @@ class Lock:
         return [held for some in tuple(self._held.values()) for held in tuple(some)]
 
     def forget(self, held: HeldLock) -> bool:
-        """Remove `held` from `_held`, because its release begins. Return False if `held` is already released."""
+        """Only for `HeldLock`: record that its release begins. Return False if it is already released."""
         held.own_token()
         key = held.key
         mine = self._held.get(key, [])

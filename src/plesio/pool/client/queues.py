@@ -153,7 +153,8 @@ class MessageQueue:
     ) -> Future:
         """Send a value as a message. The Future is done once the pool has stored the message.
 
-        Messages with a higher `priority` are delivered first. The other options are those of Client.submit.
+        Each level of `priority` counts as 10 s of waiting: priority 6 overtakes the last minute's messages of priority 0.
+        The other options are those of Client.submit.
         In a coroutine, `await queue.put(value)` waits for room in a full queue while the event loop goes on. If that wait is
         cancelled, the message is still sent. Raises CannotSend if the value cannot be sent.
         """
@@ -177,6 +178,7 @@ class MessageQueue:
 
         With timeout 0, take only a message that is in the queue now, and raise TimeoutError if the pool does not answer.
         If a timeout between 0 and 0.5 s expires, the call waits up to 0.5 s more for a message that is on its way.
+        On a slow link, the call also waits for data that has begun to arrive.
         """
         messages = self.get_many(1, timeout)
         return messages[0] if messages else None

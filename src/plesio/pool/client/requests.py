@@ -48,8 +48,9 @@ class OpenRequests:
         replies = self._replies.setdefault(number, [])
         try:
             self._send(m.Query(number, what, argument), command)
-            if not self._link.wait_until(lambda: bool(replies), timeout):
-                raise TimeoutError(f"the pool at {self._link.address} did not answer within {timeout:g} s; try again")
+            while not self._link.wait_until(lambda: bool(replies), timeout):
+                if not (timeout and self._link.is_receiving()):  # the answer can only come after that message
+                    raise TimeoutError(f"the pool at {self._link.address} did not answer within {timeout:g} s; try again")
         finally:
             self._open.pop(number, None)
             del self._replies[number]

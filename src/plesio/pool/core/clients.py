@@ -54,6 +54,9 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
     if session not in tx.durable.clients:
         forgotten = _client_to_forget(tx)
         lock_leases.end_leases(tx, {forgotten: "the pool forgot this client to make room for newer ones"})
+        if forgotten:
+            messages.requeue(tx, tx.durable.clients[tx.durable.sessions[forgotten]], "lost")
+            tx.volatile.left_s.pop(forgotten, None)
         tx.emit(f.ClientJoined(tx.durable.newest_client + 1, session, forgotten))
     client = tx.durable.clients[session]
     if rewound := lacks(tx.durable, stimulus.term, stimulus.seen):  # the client may have released these locks
@@ -70,20 +73,27 @@ def client_up(tx: PoolTransaction, stimulus: s.ClientUp) -> None:
 
 
 def _client_to_forget(tx: PoolTransaction) -> int:
-    """If the pool remembers too many clients, return the number of the oldest disconnected one. Otherwise return 0.
+    """If the pool remembers too many clients, return the one that has been disconnected for longest. Otherwise return 0.
 
-    A client with unfinished tasks is chosen last, because it may reconnect to get their results.
+    A client with unfinished tasks or with messages is chosen last, because it may reconnect.
     """
     if len(tx.durable.clients) < CLIENTS_KEPT:
         return 0
     offline = {c.number for c in tx.durable.clients.values() if c.session not in tx.volatile.online}
     busy = {client_of(id) for id, task in tx.tasks.records.items() if task.recipe.fn != MESSAGE and not task.ended}
-    return min(offline - busy or offline, default=0)
+    idle = {number for number in offline - busy if not tx.tasks.leases.get(messages.owner_of(number))} or offline
+    if unseen := sorted(idle - tx.volatile.left_s.keys()):
+        # These clients have not connected since a restart. The oldest are long-lived, and the newest may still run.
+        return unseen[(len(unseen) - 1) // 2]
+    return min(idle, key=lambda number: (tx.volatile.left_s[number], number), default=0)
 
 
 def client_lost(tx: PoolTransaction, stimulus: s.ClientLost) -> None:
     """End the waiting requests of a client that lost its connection. It repeats them when it reconnects. Its tasks go on."""
     tx.volatile.online.discard(stimulus.session)
+    if (client := tx.durable.clients.get(stimulus.session)) is not None:
+        tx.volatile.left_s[client.number] = tx.now_s
+    tx.volatile.room_claims.remove_client(stimulus.session)
     messages.client_lost(tx, stimulus.session)
     lock_leases.client_lost(tx, stimulus.session)
     tx.volatile.postponed.pop(stimulus.session, None)

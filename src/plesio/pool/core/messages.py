@@ -42,7 +42,7 @@ def take(tx: PoolTransaction, stimulus: s.TakeMessages) -> None:
         requests[key] = min(stimulus.count, MAX_MESSAGES)
     elif requests.pop(key, None) is None:  # requeue at once, so that the client's next request gets the same messages
         client, numbers = tx.durable.clients[stimulus.session], tx.volatile.delivered_for.get(stimulus.session, {})
-        _requeue(tx, client, "unread", lambda id: numbers.get(id) == stimulus.number)
+        requeue(tx, client, "unread", lambda id: numbers.get(id) == stimulus.number)
     if len(activities := tx.volatile.receivers.setdefault(stimulus.session, {})) > MAX_OBSERVED:
         activities.clear()
     activities[stimulus.queue] = ReceiverActivity(tx.now_s, stimulus.hold_s)
@@ -64,7 +64,7 @@ def client_up(tx: PoolTransaction, client: ClientRecord, received: tuple[int, ..
     """Requeue the messages that were sent to a client but did not arrive. `received`: ids of messages that arrived."""
     tx.volatile.disconnected_s.pop(client.session, None)
     kept = set(received)
-    _requeue(tx, client, "never arrived", lambda id: id not in kept)
+    requeue(tx, client, "never arrived", lambda id: id not in kept)
 
 
 def requeue_abandoned(tx: PoolTransaction) -> None:
@@ -74,10 +74,10 @@ def requeue_abandoned(tx: PoolTransaction) -> None:
         if client is None or tx.now_s - since_s > GRACE_S:
             del tx.volatile.disconnected_s[session]
             if client is not None:
-                _requeue(tx, client, "lost")
+                requeue(tx, client, "lost")
 
 
-def _requeue(tx: PoolTransaction, client: ClientRecord, reason: str, which: Callable[[int], bool] = lambda id: True) -> None:
+def requeue(tx: PoolTransaction, client: ClientRecord, reason: str, which: Callable[[int], bool] = lambda id: True) -> None:
     """Requeue the messages that a client has. `which` selects them by their id."""
     owner = owner_of(client.number)
     ids = tuple(filter(which, tx.tasks.leases.get(owner, ())))

@@ -24,6 +24,7 @@ class PostponedGroup(msgspec.Struct):
     destination: Destination | None
     depth: int = 0  # see Recipe
     invited: bool = False  # whether the pool has told the client that there is room
+    claims: bool = False  # whether the client has got a claim for this group; see RoomClaims
 
 
 class PostponedGroups:
@@ -63,3 +64,35 @@ class PostponedGroups:
         """Is the task with this number postponed?"""
         index = bisect.bisect_right(self._firsts, number)
         return index > 0 and number < (first := self._firsts[index - 1]) + self.groups[first].count
+
+
+class RoomClaims:
+    """The order in which clients wait for room (never journaled). Each waiting client reserves one place.
+
+    Otherwise the client with the fastest link would take all room. Each `Recipe.depth` has its own room, and its own order.
+    """
+
+    def __init__(self) -> None:
+        self._claims: dict[tuple[Destination, int], dict[str, float]] = {}  # session -> when its claim expires
+
+    def add(self, destination: Destination, depth: int, session: str, until_s: float) -> None:
+        """Let a client wait behind the others, or extend its claim."""
+        self._claims.setdefault((destination, depth), {})[session] = until_s
+
+    def remove(self, destination: Destination, depth: int, session: str) -> None:
+        if (claims := self._claims.get((destination, depth))) is not None:
+            claims.pop(session, None)
+            if not claims:
+                del self._claims[destination, depth]
+
+    def remove_client(self, session: str) -> None:
+        for key in list(self._claims):
+            self.remove(*key, session)
+
+    def left_for(self, destination: Destination, depth: int, session: str, room: int, now_s: float) -> int:
+        """Return how much of `room` remains after the clients that wait ahead of this one."""
+        for other, until_s in self._claims.get((destination, depth), {}).items():
+            if other == session or not room:
+                break
+            room -= now_s < until_s
+        return room

@@ -30,6 +30,7 @@ from plesio.pool.core.transaction import PoolTransaction
 MAX_NEEDS = 10_000  # how many other tasks one task can need
 MIN_RETRY_S, MAX_RETRY_S = 0.05, 5.0  # shortest and longest pause before a client submits postponed tasks again
 PUBLISH_RETRY_S = 1.0  # a client publishes postponed messages again after this many seconds
+CLAIM_S = MAX_RETRY_S + 1.0  # a client's claim to room expires if it does not submit again for this long
 MAX_INVITED = 256  # how many groups of one client the pool invites to one queue at a time
 
 
@@ -58,11 +59,13 @@ def _accept_or_postpone(tx: PoolTransaction, client: ClientRecord, stimulus: s.S
     too_early = [id for id in stimulus.needs if id not in tx.tasks.records]
     queue, depth = stimulus.recipe.queue, stimulus.recipe.depth
     behind = _has_older_postponed(tx, client, first, queue)
-    room = 0 if too_early or behind else min(stop - first, tx.tasks.room(queue, depth))
+    room = 0 if too_early or behind else min(stop - first, _room(tx, client.session, Destination(queue), depth))
     if stimulus.cancelled and not too_early:
         cancelled = set(stimulus.cancelled)
         while first + room < stop and task_id(client.number, first + room) in cancelled:  # such a task needs no room
             room += 1
+    if room:
+        tx.volatile.room_claims.remove(Destination(queue), depth, client.session)
     if room and not _submit_alias(tx, client, stimulus):
         _accept(tx, client, replace(stimulus, args=stimulus.args[:room]))
     _invite_dependents(tx, client, first, room)
@@ -100,8 +103,10 @@ def publish(tx: PoolTransaction, stimulus: s.Publish) -> None:
     queues = _queues_of(tx, stimulus.topic)
     fullest = min(queues, key=tx.tasks.room, default="")
     behind = _has_older_postponed(tx, client, first, stimulus.topic, is_topic=True)
-    room = 0 if behind else min(tx.tasks.room(fullest), len(args)) if fullest else len(args)
+    topic = Destination(stimulus.topic, is_topic=True)
+    room = 0 if behind else min(len(args), _room(tx, client.session, topic, 0))
     if room:
+        tx.volatile.room_claims.remove(topic, 0, client.session)
         copies = tuple((queue, tx.durable.newest_copy + 1 + i * room) for i, queue in enumerate(queues))
         tx.emit(f.Published(client.number, first, stimulus.priority, args[:room], tx.now_s, copies))
         tx.order(e.AcceptTasks(client.session, first, room, True))
@@ -109,7 +114,14 @@ def publish(tx: PoolTransaction, stimulus: s.Publish) -> None:
         reason = f"subscription {fullest!r} is full"
         retry_s = MAX_RETRY_S if behind else PUBLISH_RETRY_S
         tasks = e.DeclineTasks(client.session, first + room, len(args) - room, reason, retry_s)
-        _postpone(tx, tasks, Destination(stimulus.topic, is_topic=True))
+        _postpone(tx, tasks, topic)
+
+
+def _room(tx: PoolTransaction, session: str, destination: Destination, depth: int) -> int:
+    """Return how many tasks or messages this client may add to a queue or a topic now."""
+    queues = _queues_of(tx, destination.name) if destination.is_topic else [destination.name]
+    room = min((tx.tasks.room(queue, depth) for queue in queues), default=1 << CLIENT_SHIFT)
+    return tx.volatile.room_claims.left_for(destination, depth, session, room, tx.now_s)
 
 
 def _queues_of(tx: PoolTransaction, topic: str) -> list[str]:
@@ -153,9 +165,12 @@ def _retry_s(tx: PoolTransaction, count: int) -> float:
 def invite_retries(tx: PoolTransaction) -> None:
     """If a queue has room, ask clients to resubmit their postponed groups of tasks, oldest first. Ask once for each."""
     for session, postponed in tx.volatile.postponed.items():
-        for (name, is_topic), waiting in postponed.by_destination.items():
-            depth = postponed.groups[waiting[0]].depth
-            room = min((tx.tasks.room(x, depth) for x in (_queues_of(tx, name) if is_topic else [name])), default=math.inf)
+        for destination, waiting in postponed.by_destination.items():
+            oldest = postponed.groups[waiting[0]]
+            if not oldest.claims:
+                oldest.claims = True
+                tx.volatile.room_claims.add(destination, oldest.depth, session, tx.now_s + CLAIM_S)
+            room = _room(tx, session, destination, oldest.depth)
             for first in itertools.islice(waiting, MAX_INVITED):
                 if room <= 0:
                     break

@@ -15,7 +15,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core.lock_table import ReplyLog
 from plesio.pool.core.options import MESSAGE, RESERVED, SPARE, client_of
-from plesio.pool.core.postponed import PostponedGroups
+from plesio.pool.core.postponed import PostponedGroups, RoomClaims
 from plesio.pool.core.state import ClientRecord, DurablePool, apply
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.wait_queues import WaitQueues
@@ -133,6 +133,8 @@ class VolatilePool:
         self.slot_heartbeats: dict[str, Heartbeats] = {}  # slot name -> heartbeats
         self.online: set[str] = set()  # session ids of connected clients
         self.postponed: dict[str, PostponedGroups] = {}  # by session, for connected clients that have such groups
+        self.room_claims = RoomClaims()
+        self.left_s: dict[int, float] = {}  # client number -> when this client last disconnected
         self.never_resubmit: set[str] = set()  # sessions of the connected clients that drop a declined group
         self.watchers: dict[int, set[str]] = {}  # task -> sessions of the clients that await its outcome
         self.costs_s: dict[str, float] = {}  # function -> estimated seconds of one task on an average slot
