@@ -38,11 +38,12 @@ def check(path: Path) -> None:
                     _check_owner(entry.absolute())
 
 
-def make_folder(folder: Path) -> None:
+def make_folder(folder: Path, mode: int = 0o777) -> None:
     """Create a folder if it is missing. Raises UserError as `check` does, and OSError."""
     check(folder)
-    folder.mkdir(parents=True, exist_ok=True)
-    check(folder)  # another user may have been faster
+    folder.mkdir(mode, parents=True, exist_ok=True)
+    check_way(folder, must_exist=True)  # another user may have been faster, and can move that path away and back
+    check(folder)
 
 
 def read(path: Path) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import subprocess
@@ -23,6 +24,8 @@ from plesio.errors import UserError
 from plesio.journal.urls import url_of
 from plesio.pool import address
 from plesio.pool.client import embedded
+from plesio.pool.client.functions import from_anywhere
+from plesio.runs import code
 from plesio.training.followers.shared import private_root, try_lock
 from plesio.training.launch import run_lock
 from plesio.training.remote import commands
@@ -276,3 +279,29 @@ def test_followers_do_not_share_weights_below_a_planted_folder(public: Path, mon
     monkeypatch.setenv("PLESIO_FOLLOW_DIR", str(public / "planted"))
     with pytest.raises(UserError, match="planted belongs to the user"):
         private_root()
+
+
+@as_root
+def test_a_planted_link_is_refused_before_it_is_resolved(public: Path, tmp_path: Path) -> None:
+    (tmp_path / "evil.py").touch()
+    (public / "job.py").symlink_to(tmp_path / "evil.py")
+    os.lchown(public / "job.py", STRANGER, STRANGER)
+    with pytest.raises((UserError, PermissionError)):  # with fs.protected_symlinks, Linux itself refuses
+        from_anywhere(f"{public}/job.py:f")
+
+
+def test_a_folder_that_is_moved_away_for_the_check_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Path, "mkdir", lambda *_, **__: None)  # the path exists only during this call
+    with pytest.raises(FileNotFoundError):
+        permissions.make_folder(tmp_path / "runs")
+
+
+def test_git_runs_no_command_of_a_planted_configuration(tmp_path: Path) -> None:
+    for name in (".git", "objects", "refs", "project"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "HEAD").write_text("ref: refs/heads/x\n")
+    settings = f"repositoryformatversion=0\nbare=false\nworktree={tmp_path}\nfsmonitor=touch {tmp_path}/ran"
+    (tmp_path / "config").write_text(f"[core]\n{settings}\n")
+    with contextlib.suppress(UserError):  # a git before 2.38 accepts the repository
+        code._find_files(tmp_path / "project")
+    assert not (tmp_path / "ran").exists()

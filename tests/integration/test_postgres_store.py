@@ -192,7 +192,7 @@ def test_batches_that_a_restore_has_added_to_another_journal_are_refused(postgre
             store = await opened(stack, postgres.url, "mixed")
             await store.append(await store.elect("a", 0), 0, b"blob")
             postgres.sql("INSERT INTO plesio_blobs VALUES ('mixed', 7, 'from the backup')")
-            with pytest.raises(UserError, match="its batch 1 is followed by a batch 7"):
+            with pytest.raises(UserError, match="its entry 1 is followed by entry 7"):
                 await store.read(0)
             with pytest.raises(UserError, match="is damaged: it has a batch 7"):
                 await opened(stack, postgres.url, "mixed")

@@ -15,19 +15,29 @@ from plesio.errors import UserError
 from plesio.processes import logs
 
 MANIFEST, PART_NAME = "manifest.jsonl", re.compile(r"part-(\d{5,})\.jsonl")  # in the output of a map; see output.py
-HIDDEN = (".", "_")  # files and folders whose names begin like this are no input
+HIDDEN = (".", "_")  # files and folders whose names begin like this are no input; see `list_files` for an exception
 NULL = "__HIVE_DEFAULT_PARTITION__"
 INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")  # without leading zeros, and within 64 bits
 
 
 def list_files(fs: Any, folder: str) -> list[str]:
-    """Return the sorted paths of all files below `folder` that are not hidden. `fs`: None for files on this machine."""
-    found = _walk(folder) if fs is None else fs.find(folder)
-    return sorted(path for path in found if not _is_hidden(os.path.relpath(path, folder)))
+    """Return the sorted paths of all files below `folder` that are not hidden. `fs`: None for files on this machine.
+
+    A file such as _DSC1.JPG is not hidden unless its extension differs from all others. A marker such as _SUCCESS is.
+    """
+    found = [x for x in (_walk(folder) if fs is None else fs.find(folder)) if not _is_hidden(os.path.relpath(x, folder))]
+    plain = {path for path in found if not os.path.basename(path).startswith("_")}
+    extensions = set(map(_extension, plain or found)) - {""}
+    return sorted(path for path in found if path in plain or _extension(path) in extensions)
 
 
 def _is_hidden(path: str) -> bool:
-    return any(part.startswith(HIDDEN) for part in path.split("/"))
+    *parents, name = path.split("/")
+    return name.startswith(".") or any(parent.startswith(HIDDEN) for parent in parents)
+
+
+def _extension(path: str) -> str:
+    return os.path.splitext(path)[1].lower()
 
 
 def _walk(folder: str) -> Iterator[str]:

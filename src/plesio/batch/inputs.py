@@ -269,6 +269,8 @@ def find(name: str, format: str = "") -> Input:
     fs, path = _locate(name)
     if fs is None and not os.path.exists(path) or fs is not None and not fs.exists(path):
         raise UserError(f"the input {name!r} does not exist")
+    if fs is None and Path(path).is_fifo():
+        raise UserError(f"the input {name!r} is a pipe, which can be read only once; send it to stdin, and name the input -")
     is_folder = os.path.isdir(path) if fs is None else fs.isdir(path)
     paths = folders.list_files(fs, path) if is_folder else [path]
     paths = folders.only_results(fs, paths) if is_folder and format != FILES else paths

@@ -14,7 +14,8 @@ from plesio.errors import UserError
 from plesio.processes import logs
 
 MAX_FIELD_BYTES = 1 << 30  # the longest field in a CSV file
-DELIMITERS = ",;\t"  # a CSV file has the first of these that divides its header
+DELIMITERS = "\t;,"  # in doubt, a CSV file has the first of these, because column names rarely contain it
+SAMPLED_LINES = 50  # how many lines decide between several delimiters that divide the header
 PLAIN_TSV = "plain-tsv"  # the format for tab-separated files in which a quote is an ordinary character
 NO_QUOTES = f"if quotes are ordinary characters in this file, set the format to {PLAIN_TSV}"
 PARQUET_ROWS = 1024  # how many rows of a Parquet file are read at once
@@ -44,10 +45,12 @@ def read_csv(file: BinaryIO, quotes: bool = True) -> Iterator[dict[str, str] | l
 
 def _csv_rows(lines: Iterator[str]) -> Iterator[list[str]]:
     first, begins = next(lines, ""), 1
-    delimiter = next((x for x in DELIMITERS if len(next(csv.reader([first], delimiter=x))) > 1), ",")
+    possible = [x for x in DELIMITERS if len(next(csv.reader([first], delimiter=x))) > 1] or [","]
+    sample = list(itertools.islice(lines, SAMPLED_LINES if possible[1:] else 0))
+    delimiter = max(possible, key=lambda x: _fit([first, *sample], x))
     if excel := re.fullmatch(r'"?sep=(.)"?\r?\n', first, re.IGNORECASE):  # Excel's line that names the delimiter
         first, delimiter = "\n", excel[1]
-    reader = csv.reader(itertools.chain([first], lines), delimiter=delimiter, strict=True)
+    reader = csv.reader(itertools.chain([first], sample, lines), delimiter=delimiter, strict=True)
     may_warn = delimiter == "\t"
     try:
         for row in itertools.islice(reader, bool(excel), None):
@@ -61,6 +64,12 @@ def _csv_rows(lines: Iterator[str]) -> Iterator[list[str]]:
             f"the CSV row that begins in line {begins} cannot be read ({error}); close each quoted field, and write a "
             'quote inside of it as ""' + (f"; {NO_QUOTES}" if delimiter == "\t" else "")
         ) from error
+
+
+def _fit(lines: list[str], delimiter: str) -> tuple[int, int]:
+    """Return (how many rows are as long as the header, how many names of columns look whole) with this delimiter."""
+    header, *rows = csv.reader(lines, delimiter=delimiter)
+    return sum(len(row) == len(header) for row in rows), sum(not name.endswith((",", ";", '"')) for name in header)
 
 
 def read_parquet(file: BinaryIO) -> Iterator[dict[str, Any]]:

@@ -58,13 +58,21 @@ modules.on_unload.append(_prepared.clear)
 
 
 def instantiate(fn: str) -> Any:
-    """Import a function, or create the instance of a class. Raises NotImportable, UserError, or what `setup` raises."""
+    """Import a function or an instance, or instantiate a class. Raises NotImportable, UserError, or what `setup` raises."""
     found: Any = _functions.get_for_task(fn)
-    if isinstance(found, type):
-        found = found()
-        if hasattr(found, "setup"):
-            deferred.check_ran(f"{type(found).__name__}.setup", found.setup())
-    return found
+    instance = found() if isinstance(found, type) else found
+    if hasattr(instance, "setup") and (instance is not found or _needs_no_arguments(instance.setup)):
+        deferred.check_ran(f"{type(instance).__name__}.setup", instance.setup())
+    return instance
+
+
+def _needs_no_arguments(method: Any) -> bool:
+    """A `setup` with arguments belongs to another library, such as Lightning."""
+    try:
+        inspect.signature(method).bind()
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 def prepare(fn: str, batched: bool, run: MapRun) -> Prepared:

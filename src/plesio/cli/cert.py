@@ -47,8 +47,7 @@ def make(folder: Path, hosts: list[str], nodes: list[str], days: int) -> None:
         if path.exists():
             raise UserError(f"{path} already exists; choose another name, or extend all certificates with --renew")
     with writing_to(folder, "choose another folder"):
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        permissions.check(folder)
+        permissions.make_folder(folder, 0o700)
         if not has_ca:
             ca_key = ec.generate_private_key(ec.SECP256R1())
             _write(folder, "ca", _ca(ca_key), ca_key)

@@ -147,7 +147,6 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     slow: str = ""
     chaos: str = ""
     tensorboard: bool = False
-    keep_snapshots: int = snapshots.DEFAULT.last
     as_json: bool = False
     take_over: bool = False
     rewind: bool = False
@@ -226,8 +225,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     token = secrets.token_hex(16) if token_file is None else tokens.read_or_create(token_file)
     plan = Plan(
         spec=spec, run_dir=run_dir, token=token, listen=address, slowdowns=slowdowns, faults=injected,
-        keep_snapshots=options.keep_snapshots, tls=tls, prefix=f"learner-s{secrets.token_hex(3)}" if leader else "learner",
-        ranks=ranks,
+        tls=tls, prefix=f"learner-s{secrets.token_hex(3)}" if leader else "learner", ranks=ranks,
     )  # fmt: skip
     script = " ".join((scripts.name_of(spec.script), *spec.argv))
     first, learners = f"{plan.prefix}-0", plural(spec.started_learners, "learner")
@@ -278,8 +276,8 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
     if is_loopback(read_address(options.listen, "--listen")[0]) and not is_loopback(leader.host):
         raise UserError("other machines could not reach this standby; add --listen, e.g. --listen 0.0.0.0:7700")
     checks.report_differences(own, spec, say)
-    counts = {"learners": own.started_learners, "expected_guests": 0}
-    return msgspec.structs.replace(spec, script=own.script, argv=own.argv, **counts), leader
+    spec = msgspec.structs.replace(spec, expected_guests=0, keep_snapshots=max(own.keep_snapshots, spec.keep_snapshots))
+    return msgspec.structs.replace(spec, script=own.script, argv=own.argv, learners=own.started_learners), leader
 
 
 async def _supervise(supervisor: Supervisor, copy: WorkingCopy | None, store: str) -> None:

@@ -184,6 +184,7 @@ def run(
         region=region,
         ranks=ranks,
     )
+    spec = msgspec.structs.replace(spec, keep_snapshots=keep_snapshots)
     if on is not None:
         unused = {"--listen": listen != "127.0.0.1:0", "--slow": slow, "--chaos": chaos, "--tensorboard": tensorboard}
         unused |= {"--ranks": ranks > 1, "--web (give it to `plesio up`)": page_listener, "--total-learners": total_learners}
@@ -197,7 +198,7 @@ def run(
         spec = msgspec.structs.replace(spec, learners=total_learners, expected_guests=total_learners - learners)
     options = launch.RunOptions(
         listen=listen, token_file=token_file, tls=tls, slow=slow, chaos=chaos, tensorboard=tensorboard,
-        keep_snapshots=keep_snapshots, as_json=as_json, url=url, store=store or "", standby=standby, region=region,
+        as_json=as_json, url=url, store=store or "", standby=standby, region=region,
         own_ranks=tuple(rank or ()), page=page_listener,
     )  # fmt: skip
     launch.execute(spec, run_dir, options, resume=False)
@@ -279,7 +280,7 @@ def resume(
     tensorboard: Annotated[bool, typer.Option("--tensorboard", help=TENSORBOARD_HELP)] = False,
     web: page.Web = False,
     web_listen: page.WebListen = None,
-    keep_snapshots: Annotated[int, typer.Option(help=KEEP_HELP, min=1)] = 3,
+    keep_snapshots: Annotated[Optional[int], typer.Option(help=f"{KEEP_HELP} Default: as before.", min=1)] = None,
     as_json: Annotated[bool, typer.Option("--json", help=SUMMARY_HELP)] = False,
     take_over: Annotated[bool, typer.Option("--take-over", help="If the run is still running, stop it first.")] = False,
     rewind: Annotated[
@@ -295,9 +296,10 @@ def resume(
     if ranks and spec.ranks == 1:
         raise UserError(f"{run_dir} was started without --ranks, so it cannot be resumed with that option")
     found = scripts.find(script, False) if script else spec.script
-    spec = msgspec.structs.replace(spec, script=found, ranks=ranks or spec.ranks)
+    kept = keep_snapshots or spec.keep_snapshots
+    spec = msgspec.structs.replace(spec, script=found, ranks=ranks or spec.ranks, keep_snapshots=kept)
     options = launch.RunOptions(
-        listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard, keep_snapshots=keep_snapshots,
+        listen=listen, token_file=token_file, tls=tls, tensorboard=tensorboard,
         as_json=as_json, take_over=take_over, url=url, store=store or "", region=spec.region, own_ranks=tuple(rank or ()),
         page=page.listen(web, web_listen), rewind=rewind,
     )  # fmt: skip

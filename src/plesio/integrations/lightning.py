@@ -374,7 +374,7 @@ class EpochLoader:
         yield from self._pass
 
     def used(self) -> Any:
-        """Return a loader of the batches that are trained. Without shuffling, a limit of batches excludes the later ones."""
+        """Return the loader. If it reads in order, cut it to Lightning's limit of batches."""
         return first_batches(self._loader, self._planned())
 
     def at_end(self) -> bool:

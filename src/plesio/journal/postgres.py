@@ -180,7 +180,7 @@ class PostgresStore:
         blobs = await self._run(READ, seq=from_seq, most=None if most < 0 else most)
         for (before, _), (seq, _) in pairwise(blobs):
             if seq != before + 1:
-                raise self._damaged(f"its batch {before} is followed by a batch {seq}")
+                raise self._damaged(f"its entry {before} is followed by entry {seq}")
         return blobs
 
     async def last_seq(self) -> int:

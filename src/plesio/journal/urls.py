@@ -82,7 +82,7 @@ def split_name(url: str, default: str = "") -> tuple[str, str]:
 
 def _options(url: str) -> dict[str, str]:
     query = url.rpartition("@")[2].partition("?")[2]
-    return {key: value for key, _, value in (option.partition("=") for option in query.split("&")) if key}
+    return {unquote(key): value for key, _, value in (option.partition("=") for option in query.split("&")) if key}
 
 
 def redact(url: str) -> str:

@@ -125,9 +125,11 @@ def _ignored(folder: Path, files: list[Path], *options: str) -> Iterable[Path]:
 
 def _git(folder: Path, *words: str, given: bytes = b"") -> list[str] | None:
     """Return the names that git prints; None if it finds no repository. Raises UserError if git is missing or fails."""
+    # In a public parent folder, another user can plant the files of a repository, whose configuration can name a command.
+    safe = ("-c", "safe.bareRepository=explicit", "-c", "core.fsmonitor=false")
     try:
         done = subprocess.run(
-            ["git", "-C", str(folder), *words], input=given, capture_output=True, timeout=60,
+            ["git", *safe, "-C", str(folder), *words], input=given, capture_output=True, timeout=60,
             env=os.environ | {"LC_ALL": "C"},
         )  # fmt: skip
     except (OSError, subprocess.SubprocessError) as error:

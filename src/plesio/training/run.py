@@ -269,8 +269,8 @@ class Run(StateKeeper):
     ) -> Learner:
         """Join the run with this model, and load the run's newest version into it.
 
-        Call `optimizer.step()`, then `Learner.step`. If the strategy exchanges gradients, only the latter changes the model.
-        `evaluate`: a function that returns a model's held-out loss. One learner sometimes calls it with the newest version.
+        Call `optimizer.step()`, then `Learner.step`. If learners exchange gradients, only `Learner.step` changes the model.
+        `evaluate`: returns a model's held-out loss. From time to time, one learner calls `evaluate` with the newest version.
         Raises UserError if the run trains another model.
         """
         from plesio.training.prepared.seeds import separate, separate_unused

@@ -6,6 +6,7 @@ import csv
 import gzip
 import io
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -283,3 +284,32 @@ def test_a_deleted_or_shortened_part_of_a_map_is_named(tmp_path: Path, capsys: p
     (tmp_path / "part-00000.jsonl").unlink()
     (tmp_path / "part-00002.jsonl").write_bytes(b"1\n")
     assert read_and_resume().count("deleted or changed part-00000.jsonl, part-00002.jsonl;") == 2
+
+
+def test_the_path_of_a_pipe_is_refused(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "rows.csv")
+    with pytest.raises(UserError, match="send it to stdin"):
+        find(str(tmp_path / "rows.csv"))
+
+
+@pytest.mark.parametrize("names", [["DSC_1.jpg", "_DSC2.JPG"], ["_DSC2.JPG"]])
+def test_an_underscore_hides_markers_but_no_photos(tmp_path: Path, names: list[str]) -> None:
+    (tmp_path / "_temporary").mkdir()
+    for name in (*names, "_SUCCESS", "._DSC2.JPG", "_temporary/a.jpg"):
+        (tmp_path / name).touch()
+    assert [Path(path).name for path in find(str(tmp_path)).paths] == names
+
+
+@pytest.mark.parametrize(
+    ("text", "row"),
+    [
+        ("id;price, net\n1;3,50\n", {"id": "1", "price, net": "3,50"}),
+        ("id\ta, b, c\n1\t2\n", {"id": "1", "a, b, c": "2"}),
+        ("id,a;b\n1,2\n", {"id": "1", "a;b": "2"}),
+        ('id,"a;b"\n1,"2;3"\n', {"id": "1", "a;b": "2;3"}),
+        ("id,\ta\n1,\t2\n", {"id": "1", "\ta": "\t2"}),
+    ],
+)
+def test_a_column_name_may_contain_another_delimiter(tmp_path: Path, text: str, row: dict[str, str]) -> None:
+    (tmp_path / "rows.csv").write_text(text)
+    assert list(find(str(tmp_path / "rows.csv")).read(START, 5)) == [[row]]

@@ -53,7 +53,7 @@ def test_with_tls_a_verified_database_and_a_unix_socket_are_accepted(rest: str) 
     check_verified(f"postgresql://{rest}")
 
 
-@pytest.mark.parametrize("option", ["ssl=true", "requiressl=1"])
+@pytest.mark.parametrize("option", ["ssl=true", "requiressl=1", "%73sl=true"])
 def test_with_tls_no_option_may_override_sslmode(option: str) -> None:
     with pytest.raises(UserError, match="overrides sslmode"):
         check_verified(f"postgresql://db/x?sslmode=verify-full&{option}")

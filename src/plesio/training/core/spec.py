@@ -35,6 +35,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
     own_learners: bool = False  # whether learners are started on the synchronizer's machine
     used_tls: bool = False  # whether a command of this run has had --tls
     expected_guests: int = 0  # how many of `learners` other machines add; see --total-learners
+    keep_snapshots: int = 3  # how many of the newest snapshots the run's folder keeps
 
     @property
     def started_learners(self) -> int:

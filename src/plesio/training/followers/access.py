@@ -73,6 +73,8 @@ class FollowedRun:
             raise UserError(f"{name} cannot be followed; name the run's folder, or its address as HOST:PORT")
         if is_shared(name):
             raise UserError("a run cannot be followed at its --dir; name its HOST:PORT, or its working copy on its machine")
+        if not remote:
+            permissions.check_way(Path(name))  # later checks do not see the links on this way
         self.name = name
         self.folder = None if remote else Path(name).resolve()
         self._token = token

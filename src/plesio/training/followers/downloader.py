@@ -151,7 +151,7 @@ class Downloader(threading.Thread):
         with contextlib.suppress(ConnectionError, AccessRefused):
             (await wire.connect(*named, to.token, m.ROLE, PROBE, lambda *_: None, lambda *_: None, to.tls)).abort()
             raise UserError(
-                f"{self.followed.name} is a pool, or the token is one for learners; name a run's folder, or the run's own "
+                f"{self.followed.name} is a pool, or the token is one for learners. Give the run's folder, or its "
                 f"HOST:PORT and its file {TOKEN_FILE}. For a run on a pool, {ADDRESS_FILE} in its folder names the port"
             )
 

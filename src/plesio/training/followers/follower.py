@@ -136,7 +136,7 @@ class Follower:
     def log(self, **values: Any) -> bool:
         """Show numbers that were measured with the current version in the run's report. They never influence the run.
 
-        If the run does not take them, print them with the reason, and return False.
+        If the numbers cannot be delivered, `log` prints them with the reason, and returns False.
         """
         logged = LoggedValues()
         for name, value in values.items():

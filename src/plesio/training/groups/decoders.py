@@ -98,7 +98,7 @@ class DecoderStage:
                 model.set_submodule(name, self._absent_embedding(module))
         for name, module in others.items() if not self.last else ():
             if list(module.children()):
-                raise self._refusal(f"its module {name or 'at the top'} has both parameters and other modules")
+                raise self._refusal(f"its {f'module {name}' if name else 'top module'} has both parameters and submodules")
             model.set_submodule(name, Placeholder(module, self._misplaced))
         for index, layer in enumerate(self._layers):
             if not start <= index < stop:

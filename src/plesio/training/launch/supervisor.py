@@ -28,7 +28,6 @@ from plesio.training.launch.faults import InjectedFault
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.training.launch.waits import STALE_S
-from plesio.training.synchronizer import snapshots
 from plesio.wire.addresses import listen
 from plesio.wire.tls import Tls
 
@@ -67,7 +66,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     listen: tuple[str, int] = ("127.0.0.1", 0)
     slowdowns: dict[str, float] = {}
     faults: tuple[InjectedFault, ...] = ()
-    keep_snapshots: int = snapshots.DEFAULT.last
     tls: Tls | None = None
     local: bool = True  # whether the learners run on this machine; if not, a pool runs them
     prefix: str = "learner"  # of the learners' names; each standby has its own
@@ -177,7 +175,7 @@ class Supervisor(ProcessGroup):
             )  # fmt: skip
         if child.name == "synchronizer":
             trusted |= {access.TOKEN_VARIABLE: self.follow_token, names.PROOF_VARIABLE: self.proof(REGIONAL)}
-            env |= {"OMP_NUM_THREADS": "1", "PLESIO_KEEP_SNAPSHOTS": str(self.plan.keep_snapshots)}
+            env |= {"OMP_NUM_THREADS": "1", "PLESIO_KEEP_SNAPSHOTS": str(max(1, spec.keep_snapshots))}
             target = "plesio.training.synchronizer.process:main"
             return self.ranks.adapt(ProcessSpec(name=child.name, target=target, env=env, secrets=trusted, sockets=sockets))
         if child.member == "synchronizer":

@@ -77,7 +77,10 @@ class Regions:
             self.on_change()
 
     def usable(self, learner: str, region: str) -> tuple[m.Site, ...]:
-        """Return a learner's regional synchronizers. The run trusts its own learners, so they use only its own one."""
+        """Return a learner's regional synchronizers.
+
+        The run trusts its own learners, so they use only the synchronizer that the run has started.
+        """
         found = (known for _, known in sorted(self.sites.items()) if known.site.region == region)
         return tuple(known.site for known in found if known.own or not learner.startswith(OWN))
 
