@@ -180,7 +180,7 @@ def test_a_run_resumes_after_ctrl_c_but_not_with_another_model(tmp_path: Path) -
     script.write_text(GOOD.read_text())
     hold = tmp_path / "hold"
     hold.touch()  # not over before it is stopped
-    words = ["run", "--name", "r", "--epochs", "60", "--start-rounds", "5", "--every", "8", str(script)]
+    words = ["run", "--name", "r", "--epochs", "60", "--start-rounds", "5", "--every=8", "--keep-snapshots=999", str(script)]
     running = subprocess.Popen(
         [*PLESIO, *words],
         cwd=tmp_path,
@@ -203,6 +203,8 @@ def test_a_run_resumes_after_ctrl_c_but_not_with_another_model(tmp_path: Path) -
     assert summary["units"]["applied"] == 60 * 32
     assert summary["units"]["lost"] == summary["units"]["duplicated"] == 0
     assert "is finished" in plesio("resume", "runs/r", cwd=tmp_path, code=2).stderr
+    committed = [json.loads(line)["snapshot"] for line in events.read_text().splitlines() if "VersionCommitted" in line]
+    assert all((events.parent / name).exists() for name in committed), "the resumed run has kept --keep-snapshots"
 
 
 @pytest.mark.parametrize("strategy", ["sync", "decoupled"])

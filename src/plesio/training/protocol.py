@@ -198,7 +198,7 @@ class Status(WireMessage, frozen=True):
     journal_wait_s: float = 0.0  # for how long the coordinator has been waiting for its journal, and handled nothing
     first: str = ""  # the learner for which `run.first` is true
     undone: bool = False  # whether a fault has undone merged work, and no round has been merged since
-    parts: tuple[tuple[str, int], ...] = ()  # see `stream_parts.progress`
+    parts: tuple[tuple[str, bool, int], ...] = ()  # see `stream_parts.unfinished`
 
 
 class SubscribeVersions(WireMessage, frozen=True):

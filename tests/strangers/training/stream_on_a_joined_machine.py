@@ -1,7 +1,7 @@
 # run: python FILE both 127.0.0.1:FREE_PORT
 # prints: records in the model: 120 of 120; trained 120 times
 # never: another one's part
-"""A second machine trains its part of a stream. It is preempted, and returns with a new name."""
+"""A second machine trains its part of a stream. It fails after the first one has ended, and returns with a new name."""
 
 import signal
 import subprocess
@@ -33,18 +33,15 @@ def train(role):
     run = plesio.join()
     model, optimizer, loader = run.prepare(model, optimizer, DataLoader(Records()))
     for record in loader:
-        if record == 41 and role == "preempted":
-            return
-        if record == 101:
-            Path("returned").touch()
+        if record == 41 and role == "fails":
             wait_until(lambda: "the stream's other parts" in Path("output").read_text())
+            raise OSError("the data is gone")
         model(record).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
         if not run.replaying:
             with open("trained", "a") as file:
                 print(int(record), file=file)
-    wait_until(Path("returned").exists)
 
 
 def start_both(address):
@@ -54,8 +51,9 @@ def start_both(address):
         run = subprocess.Popen(["plesio", "run", *words, "--strategy", "async", *script, "own"], stderr=output)
     try:
         wait_until(lambda: "can join" in Path("output").read_text())
-        for role in ("preempted", "returned"):
-            subprocess.run(["plesio", "join", address, *script, role], check=True, timeout=100)
+        subprocess.run(["plesio", "join", address, *script, "fails"], timeout=100)
+        wait_until(lambda: "have no learner" in Path("output").read_text())
+        subprocess.run(["plesio", "join", address, *script, "returned"], check=True, timeout=100)
         run.wait(100)
     finally:
         run.send_signal(signal.SIGINT)

@@ -12,6 +12,7 @@ from plesio.training import protocol
 from plesio.training.core import coordinator as core
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
+from plesio.training.core import stream_parts
 from plesio.training.core.arrivals import Arrivals
 from plesio.training.core.push_log import PushLog
 from plesio.training.core.spec import RunSpec
@@ -231,3 +232,14 @@ def test_the_part_of_an_own_learner_moves_only_in_a_run_with_standbys(standbys: 
     members = with_stream()
     members.give(*[s.AllowStandbys(False)] * standbys, s.ProcessEnded("learner-0", "x", "killed"))
     assert welcome(members, "new") == ((0, 3, 2) if standbys else (NO_PART, None, None))
+
+
+@pytest.mark.parametrize("committed", [True, False])
+def test_a_new_learner_prefers_a_lost_learners_part_to_a_finished_one(committed: bool) -> None:
+    members = with_stream()
+    members.give(*[s.SnapshotWritten("y", Version(1, 3), "file", "digest")] * committed)
+    members.give(s.AllowStandbys(False), s.Leave("learner-0", 1, done=True), s.ProcessEnded("learner-0", "x", "left"))
+    members.give(s.ConnectionClosed("laptop", 1))
+    assert welcome(members, "new")[0] == 1
+    rolled_back = ("learner-0", False, 2), ("new", True, 2)  # only the two lost learners had the newest version
+    assert stream_parts.unfinished(members.state.durable) == ((("new", True, 3),) if committed else rolled_back)

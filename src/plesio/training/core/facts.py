@@ -36,6 +36,7 @@ class MemberEnded(Fact, frozen=True):
     reason: str
     returned: tuple[Span, ...]  # units of the learner that are free again
     partial: tuple[Span, ...]  # units that the learner has pushed in part; they are never leased again
+    done: bool = False  # see Leave
 
 
 class ModelDeclared(Fact, frozen=True):

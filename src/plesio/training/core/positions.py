@@ -41,6 +41,7 @@ class StreamPart(msgspec.Struct):
     holder: str = ""  # the learner that has the part, or had it last
     committed: DataPosition | None = None
     uncommitted: list[tuple[PushId, DataPosition]] = []  # oldest first
+    done: bool = False  # whether the script of its last ended holder has reached its end
 
     @property
     def newest(self) -> DataPosition | None:
@@ -54,3 +55,6 @@ class StreamPart(msgspec.Struct):
         """Record that a committed version contains these pushes."""
         while any(push in pushes for push, _ in self.uncommitted):
             self.committed = self.uncommitted.pop(0)[1]
+
+    def roll_back(self) -> None:
+        self.done, self.uncommitted = self.done and not self.uncommitted, []

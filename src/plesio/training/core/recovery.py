@@ -15,8 +15,8 @@ LOST_S = 300.0  # a learner that is silent for this long is ended, even if no ot
 def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     """End a learner's generation, and take back the units that are leased to it. `reason`: see MemberEnded."""
     returned, partial = ledger.units_of_ended_member(tx.durable, member)
-    first = tx.durable.first
-    tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial))
+    first, done = tx.durable.first, tx.volatile.done.pop(member.name, False)
+    tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial, done))
     volatile = tx.volatile
     for table in (
         volatile.heartbeats, volatile.unit_requests, volatile.denied_requests, volatile.leaving, volatile.first_pushes,

@@ -187,6 +187,8 @@ def _forget_ended_members(state: DurableRun) -> None:
 def _member_ended(state: DurableRun, fact: f.MemberEnded) -> None:
     member = state.members[fact.name]
     member.live, member.ended_at = False, state.fact_count
+    if (number := state.part_of(fact.name)) != NO_PART:
+        state.parts[number].done = fact.done
     _take_back_leases(state, fact.returned, fact.partial)
 
 
@@ -319,7 +321,7 @@ def _rolled_back(state: DurableRun, fact: f.RolledBack) -> None:
     for member in state.members.values():
         member.positions.uncommitted.clear()
     for part in state.parts.values():
-        part.uncommitted.clear()
+        part.roll_back()
     state.held, state.provisional, state.merging, state.clocks = [], [], None, {}
     state.losses.candidates = {}
     state.lineage, state.ends = fact.lineage, state.timeline.as_of(fact.to.number).ends

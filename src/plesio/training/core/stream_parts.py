@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 
 from plesio.records import NO_PART, DataPosition
-from plesio.training.core import recovery
+from plesio.training.core import hangs, recovery
+from plesio.training.core.names import OWN
 from plesio.training.core.positions import StreamPart
 from plesio.training.core.state import DurableRun
 from plesio.training.core.transaction import RunTransaction
@@ -38,19 +39,22 @@ def choose(tx: RunTransaction, name: str, is_new_process: bool) -> int | None:
         return None
     # The run's own learners always come back, unless a standby replaces their machine.
     numbers = list(range(durable.spec.started_learners, durable.spec.learners))
-    numbers += durable.parts if tx.volatile.standbys else ()
-    if free := [number for number in numbers if not live_holder(durable, number)]:
-        return min(free, key=lambda number: durable.parts.get(number, StreamPart()).steps)
+    numbers += durable.parts if tx.volatile.standbys and (durable.spec.expected_guests or name.startswith(OWN)) else ()
+    free = {number: durable.parts.get(number, StreamPart()) for number in numbers if not live_holder(durable, number)}
+    best = min(free, key=lambda number: (free[number].done, free[number].steps), default=None)
     may_have_stream = has_stream(durable) or (durable.spec.expected_guests and durable.dataset is None)
-    return _take_from_lost(tx, numbers) if may_have_stream else None
+    if (best is not None and not free[best].done) or not may_have_stream:
+        return best
+    lost = _take_from_lost(tx, [number for number in numbers if number not in free])
+    return best if lost is None else lost
 
 
 def _take_from_lost(tx: RunTransaction, numbers: list[int]) -> int | None:
     """End the holder of these parts that has been unreachable for longest, and return its part; None if all answer."""
     holders = [tx.durable.parts[number].holder for number in numbers]
     for name in sorted(holders, key=lambda name: tx.heartbeats(name).last_s):
-        beats = tx.heartbeats(name)
-        if name not in tx.volatile.hung and (not beats.connected or beats.suspected(tx.now_s)):
+        is_lost = not (beats := tx.heartbeats(name)).connected or beats.suspected(tx.now_s)
+        if tx.volatile.hung.get(name) == hangs.HANGS or (name not in tx.volatile.hung and is_lost):
             recovery.end_member(tx, tx.durable.members[name], "silent")
             return tx.durable.part_of(name)
     return None
@@ -69,11 +73,12 @@ def for_welcome(durable: DurableRun, name: str) -> tuple[DataPosition, DataPosit
     return part.newest or newest, part.committed or committed, number
 
 
-def progress(durable: DurableRun) -> tuple[tuple[str, int], ...]:
-    """Return (live holder or '', steps) for each part; nothing unless other machines are meant to read parts."""
+def unfinished(durable: DurableRun) -> tuple[tuple[str, bool, int], ...]:
+    """Return (last holder or '', whether it is live, steps) for each unfinished part, if the run expects other machines."""
     if durable.spec is None or not durable.spec.expected_guests or not has_stream(durable):
         return ()
-    return tuple((live_holder(durable, x), durable.parts.get(x, StreamPart()).steps) for x in range(durable.spec.learners))
+    parts = ((durable.parts.get(x, StreamPart()), bool(live_holder(durable, x))) for x in range(durable.spec.learners))
+    return tuple((part.holder, live, part.steps) for part, live in parts if not part.done)
 
 
 def _own_part(durable: DurableRun, name: str) -> int | None:

@@ -37,10 +37,16 @@ DRAINED_PER_S, LONGEST_DRAIN_S = 1e6, 900.0  # DRAIN_S grows by a second for thi
 CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the run is finished
 SILENT_S = 120.0  # likewise, if the coordinator is silent; this is enough to restart a frozen one
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
+VACANT_S, PAUSED_S = 300.0, 3600.0  # how long a run waits for a stream's parts: without a learner, and without progress
 WAITS_FOR_PARTS = "the scripts on this machine have ended; the run waits for the stream's other parts, on {}"
-UNEQUAL_PARTS = (
-    "the stream's parts got different numbers of steps: {}. If a part's learner was missing or has left early, the rest of "
-    "that part is not in the model"
+VACANT = (
+    "{} part(s) of the stream are unfinished, and have no learner; add one with `plesio join` within {:.0f} s, or press "
+    "Ctrl-C and resume the run later"
+)
+UNFINISHED_PARTS = "no learner has finished {} part(s) of the stream, so their remaining records are not in the model"
+LATER_PARTS = (
+    "other machines have trained after this machine's scripts had ended. So files that a script has saved may lack "
+    "these steps; model.safetensors in the run's folder has them"
 )
 UNDONE = (
     "the run is not finished: all scripts have ended, but a fault has undone their last work; `{}` trains on "
@@ -84,6 +90,7 @@ class Supervisor(ProcessGroup):
         self.sockets: dict[str, socket.socket] = {}
         self.gathers = True  # whether the first round waits for this machine's learners
         self.reports = True  # after `run`: whether this command writes the run's report
+        self._of_parts: list[str] = []  # warnings from `_wait_for_parts`
         self._of_script: UserError | None = None  # the error with which a learner's script has ended the run
 
     def may_upload(self) -> bool:
@@ -97,10 +104,7 @@ class Supervisor(ProcessGroup):
             m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, *m.WRONG_RATE,
         )  # fmt: skip
         found = [x for child in self.learners for x in child.warnings if any(mark in x for mark in marks)]
-        steps = [count for _, count in self.status.parts] if self.status is not None and self.finished.is_set() else []
-        if steps and min(steps) + 1 < max(steps):
-            found.append(UNEQUAL_PARTS.format(", ".join(map(str, steps))))
-        return list(dict.fromkeys(map(printable_lines, found)))
+        return list(dict.fromkeys(map(printable_lines, found + self._of_parts)))
 
     async def connect(self) -> None:
         """Stay connected to the coordinator until cancelled."""
@@ -230,15 +234,18 @@ class Supervisor(ProcessGroup):
 
     async def _wait_for_parts(self) -> None:
         """Wait while learners on other machines train their parts of a stream, because no other learner reads these."""
-        own, said = {child.member for child in self.learners}, False
-        while self._is_unsettled() and self.status is not None:
-            if not (holders := sorted({name for name, _ in self.status.parts if name} - own)):
+        own, said, before, changed_s = {child.member for child in self.learners}, "", None, 0.0
+        while self._is_unsettled() and self.status and (parts := [x for x in self.status.parts if x[0] not in own]):
+            live = ", ".join(name for name, is_live, _ in parts if is_live)
+            if parts != before:
+                self._of_parts = [LATER_PARTS] * (before is not None)
+                before, changed_s = parts, time.monotonic()
+            if said != (said := WAITS_FOR_PARTS.format(live) if live else VACANT.format(len(parts), VACANT_S)):
+                self.say(said)
+            if time.monotonic() - changed_s > (PAUSED_S if live else VACANT_S):
+                self._of_parts.append(UNFINISHED_PARTS.format(len(parts)))
                 return
-            if not said:
-                said = True
-                self.say(WAITS_FOR_PARTS.format(", ".join(holders)))
-            self.send(s.AllEnded())  # this removes learners that hang
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(0.2)
 
     def _is_unsettled(self) -> bool:
         return not (self.finished.is_set() or self.ending or self.stop_requested.is_set())

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from plesio.processes import logs
+from plesio.processes import launcher, logs
 from plesio.records import Dataset
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
@@ -90,8 +90,8 @@ class LearnerEngine:
             if not self._push_rest() and self.replica.kind == "local":
                 participant.push_residual()
             participant.handle_until(lambda: not self.push_log.in_flight or participant.may_exit, until_s - LEAVE_S / 2)
-            participant.connection.leave(s.Leave(self.settings.name, self.push_log.generation, self.epochs_trained))
-            asked = -1
+            asked, done = -1, launcher.succeeded.is_set() and not self.exit_requested
+            participant.connection.leave(s.Leave(self.settings.name, self.push_log.generation, self.epochs_trained, done))
             while asked != (asked := self.arrivals.uploads):
                 participant.handle_until(lambda: participant.may_exit, until_s)
                 if participant.decide("asked to exit", self.exit_requested):

@@ -9,14 +9,14 @@ from collections.abc import Generator, Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from plesio.processes import logs
 from plesio.records import NO_PART
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import is_endless, load
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.prepared.seeds import has_generator, mix
+from plesio.training.prepared.seeds import has_generator, mix, with_shared_numbers
 from plesio.training.protocol import TOO_LONG, TRAINED_TWICE
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
@@ -55,6 +55,7 @@ class SplitLoader(PreparedLoader):
         if self._missed > 0 and script.late and self.is_cycled():
             self._missed = 0
         epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
+        script.position.begin_pass(self._number, before)
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
             for batch in part if turn else self._after_missed(part):
@@ -71,10 +72,12 @@ class SplitLoader(PreparedLoader):
             skipped = missed - self._missed - (self._got[0] - got)
             if skipped > 0 and script.activity == before and not self.trains:
                 if self._reads_ahead and self._missed < 0:
+                    script.position.end_pass(self._number)
                     return  # the script holds the epoch's last batches, and its steps on them must count
                 yield from self._skipped_batches(epoch, skipped)
             if script.activity != before or self.trains:
                 self._leave_missed(self._missed)
+                script.position.end_pass(self._number)
                 break  # a script that trains must not get the other learners' parts
 
     def _skipped_batches(self, epoch: int, count: int) -> Iterator[Any]:
@@ -155,13 +158,22 @@ class SplitLoader(PreparedLoader):
                 file=sys.stderr,
             )
 
+    def _stream_seed(self, epoch: int) -> int | None:
+        """Return the seed that all learners use for a pass over a stream; None if it could repeat random records."""
+        script = self._script
+        miscounts = script.engine.participant.came_late and (script.resumed or script.position.has_cut_a_pass)
+        if script.learners == 1 or script.engine.arrivals.part == NO_PART or miscounts:
+            return None
+        return mix(script.seed, self._number, epoch)
+
     def _parts(self, epoch: int) -> Iterator[DataLoader[Any]]:
         """Yield a loader for this learner's part of the data, and then loaders for the parts of the other learners."""
         loader, index, count = self._loader, self._script.part, self._script.learners
         if isinstance(loader.dataset, IterableDataset):
+            seed, size = self._stream_seed(epoch), loader.batch_size or 1
             for turn in range(count):
                 part = load(loader, loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
-                part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count)
+                part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count, seed, size)
                 yield part
             return
         if is_endless(loader):
@@ -175,12 +187,21 @@ class SplitLoader(PreparedLoader):
 
 
 class EveryNth(IterableDataset[Any]):
-    """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset."""
+    """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset.
 
-    def __init__(self, records: Any, index: int, count: int) -> None:
-        self.__dict__.update(records=records, index=index, count=count)
+    `seed`: decides the dataset's global random numbers, so that all learners shuffle it alike; None: the learner's own.
+    """
+
+    def __init__(self, records: Any, index: int, count: int, seed: int | None, batch_size: int) -> None:
+        self.__dict__.update(records=records, index=index, count=count, _shared_seed=seed, _at_once=batch_size)
 
     def __iter__(self) -> Iterator[Any]:
+        if self._shared_seed is None:
+            return self._own_records()
+        seed = mix(self._shared_seed, getattr(get_worker_info(), "id", 0))
+        return with_shared_numbers(self._own_records, seed, self._at_once)
+
+    def _own_records(self) -> Iterator[Any]:
         return itertools.islice(iter(self.records), self.index, None, self.count)
 
     def __getattr__(self, name: str) -> Any:

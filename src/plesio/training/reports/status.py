@@ -130,7 +130,7 @@ class StatusBoard:
             trouble=self.trouble,
             saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
             undone=durable.undone,
-            parts=stream_parts.progress(durable),
+            parts=stream_parts.unfinished(durable),
             regions=durable.regions.regions,
         )
 
