@@ -21,17 +21,18 @@ from plesio.training.core.versions import VersionMade
 from plesio.training.run import Run
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
+from plesio.training.strategies.text import parse
 
 
 class Members:
     """A run with two learners that has merged one round, and the messages that they got."""
 
-    def __init__(self, names: tuple[str, str] = ("learner-0", "learner-1"), guests: int = 0) -> None:
+    def __init__(self, names: tuple[str, str] = ("learner-0", "learner-1"), guests: int = 0, strategy: str = "sync") -> None:
         self.state, self.now_s = RunState(), 0.0
         self.first: dict[str, bool] = {}  # by learner: what the coordinator told it last
         self.granted: dict[str, int] = {}  # by learner: number of units
         self.give(s.TakeLead(1))
-        self.give(s.StartRun(RunSpec(run="r", learners=2, schedule=Schedule.of(Sync()), expected_guests=guests)))
+        self.give(s.StartRun(RunSpec(run="r", learners=2, schedule=parse(strategy, None, 0), expected_guests=guests)))
         self.give(s.SynchronizerUp("y", None))
         for name in reversed(names):
             self.join(name, "x")
@@ -243,3 +244,11 @@ def test_a_new_learner_prefers_a_lost_learners_part_to_a_finished_one(committed:
     assert welcome(members, "new")[0] == 1
     rolled_back = ("learner-0", False, 2), ("new", True, 2)  # only the two lost learners had the newest version
     assert stream_parts.unfinished(members.state.durable) == ((("new", True, 3),) if committed else rolled_back)
+
+
+@pytest.mark.parametrize("done", [False, True])
+def test_a_learner_takes_its_last_steps_without_outer_momentum_if_another_has_finished(done: bool) -> None:
+    members = Members(strategy="decoupled")
+    members.give(s.Leave("learner-0", 1, done=done))
+    members.give(s.PushArrived("y", Contribution("r", "learner-1", 1, 2, (Version(1, 1),), 64, 8)))
+    assert members.state.durable.merging.averaging == done

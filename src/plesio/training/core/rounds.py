@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from plesio.records import Contribution, PushId, Version
 from plesio.training.core import facts as f
-from plesio.training.core import guard, ledger, link_settings, recovery, same_data, start
+from plesio.training.core import guard, ledger, link_settings, recovery, same_data, start, stream_parts
 from plesio.training.core.names import OWN
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
@@ -197,6 +197,7 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
     )
     moves = durable.spec.moves_codec and strategy.kind == "local"
     unstable = guard.check_momentum(tx, held) or bool(durable.setbacks)
+    unstable |= strategy.outer.adaptive and stream_parts.has_finished_part(durable)  # fewer learners have more noise
     tx.emit(
         f.RoundClosed(
             version=Version(durable.lineage, number),

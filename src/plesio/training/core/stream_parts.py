@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from plesio.records import NO_PART, DataPosition
-from plesio.training.core import hangs, recovery
+from plesio.training.core import recovery
 from plesio.training.core.names import OWN
 from plesio.training.core.positions import StreamPart
 from plesio.training.core.state import DurableRun
@@ -25,6 +25,11 @@ def live_holder(durable: DurableRun, number: int) -> str:
     """Return the live learner that has this part, or ''."""
     member = durable.members.get(durable.parts.get(number, StreamPart()).holder)
     return member.name if member is not None and member.live else ""
+
+
+def has_finished_part(durable: DurableRun) -> bool:
+    """Return whether a learner's script has ended, so that the other learners only take their remaining steps."""
+    return any(part.done and not live_holder(durable, number) for number, part in durable.parts.items())
 
 
 def choose(tx: RunTransaction, name: str, is_new_process: bool) -> int | None:
@@ -53,8 +58,9 @@ def _take_from_lost(tx: RunTransaction, numbers: list[int]) -> int | None:
     """End the holder of these parts that has been unreachable for longest, and return its part; None if all answer."""
     holders = [tx.durable.parts[number].holder for number in numbers]
     for name in sorted(holders, key=lambda name: tx.heartbeats(name).last_s):
-        is_lost = not (beats := tx.heartbeats(name)).connected or beats.suspected(tx.now_s)
-        if tx.volatile.hung.get(name) == hangs.HANGS or (name not in tx.volatile.hung and is_lost):
+        beats = tx.heartbeats(name)  # those of a hung learner do not count
+        may_save = name == tx.durable.first and name in tx.volatile.hung
+        if not may_save and (not beats.connected or beats.suspected(tx.now_s)):
             recovery.end_member(tx, tx.durable.members[name], "silent")
             return tx.durable.part_of(name)
     return None
