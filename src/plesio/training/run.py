@@ -227,7 +227,9 @@ class Run(StateKeeper):
 
     @property
     def index(self) -> int:
-        """A different number for each learner. The learners with which the run was started have 0, 1, 2 and so on."""
+        """A different number for each learner: 0, 1, 2 and so on for those that `learners` counts, once they have joined."""
+        if self._engine is not None and (part := self._engine.arrivals.expected_part) is not None:
+            return part
         found = re.fullmatch(r"(?:learner|pool)-(\d+)", self._settings.name) if self._settings is not None else None
         return int(found[1]) if found else 0 if self._settings is None else 1000 + crc32(self._settings.name.encode())
 
@@ -283,9 +285,7 @@ class Run(StateKeeper):
     def _join(self, models: list[Any], optimizers: list[Any], evaluate: Callable[..., float] | None) -> LearnerEngine:
         """Join the run with these models, and leave it when the process exits."""
         if self._engine is not None:
-            raise UserError(
-                "run.learner(...) or run.prepare(...) was called twice, but a process can be one learner only"
-            )
+            raise UserError("run.learner(...) or run.prepare(...) was called twice, but a process can be one learner only")
         engine = self._engine = self._make_engine(self._settings, models, optimizers, evaluate)
         engine.join()
         engine.replica.optimizers.watch_others()

@@ -33,6 +33,7 @@ def train(role):
     run = plesio.join()
     model, optimizer, loader = run.prepare(model, optimizer, DataLoader(Records()))
     for record in loader:
+        assert record % run.learners == run.index
         if record == 41 and role == "fails":
             wait_until(lambda: "the stream's other parts" in Path("output").read_text())
             raise OSError("the data is gone")

@@ -222,7 +222,8 @@ def test_an_added_learner_reads_its_part_or_says_that_it_has_none(part: int, cap
 @pytest.mark.parametrize("group", [1, 4])
 @pytest.mark.parametrize("looks_at", [0, 1, SAMPLES + 1])
 def test_a_late_learner_trains_all_of_a_new_part(group: int, looks_at: int) -> None:
-    late = at_own_step(0)
+    (dealer := Dealer()).position = DataPosition(0, (group,))
+    late = Learner(dealer, 0, DataLoader(Stream()), base=30)
     seen = values(itertools.islice(late.loaders[0], looks_at))
     assert len(seen) == len(set(seen)) == min(looks_at, SAMPLES)
     assert counted_samples(late, group) == 4 * OWN
@@ -257,3 +258,17 @@ def test_random_records_do_not_repeat_after_a_restart_or_without_a_part() -> Non
     (full := Dealer()).part = NO_PART
     first, surplus = (Learner(dealer, 0, DataLoader(Endless())) for dealer in (Dealer(), full))
     assert len({*short_passes(first), *short_passes(restarted(first, 30)), *short_passes(surplus)}) == 45
+
+
+@pytest.mark.parametrize("reads_ahead", [False, True])
+def test_a_late_learner_begins_a_new_part_only_once(reads_ahead: bool) -> None:
+    class Counting(IterableDataset[Any]):
+        epochs = itertools.count()
+
+        def __iter__(self) -> Iterator[tuple[int]]:
+            first = SAMPLES * next(self.epochs)
+            return ((first + n,) for n in range(SAMPLES))
+
+    (dealer := Dealer()).position = DataPosition(0, (1.0,))
+    late = Learner(dealer, 0, DataLoader(Counting()), base=30)
+    assert sorted(counted_samples(late, reads_ahead=reads_ahead)) == list(range(0, 4 * SAMPLES, 2))

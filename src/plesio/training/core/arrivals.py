@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from plesio.records import DataPosition, Version
+from plesio.records import NO_PART, DataPosition, Version
 from plesio.training.core import effects as e
 from plesio.training.core import link_settings
 from plesio.training.core.push_log import PushLog
@@ -92,6 +92,7 @@ class Arrivals(msgspec.Struct):
     created: str = ""  # digest of the state that the script has created; '' once the learner has loaded a version
     uploads: int = 0  # how often the coordinator has asked this learner for a state file
     welcome: e.WelcomeLearner | None = None
+    expected_part: int | None = None  # with --total-learners: the part that this process has got, even if it has lost it
 
     @property
     def steps(self) -> int:
@@ -144,6 +145,8 @@ class Arrivals(msgspec.Struct):
         if message.generation == self.push_log.generation or self.push_log.base is not None:
             return False
         self.spec, self.welcome = message.spec, message
+        if message.spec.expected_guests and message.part != NO_PART:
+            self.expected_part = message.part
         self.push_log.run = message.spec.run
         self.push_log.restart(message.generation)
         self.lineage, self.roll_back, self.last_gradient = message.lineage, None, 0

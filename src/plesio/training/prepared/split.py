@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import sys
 from collections import deque
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -23,7 +25,7 @@ READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, 
 SHARES_PART = (
     "the run divides its stream into {} part(s), and none is free, so this learner has another one's part. If the stream "
     f"is the same on both machines, {TRAINED_TWICE}. Start the run with `--total-learners N`, where N counts the learners "
-    "on all machines"
+    "on all machines. If this learner replaces another one, restart it"
 )
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
@@ -97,12 +99,8 @@ class SplitLoader(PreparedLoader):
             yield from part
             return
         if self._script.late and self._script.position.is_own and not self._script.position.joined:
-            for batch in part:  # a late learner's first steps are ignored, so it must get these batches again
-                yield batch
-                if not self._script.late:
-                    break
-            else:
-                return
+            yield from self._new_part(part)
+            return
         self._measured.skipped |= self._missed > 0
         batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._per_step)
         for batch in self._without_loading(part, max(1, repeated)) if self._missed > max(1, repeated) else part:
@@ -114,6 +112,18 @@ class SplitLoader(PreparedLoader):
             self.has_one_batch = self.trains
             with self._script.ignoring_steps():
                 yield batch
+
+    def _new_part(self, part: DataLoader[Any]) -> Iterator[Any]:
+        """Yield a part that no learner has begun. A late learner's first steps are ignored, so repeat their batches."""
+        count, ignored = self._script.position.repeated * round(self._measured.earlier), []
+        for number, batch in enumerate(part):
+            if number < count:
+                ignored.append(batch)
+                with suppress(TypeError, RuntimeError):  # the script may change its batch, but not all batches can be copied
+                    batch = copy.deepcopy(batch)
+            yield batch
+            while ignored and not self._script.late:
+                yield ignored.pop(0)
 
     def _without_loading(self, part: DataLoader[Any], kept: int) -> DataLoader[Any]:
         """Return `part` without its missed batches, except the last `kept` of them.
