@@ -16,6 +16,7 @@ from plesio.processes import logs
 
 MANIFEST, PART_NAME = "manifest.jsonl", re.compile(r"part-(\d{5,})\.jsonl")  # in the output of a map; see output.py
 HIDDEN = (".", "_")  # files and folders whose names begin like this are no input; see `list_files` for an exception
+SIDE_FILES = {"", ".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".txt", ".parquet", ".gz"}  # such as _errors.jsonl
 NULL = "__HIVE_DEFAULT_PARTITION__"
 INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")  # without leading zeros, and within 64 bits
 
@@ -23,11 +24,11 @@ INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")  # without leading zeros, and with
 def list_files(fs: Any, folder: str) -> list[str]:
     """Return the sorted paths of all files below `folder` that are not hidden. `fs`: None for files on this machine.
 
-    A file such as _DSC1.JPG is not hidden unless its extension differs from all others. A marker such as _SUCCESS is.
+    A file such as _DSC1.JPG is not hidden unless its extension differs from all others. SIDE_FILES always are.
     """
     found = [x for x in (_walk(folder) if fs is None else fs.find(folder)) if not _is_hidden(os.path.relpath(x, folder))]
     plain = {path for path in found if not os.path.basename(path).startswith("_")}
-    extensions = set(map(_extension, plain or found)) - {""}
+    extensions = set(map(_extension, plain or found)) - SIDE_FILES
     return sorted(path for path in found if path in plain or _extension(path) in extensions)
 
 

@@ -14,7 +14,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 
 MAX_FIELD_BYTES = 1 << 30  # the longest field in a CSV file
-DELIMITERS = "\t;,"  # in doubt, a CSV file has the first of these, because column names rarely contain it
+DELIMITERS = ",;\t"  # in doubt, a CSV file has the first of these
 SAMPLED_LINES = 50  # how many lines decide between several delimiters that divide the header
 PLAIN_TSV = "plain-tsv"  # the format for tab-separated files in which a quote is an ordinary character
 NO_QUOTES = f"if quotes are ordinary characters in this file, set the format to {PLAIN_TSV}"
@@ -69,7 +69,7 @@ def _csv_rows(lines: Iterator[str]) -> Iterator[list[str]]:
 def _fit(lines: list[str], delimiter: str) -> tuple[int, int]:
     """Return (how many rows are as long as the header, how many names of columns look whole) with this delimiter."""
     header, *rows = csv.reader(lines, delimiter=delimiter)
-    return sum(len(row) == len(header) for row in rows), sum(not name.endswith((",", ";", '"')) for name in header)
+    return sum(len(row) == len(header) for row in rows), sum(name == name.strip(' ,;"') for name in header)
 
 
 def read_parquet(file: BinaryIO) -> Iterator[dict[str, Any]]:

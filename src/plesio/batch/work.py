@@ -58,21 +58,23 @@ modules.on_unload.append(_prepared.clear)
 
 
 def instantiate(fn: str) -> Any:
-    """Import a function or an instance, or instantiate a class. Raises NotImportable, UserError, or what `setup` raises."""
+    """Import a function, or create the instance of a class. Raises NotImportable, UserError, or what `setup` raises."""
     found: Any = _functions.get_for_task(fn)
-    instance = found() if isinstance(found, type) else found
-    if hasattr(instance, "setup") and (instance is not found or _needs_no_arguments(instance.setup)):
-        deferred.check_ran(f"{type(instance).__name__}.setup", instance.setup())
-    return instance
+    if isinstance(found, type):
+        found = found()
+        if hasattr(found, "setup"):
+            deferred.check_ran(f"{type(found).__name__}.setup", found.setup())
+    return found
 
 
-def _needs_no_arguments(method: Any) -> bool:
-    """A `setup` with arguments belongs to another library, such as Lightning."""
-    try:
-        inspect.signature(method).bind()
-    except (TypeError, ValueError):
-        return False
-    return True
+def warning_for(fn: str, instance: Any) -> str:
+    """Return a warning if the result of `instantiate(fn)` may compute wrong results; otherwise ''."""
+    if not hasattr(instance, "setup") or isinstance(_functions.get(fn), type):
+        return torch_modules.training_warning(instance)
+    return (
+        f"warning: {fn} is an instance, so plesio does not call its `setup`; unless your module calls it, "
+        f"name the class {type(instance).__name__} instead\n{torch_modules.training_warning(instance)}"
+    ).strip()
 
 
 def prepare(fn: str, batched: bool, run: MapRun) -> Prepared:
@@ -103,7 +105,7 @@ def _free_ended(run: MapRun) -> None:
 def _set_up(fn: str, batched: bool) -> Prepared:
     before = modules.loaded_names()
     found = instantiate(fn)
-    warning = torch_modules.training_warning(found)
+    warning = warning_for(fn, found)
     if isinstance(_functions.get(fn), type) and hasattr(found, "batch"):
         found, batched = found.batch, True
     if not callable(found):

@@ -100,7 +100,7 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
     code = Path(file).read_bytes() if file else b""
     return LoadedModel(
         modules, run_samples, lambda name: RecordEngine(model, modules, name, settings), code,
-        list(torch_modules.inner(model).values()), list(named), torch_modules.training_warning(model),
+        list(torch_modules.inner(model).values()), list(named), work.warning_for(settings.model, model),
     )  # fmt: skip
 
 

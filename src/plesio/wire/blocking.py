@@ -60,9 +60,10 @@ class BlockingChannel:
         """Has this side closed the channel?"""
         return self.sock.fileno() < 0
 
-    def is_receiving(self) -> bool:
-        """Return whether a frame has partly arrived, and its bytes keep coming."""
-        return bool(self._buffer) and time.monotonic() - self._partial_s < STALLED_S
+    def is_receiving(self, tag: str) -> bool:
+        """Return whether a message with this tag has partly arrived, and its bytes keep coming."""
+        head = self._buffer[HEADER.size : HEADER.size + len(tag) + 8]  # the tag follows two short headers of msgpack
+        return tag.encode() in head and time.monotonic() - self._partial_s < STALLED_S
 
     def send(self, body: bytes, payload: bytes | memoryview = b"") -> None:
         """Send one frame. Raises WireError when the connection is lost."""

@@ -1,5 +1,6 @@
 # run: echo 7 > in.jsonl && plesio map FILE:app in.jsonl --out out && cat out/part*
-# prints: 70
+# prints: ...plesio does not call its `setup`...name the class Model instead
+# prints: 7
 
 
 class Model:

@@ -292,10 +292,10 @@ def test_the_path_of_a_pipe_is_refused(tmp_path: Path) -> None:
         find(str(tmp_path / "rows.csv"))
 
 
-@pytest.mark.parametrize("names", [["DSC_1.jpg", "_DSC2.JPG"], ["_DSC2.JPG"]])
+@pytest.mark.parametrize("names", [["DSC_1.jpg", "_DSC2.JPG"], ["_DSC2.JPG"], ["a.jsonl"]])
 def test_an_underscore_hides_markers_but_no_photos(tmp_path: Path, names: list[str]) -> None:
     (tmp_path / "_temporary").mkdir()
-    for name in (*names, "_SUCCESS", "._DSC2.JPG", "_temporary/a.jpg"):
+    for name in (*names, "_SUCCESS", "_errors.jsonl", "._DSC2.JPG", "_temporary/a.jpg"):
         (tmp_path / name).touch()
     assert [Path(path).name for path in find(str(tmp_path)).paths] == names
 
@@ -305,6 +305,7 @@ def test_an_underscore_hides_markers_but_no_photos(tmp_path: Path, names: list[s
     [
         ("id;price, net\n1;3,50\n", {"id": "1", "price, net": "3,50"}),
         ("id\ta, b, c\n1\t2\n", {"id": "1", "a, b, c": "2"}),
+        ("id,a;b\n1,2;3\n", {"id": "1", "a;b": "2;3"}),
         ("id,a;b\n1,2\n", {"id": "1", "a;b": "2"}),
         ('id,"a;b"\n1,"2;3"\n', {"id": "1", "a;b": "2;3"}),
         ("id,\ta\n1,\t2\n", {"id": "1", "\ta": "\t2"}),

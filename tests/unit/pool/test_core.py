@@ -537,3 +537,11 @@ def test_room_in_a_full_queue_goes_to_the_client_that_has_waited_longest(ben: st
     else:
         assert e.InviteRetry(ANN, 2) in (pool.wait(7.0) if ben == "hangs" else pool.handle(s.ClientLost(BEN)))
     assert isinstance(pool.submit(2)[0], e.AcceptTasks)
+
+
+def test_a_client_that_cannot_wait_may_take_reserved_room() -> None:
+    pool = Bench()
+    pool.handle(s.ClientUp(BEN, resubmits=False), s.SetQueue("default", QueueChange(capacity=1)))
+    pool.submit(1, 2)
+    pool.handle(s.Cancel((task_id(1, 1),)))
+    assert isinstance(pool.handle(s.Submit(BEN, 1, Recipe(FN), (b"x",)))[0], e.AcceptTasks)

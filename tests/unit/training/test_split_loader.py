@@ -229,35 +229,17 @@ def test_a_late_learner_trains_all_of_a_new_part(group: int, looks_at: int) -> N
     assert counted_samples(late, group) == 4 * OWN
 
 
-class Shuffled(IterableDataset[Any]):
-    def __iter__(self) -> Iterator[tuple[int]]:
-        for bucket in torch.randperm(SAMPLES).view(4, -1).tolist():
-            yield from ((n,) for n in random.sample(bucket, len(bucket)))
-
-
 @pytest.mark.parametrize("workers", [0, 1])
-def test_all_learners_shuffle_a_stream_alike_but_anew_in_each_epoch(workers: int) -> None:
-    both = learners(lambda: [DataLoader(Shuffled(), 3, num_workers=workers)])
-    first, second = ([value for learner in both for value in trained(learner)] for _ in range(2))
-    assert first != second and sorted(first) == sorted(second) == list(range(SAMPLES))
-
-
-def test_a_restarted_learner_continues_in_a_shuffled_stream() -> None:
-    killed, twin = (Learner(Dealer(), 0, DataLoader(Shuffled())) for _ in range(2))
-    assert counted_samples(killed, steps=27) + counted_samples(restarted(killed, 30)) == counted_samples(twin)
-
-
-def test_random_records_do_not_repeat_after_a_restart_or_without_a_part() -> None:
-    class Endless(IterableDataset[Any]):
+@pytest.mark.parametrize("seed", [0, None])
+def test_a_shuffled_stream_is_divided_or_causes_a_warning(seed: int | None, workers: int, capsys: Any) -> None:
+    class Shuffled(IterableDataset[Any]):
         def __iter__(self) -> Iterator[tuple[int]]:
-            return ((random.getrandbits(60),) for _ in itertools.count())
+            return ((n,) for n in random.Random(seed).sample(range(SAMPLES), SAMPLES))
 
-    def short_passes(learner: Learner) -> list[int]:
-        return [value for _ in range(3) for value in counted_samples(learner, steps=5)]
-
-    (full := Dealer()).part = NO_PART
-    first, surplus = (Learner(dealer, 0, DataLoader(Endless())) for dealer in (Dealer(), full))
-    assert len({*short_passes(first), *short_passes(restarted(first, 30)), *short_passes(surplus)}) == 45
+    both = learners(lambda: [DataLoader(Shuffled(), 3, num_workers=workers)])
+    seen = [value for learner in 2 * both for value in trained(learner)]
+    assert seed is None or sorted(seen) == sorted(2 * [*range(SAMPLES)])
+    assert capsys.readouterr().err.count("were trained twice") == (seed is None)
 
 
 @pytest.mark.parametrize("reads_ahead", [False, True])

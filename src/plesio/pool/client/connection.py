@@ -162,8 +162,8 @@ class PoolConnection:
         self.requests.command(command)
 
     def is_receiving(self) -> bool:
-        """Return whether a long message is arriving now."""
-        return self._channel is not None and self._channel.is_receiving()
+        """Return whether a delivery from a queue is arriving now."""
+        return self._channel is not None and self._channel.is_receiving(e.DeliverMessages.__name__)
 
     def wait_until(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         """Handle the pool's messages until `condition()` is true. Return False if that takes more than `timeout` seconds."""

@@ -178,7 +178,7 @@ class MessageQueue:
 
         With timeout 0, take only a message that is in the queue now, and raise TimeoutError if the pool does not answer.
         If a timeout between 0 and 0.5 s expires, the call waits up to 0.5 s more for a message that is on its way.
-        On a slow link, the call also waits for data that has begun to arrive.
+        On a slow link, the call also waits for messages that have begun to arrive.
         """
         messages = self.get_many(1, timeout)
         return messages[0] if messages else None

@@ -121,6 +121,8 @@ def _room(tx: PoolTransaction, session: str, destination: Destination, depth: in
     """Return how many tasks or messages this client may add to a queue or a topic now."""
     queues = _queues_of(tx, destination.name) if destination.is_topic else [destination.name]
     room = min((tx.tasks.room(queue, depth) for queue in queues), default=1 << CLIENT_SHIFT)
+    if session in tx.volatile.never_resubmit:  # such a client cannot wait in line, so it would never get room
+        return room
     return tx.volatile.room_claims.left_for(destination, depth, session, room, tx.now_s)
 
 

@@ -90,7 +90,7 @@ class Supervisor(ProcessGroup):
         self.sockets: dict[str, socket.socket] = {}
         self.gathers = True  # whether the first round waits for this machine's learners
         self.reports = True  # after `run`: whether this command writes the run's report
-        self._of_parts: list[str] = []  # warnings from `_wait_for_parts`
+        self.part_warnings: list[str] = []  # for the summary; see `_wait_for_parts`
         self._of_script: UserError | None = None  # the error with which a learner's script has ended the run
 
     def may_upload(self) -> bool:
@@ -103,8 +103,8 @@ class Supervisor(ProcessGroup):
             "run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY,
             m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, *m.WRONG_RATE,
         )  # fmt: skip
-        found = [x for child in self.learners for x in child.warnings if any(mark in x for mark in marks)]
-        return list(dict.fromkeys(map(printable_lines, found + self._of_parts)))
+        found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
+        return list(dict.fromkeys(map(printable_lines, found)))
 
     async def connect(self) -> None:
         """Stay connected to the coordinator until cancelled."""
@@ -238,12 +238,12 @@ class Supervisor(ProcessGroup):
         while self._is_unsettled() and self.status and (parts := [x for x in self.status.parts if x[0] not in own]):
             live = ", ".join(name for name, is_live, _ in parts if is_live)
             if parts != before:
-                self._of_parts = [LATER_PARTS] * (before is not None)
+                self.part_warnings = [LATER_PARTS] * (before is not None)
                 before, changed_s = parts, time.monotonic()
             if said != (said := WAITS_FOR_PARTS.format(live) if live else VACANT.format(len(parts), VACANT_S)):
                 self.say(said)
             if time.monotonic() - changed_s > (PAUSED_S if live else VACANT_S):
-                self._of_parts.append(UNFINISHED_PARTS.format(len(parts)))
+                self.part_warnings.append(UNFINISHED_PARTS.format(len(parts)))
                 return
             await asyncio.sleep(0.2)
 

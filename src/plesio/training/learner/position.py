@@ -31,17 +31,6 @@ class PositionTracker:
         self.repeated = min(optimizers, 2) if self.is_own else 0
         self._saved, self._means = saved.batches, list(saved.batches)
         self._has_loader = self._has_units = False
-        self.has_cut_a_pass = False  # if so, a late learner cannot know how many passes it has missed
-        self._open: dict[int, int] = {}  # loader -> the script's activity when the loader's unfinished pass began
-
-    def begin_pass(self, loader_number: int, activity: int) -> None:
-        """Record that a pass begins. A mere look at the data, with no training before the next pass, is no cut."""
-        self.has_cut_a_pass |= any(earlier != activity for earlier in self._open.values())
-        self._open = {**({} if self.has_cut_a_pass else self._open), loader_number: activity}
-
-    def end_pass(self, loader_number: int) -> None:
-        """Record that the script has trained with a pass to its end."""
-        self._open.pop(loader_number, None)
 
     def add_step(self, has_units: bool) -> DataPosition | None:
         """Count a step, and return the new position; None if no loader needs one. `has_units`: it used a dealt batch."""

@@ -165,7 +165,7 @@ class BatchOrder:
         yield from itertools.islice(self._sampler(), index, None, count)
         if count > 1 and self._repeatable and not self._warned:  # the sampler has no length, but it has epochs
             with restored():
-                self._warned = len({_describe(list(itertools.islice(self._sampler(), COMPARED))) for _ in range(2)}) > 1
+                self._warned = len({describe(list(itertools.islice(self._sampler(), COMPARED))) for _ in range(2)}) > 1
             if self._warned:
                 logs.warn(NO_LENGTH)
 
@@ -197,7 +197,7 @@ class BatchOrder:
         if self._warned or not epoch or repeats or engine.replica.layout.places:
             return
         batches, name = self.batches(engine.participant.units.seed, epoch), f"{RATES}order {epoch}"
-        order = crc32(_describe(batches[:: len(batches) // COMPARED + 1]).encode())
+        order = crc32(describe(batches[:: len(batches) // COMPARED + 1]).encode())
         own = float(order), float(self._samples_checksum(batches) if epoch == 1 else 0)
         engine.share(name, own)
         first = engine.ask_part(name, 1)
@@ -212,7 +212,7 @@ class BatchOrder:
             keys = [key for batch in keys if isinstance(batch, Collection) for key in itertools.islice(batch, 1)]
         for _ in range(2):
             with shared(0), suppress(NotImplementedError, TypeError):  # a data set may only have `__getitems__`
-                found.add(_describe([self._loader.dataset[key] for key in keys]))
+                found.add(describe([self._loader.dataset[key] for key in keys]))
         return crc32(found.pop().encode()) if len(found) == 1 else 0
 
     def _sampler(self) -> Any:
@@ -236,7 +236,7 @@ def _integers(parts: tuple[Any, ...]) -> dict[tuple[int, str], int]:
     return {(index, name): n for index, values in own.items() for name, n in values.items() if type(n) is int}
 
 
-def _describe(samples: list[Any]) -> str:
+def describe(samples: list[Any]) -> str:
     """Describe the numbers and texts in these samples. Sums are rounded, because machines may decode images differently."""
     words = []
     for leaf in tree_leaves(samples):

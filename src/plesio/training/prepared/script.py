@@ -16,7 +16,7 @@ from plesio.processes.launcher import succeeded
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.learner.position import PositionTracker
-from plesio.training.prepared import seeds, step_numbers
+from plesio.training.prepared import step_numbers
 from plesio.training.prepared.adversaries import Adversaries
 from plesio.training.prepared.batches import FirstInputs, refuse_undivided
 from plesio.training.prepared.bookmarks import Bookmark
@@ -63,7 +63,6 @@ class PreparedScript:
     ) -> None:  # fmt: skip
         self.engine, self.models, self.optimizers, self.index = engine, models, optimizers, index
         self.loads = loads  # whether the script has a prepared loader
-        self.seed = seeds.common(getattr(engine.arrivals.spec, "started_unix_s", 0.0))
         self.loaders = 0  # how many loaders were prepared
         self.originals: list[DataLoader[Any]] = []  # the loaders given to `run.prepare` since the last optimizer step
         self.dealt: DealtSource | None = None  # the loader whose batches the coordinator assigns now

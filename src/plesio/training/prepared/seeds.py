@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -18,13 +17,6 @@ from plesio.processes.launcher import SEED_VARIABLE
 def mix(*numbers: int) -> int:
     """Return a seed below 2**32 that depends on all the numbers."""
     return int(np.random.SeedSequence([n % 2**64 for n in numbers]).generate_state(1)[0])
-
-
-def common(started_unix_s: float) -> int:
-    """Return the script's seed, or else a seed from the run's start, which all learners share. Call it before `separate`."""
-    seed = torch.initial_seed()
-    is_chosen = seed < 2**32 and str(seed) != os.environ.get(SEED_VARIABLE)  # torch's own random seeds have 64 bits
-    return seed if is_chosen else int(started_unix_s * 1000)
 
 
 def separate(index: int, version: int) -> None:
@@ -91,33 +83,10 @@ def shared(seed: int) -> Iterator[None]:
 @contextmanager
 def restored() -> Iterator[None]:
     """After the block, torch, numpy and Python continue as if the block had drawn no random numbers."""
-    before = _states()
+    before = torch.get_rng_state(), np.random.get_state(), random.getstate()
     try:
         yield
     finally:
-        _set_states(before)
-
-
-def with_shared_numbers(begin: Callable[[], Iterator[Any]], seed: int, at_once: int) -> Iterator[Any]:
-    """Yield the items of `begin()`, whose random numbers depend only on `seed`. Read `at_once` items at a time."""
-    with shared(seed):
-        items = begin()
-        states = _states()
-    while True:
-        with restored():
-            _set_states(states)
-            read = list(itertools.islice(items, at_once))
-            states = _states()
-        if not read:
-            return
-        yield from read
-
-
-def _states() -> tuple[Any, ...]:
-    return torch.get_rng_state(), np.random.get_state(), random.getstate()
-
-
-def _set_states(states: tuple[Any, ...]) -> None:
-    torch.set_rng_state(states[0])
-    np.random.set_state(states[1])
-    random.setstate(states[2])
+        torch.set_rng_state(before[0])
+        np.random.set_state(before[1])
+        random.setstate(before[2])

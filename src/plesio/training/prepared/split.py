@@ -5,10 +5,12 @@ from __future__ import annotations
 import copy
 import itertools
 import sys
+import threading
 from collections import deque
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from typing import Any
+from zlib import crc32
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -16,9 +18,9 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from plesio.processes import logs
 from plesio.records import NO_PART
 from plesio.training.prepared.loader import PreparedLoader
-from plesio.training.prepared.order import is_endless, load
+from plesio.training.prepared.order import describe, is_endless, load
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.prepared.seeds import has_generator, mix, with_shared_numbers
+from plesio.training.prepared.seeds import has_generator, mix
 from plesio.training.protocol import TOO_LONG, TRAINED_TWICE
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
@@ -26,6 +28,12 @@ SHARES_PART = (
     "the run divides its stream into {} part(s), and none is free, so this learner has another one's part. If the stream "
     f"is the same on both machines, {TRAINED_TWICE}. Start the run with `--total-learners N`, where N counts the learners "
     "on all machines. If this learner replaces another one, restart it"
+)
+COMPARED_RECORDS = 8
+OTHER_STREAM = (
+    "this learner's stream has begun with other records than another learner's, but each learner takes every n-th record. "
+    f"If the stream shuffles, {TRAINED_TWICE}, and others not at all. Each learner has its own random numbers, so "
+    "shuffle with a generator such as `random.Random(epoch)`. Ignore this warning if the records themselves are random"
 )
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
@@ -45,6 +53,8 @@ class SplitLoader(PreparedLoader):
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
+        compares = isinstance(loader.dataset, IterableDataset) and script.learners > 1 and not script.own_steps
+        self._checksum = torch.zeros((), dtype=torch.int64, device="cpu") if compares else None  # see EveryNth
 
     def _part(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity
@@ -57,7 +67,6 @@ class SplitLoader(PreparedLoader):
         if self._missed > 0 and script.late and self.is_cycled():
             self._missed = 0
         epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
-        script.position.begin_pass(self._number, before)
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
             for batch in part if turn else self._after_missed(part):
@@ -74,12 +83,11 @@ class SplitLoader(PreparedLoader):
             skipped = missed - self._missed - (self._got[0] - got)
             if skipped > 0 and script.activity == before and not self.trains:
                 if self._reads_ahead and self._missed < 0:
-                    script.position.end_pass(self._number)
                     return  # the script holds the epoch's last batches, and its steps on them must count
                 yield from self._skipped_batches(epoch, skipped)
             if script.activity != before or self.trains:
                 self._leave_missed(self._missed)
-                script.position.end_pass(self._number)
+                self._compare_streams()
                 break  # a script that trains must not get the other learners' parts
 
     def _skipped_batches(self, epoch: int, count: int) -> Iterator[Any]:
@@ -168,22 +176,25 @@ class SplitLoader(PreparedLoader):
                 file=sys.stderr,
             )
 
-    def _stream_seed(self, epoch: int) -> int | None:
-        """Return the seed that all learners use for a pass over a stream; None if it could repeat random records."""
-        script = self._script
-        miscounts = script.engine.participant.came_late and (script.resumed or script.position.has_cut_a_pass)
-        if script.learners == 1 or script.engine.arrivals.part == NO_PART or miscounts:
-            return None
-        return mix(script.seed, self._number, epoch)
+    def _compare_streams(self) -> None:
+        """After the first epoch of a stream, warn if another learner's stream has begun with other records."""
+        script, checksum, self._checksum = self._script, self._checksum, None
+        may_differ = script.position.joined or script.resumed or script.engine.replica.layout.places
+        if checksum is None or may_differ or threading.current_thread() is not threading.main_thread():
+            return
+        script.engine.share(name := f"stream {self._number}", own := (float(checksum),))
+        if (first := script.engine.ask_part(name, 1)) is not None and first.sums not in ((), own):
+            logs.warn(OTHER_STREAM)
 
     def _parts(self, epoch: int) -> Iterator[DataLoader[Any]]:
         """Yield a loader for this learner's part of the data, and then loaders for the parts of the other learners."""
         loader, index, count = self._loader, self._script.part, self._script.learners
         if isinstance(loader.dataset, IterableDataset):
-            seed, size = self._stream_seed(epoch), loader.batch_size or 1
+            if self._checksum is not None and loader.num_workers:
+                self._checksum.share_memory_()  # type: ignore[no-untyped-call]
             for turn in range(count):
                 part = load(loader, loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
-                part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count, seed, size)
+                part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count, self._checksum)
                 yield part
             return
         if is_endless(loader):
@@ -199,20 +210,25 @@ class SplitLoader(PreparedLoader):
 class EveryNth(IterableDataset[Any]):
     """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset.
 
-    `seed`: decides the dataset's global random numbers, so that all learners shuffle it alike; None: the learner's own.
+    `checksum`: (), gets a checksum of the dataset's first records. It is a tensor, so that a worker process can write it.
     """
 
-    def __init__(self, records: Any, index: int, count: int, seed: int | None, batch_size: int) -> None:
-        self.__dict__.update(records=records, index=index, count=count, _shared_seed=seed, _at_once=batch_size)
+    def __init__(self, records: Any, index: int, count: int, checksum: torch.Tensor | None) -> None:
+        self.__dict__.update(records=records, index=index, count=count, _checksum=checksum)
 
     def __iter__(self) -> Iterator[Any]:
-        if self._shared_seed is None:
-            return self._own_records()
-        seed = mix(self._shared_seed, getattr(get_worker_info(), "id", 0))
-        return with_shared_numbers(self._own_records, seed, self._at_once)
+        records = iter(self.records)
+        if self._checksum is not None and not getattr(get_worker_info(), "id", 0):
+            records = self._with_checksum(records)
+        return itertools.islice(records, self.index, None, self.count)
 
-    def _own_records(self) -> Iterator[Any]:
-        return itertools.islice(iter(self.records), self.index, None, self.count)
+    def _with_checksum(self, records: Iterator[Any]) -> Iterator[Any]:
+        checksum = 0
+        for number, record in enumerate(records):
+            if number < COMPARED_RECORDS:
+                with suppress(RuntimeError, UnicodeError):  # some tensors have no sum
+                    self._checksum.fill_(checksum := crc32(describe([record]).encode(), checksum))
+            yield record
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") or "records" not in self.__dict__:
