@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import subprocess
 import sys
 import threading
@@ -13,13 +14,15 @@ from unittest import mock
 import msgspec
 import pytest
 
+from chaos.waiting import wait_for
 from plesio.errors import Fenced, JournalRewound, UserError
 from plesio.journal.memory import MemoryStore
 from plesio.records import Version
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
-from plesio.training.failover import checks
+from plesio.training.failover import checks, disk_probe
+from plesio.training.failover.leader import obstacle
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
 from plesio.training.launch.standby import FailoverSupervisor
@@ -142,3 +145,12 @@ def test_a_standby_warns_if_its_script_has_other_arguments() -> None:
     for argv in (run.argv, ()):
         checks.report_differences(msgspec.structs.replace(run, argv=argv), run, said.append)
     assert ["gets no arguments here, but the run began with `--epochs 50`" in text for text in said] == [True]
+
+
+def test_a_standby_cannot_take_over_while_its_disk_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    thawed = threading.Event()
+    monkeypatch.setattr(disk_probe, "HUNG_S", 0.1)
+    monkeypatch.setattr(os, "fsync", lambda _: thawed.wait(60))
+    wait_for(lambda: "hangs" in obstacle(tmp_path, 1, None), "the standby notices the hang", 60)
+    thawed.set()
+    wait_for(lambda: not obstacle(tmp_path, 1, None), "the standby can take over again", 60)

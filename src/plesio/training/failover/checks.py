@@ -100,7 +100,8 @@ async def watch_folder(run_dir: Path) -> None:
     try:
         while True:
             with contextlib.suppress(OSError):
-                flag.touch() if failures > 1 else flag.unlink(missing_ok=True)  # one listing can fail by chance
+                # One listing can fail by chance. A thread changes the file, because the local disk may hang.
+                await asyncio.to_thread(flag.touch if failures > 1 else flag.unlink)
             await asyncio.sleep(FOLDER_S)
             failures += 1
             with contextlib.suppress(PlesioError):

@@ -21,7 +21,7 @@ from plesio.journal.urls import own_host, url_of
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.state import DurableRun
-from plesio.training.failover import restores
+from plesio.training.failover import disk_probe, restores
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.followers.access import LOOPBACK
@@ -65,6 +65,8 @@ async def read_note(store: Store) -> LeaderNote | None:
 
 def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
     """Return why a standby that needs this much disk space cannot take over now, and the mend; '' if it can."""
+    if room_bytes and disk_probe.probe_of(run_dir).hangs():
+        return f"this standby cannot take over: a write to {run_dir} hangs; check its disk"
     if room_bytes and shutil.disk_usage(run_dir).free < room_bytes:
         needs = f"it needs {room_bytes / 2**20:.0f} MiB; free some space"
         return f"the disk of {run_dir} is too full for this standby to take over; {needs}"
