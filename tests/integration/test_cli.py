@@ -54,6 +54,8 @@ def plesio(*words: str, cwd: Path, code: int, env: dict[str, str] | None = None)
         (["run", "--slow", "learner-7=2", str(GOOD)], "learner-0 to learner-1"),
         (["run", "--listen", "nowhere", str(GOOD)], "HOST:PORT"),
         (["join", "host:1", "--token-file", "token", "--name", "synchronizer", str(GOOD)], "choose another name"),
+        (["run", "--total-learners", "1", str(GOOD)], "includes the 2 learners"),
+        (["run", "--total-learners", "3", str(GOOD)], "none can join"),
         (["resume", "runs/none"], "not a run's folder"),
         (["log", "runs/none"], "not a run's folder"),
         (["run", "--name", "../up", str(GOOD)], "plain folder name"),

@@ -243,6 +243,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         command = f"plesio join HOST:{address[1]} --token-file {token_file}{encrypted} {script}"
         who = "--listen is local, so only learners on this machine" if is_loopback(address[0]) else "other machines"
         table.say(f"{who} can join with: {command}")
+        if spec.expected_guests:
+            table.say(f"the first round waits up to a minute for {plural(spec.expected_guests, 'further learner')}")
     try:
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
             asyncio.run(_supervise(supervisor, copy, store))

@@ -244,6 +244,7 @@ def test_a_new_learner_prefers_a_lost_learners_part_to_a_finished_one(committed:
     assert welcome(members, "new")[0] == 1
     rolled_back = ("learner-0", False, 2), ("new", True, 2)  # only the two lost learners had the newest version
     assert stream_parts.unfinished(members.state.durable) == ((("new", True, 3),) if committed else rolled_back)
+    assert welcome(members, "further")[0] == 0 and stream_parts.unfinished(members.state.durable)[0][:2] == ("further", True)
 
 
 @pytest.mark.parametrize("done", [False, True])

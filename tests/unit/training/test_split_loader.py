@@ -229,15 +229,18 @@ def test_a_late_learner_trains_all_of_a_new_part(group: int, looks_at: int) -> N
     assert counted_samples(late, group) == 4 * OWN
 
 
-@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize(("workers", "limit"), [(0, None), (1, None), (0, SAMPLES // 2)])
 @pytest.mark.parametrize("seed", [0, None])
-def test_a_shuffled_stream_is_divided_or_causes_a_warning(seed: int | None, workers: int, capsys: Any) -> None:
+def test_a_shuffled_stream_is_divided_or_causes_a_warning(seed: Any, workers: int, limit: Any, capsys: Any) -> None:
     class Shuffled(IterableDataset[Any]):
+        def __len__(self) -> int:
+            return SAMPLES
+
         def __iter__(self) -> Iterator[tuple[int]]:
             return ((n,) for n in random.Random(seed).sample(range(SAMPLES), SAMPLES))
 
     both = learners(lambda: [DataLoader(Shuffled(), 3, num_workers=workers)])
-    seen = [value for learner in 2 * both for value in trained(learner)]
+    seen = [value for learner in 2 * both for value in itertools.islice(trained(learner), limit)]
     assert seed is None or sorted(seen) == sorted(2 * [*range(SAMPLES)])
     assert capsys.readouterr().err.count("were trained twice") == (seed is None)
 

@@ -84,7 +84,7 @@ def unfinished(durable: DurableRun) -> tuple[tuple[str, bool, int], ...]:
     if durable.spec is None or not durable.spec.expected_guests or not has_stream(durable):
         return ()
     parts = ((durable.parts.get(x, StreamPart()), bool(live_holder(durable, x))) for x in range(durable.spec.learners))
-    return tuple((part.holder, live, part.steps) for part, live in parts if not part.done)
+    return tuple((part.holder, live, part.steps) for part, live in parts if live or not part.done)
 
 
 def _own_part(durable: DurableRun, name: str) -> int | None:

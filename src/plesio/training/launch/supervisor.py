@@ -45,8 +45,8 @@ VACANT = (
 )
 UNFINISHED_PARTS = "no learner has finished {} part(s) of the stream, so their remaining records are not in the model"
 LATER_PARTS = (
-    "other machines have trained after this machine's scripts had ended. So files that a script has saved may lack "
-    "these steps; model.safetensors in the run's folder has them"
+    "this machine's scripts have ended before the stream's other parts. So files that a script has saved may lack "
+    "their last steps; use model.safetensors in the run's folder"
 )
 UNDONE = (
     "the run is not finished: all scripts have ended, but a fault has undone their last work; `{}` trains on "
@@ -235,10 +235,14 @@ class Supervisor(ProcessGroup):
     async def _wait_for_parts(self) -> None:
         """Wait while learners on other machines train their parts of a stream, because no other learner reads these."""
         own, said, before, changed_s = {child.member for child in self.learners}, "", None, 0.0
+        began_s = time.monotonic()  # the status may be older than the first push of a short script
+        while self.plan.spec.expected_guests and self.status_s < began_s and time.monotonic() < began_s + CONCLUDE_S:
+            await asyncio.sleep(0.05)
         while self._is_unsettled() and self.status and (parts := [x for x in self.status.parts if x[0] not in own]):
             live = ", ".join(name for name, is_live, _ in parts if is_live)
+            if not live or before not in (None, parts):
+                self.part_warnings = [LATER_PARTS]
             if parts != before:
-                self.part_warnings = [LATER_PARTS] * (before is not None)
                 before, changed_s = parts, time.monotonic()
             if said != (said := WAITS_FOR_PARTS.format(live) if live else VACANT.format(len(parts), VACANT_S)):
                 self.say(said)

@@ -7,12 +7,13 @@ import itertools
 import sys
 import threading
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sized
 from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
 import torch
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from plesio.processes import logs
@@ -29,7 +30,7 @@ SHARES_PART = (
     f"is the same on both machines, {TRAINED_TWICE}. Start the run with `--total-learners N`, where N counts the learners "
     "on all machines. If this learner replaces another one, restart it"
 )
-COMPARED_RECORDS = 8
+COMPARED_RECORDS, COMPARED_NUMBERS = 8, 4096  # for a stream's checksum
 OTHER_STREAM = (
     "this learner's stream has begun with other records than another learner's, but each learner takes every n-th record. "
     f"If the stream shuffles, {TRAINED_TWICE}, and others not at all. Each learner has its own random numbers, so "
@@ -63,6 +64,8 @@ class SplitLoader(PreparedLoader):
         if self._left and self._measured.skipped and not (self._told_of_break or self.trains or script.counts_steps):
             self._told_of_break = True
             logs.warn(BREAKS)
+        if self._left and isinstance(self._loader.dataset, Sized):  # a trainer ends the epoch by counting
+            self._compare_streams()
         self._began, self.has_one_batch = (before, self._missed), False
         if self._missed > 0 and script.late and self.is_cycled():
             self._missed = 0
@@ -207,6 +210,11 @@ class SplitLoader(PreparedLoader):
         yield load(loader, [samples for n, samples in enumerate(found) if n not in own])
 
 
+def _thinned(tensor: torch.Tensor) -> torch.Tensor:
+    """Return at most COMPARED_NUMBERS elements, because `describe` makes a copy with 16 bytes for each."""
+    return tensor.flatten()[:: tensor.numel() // COMPARED_NUMBERS + 1]
+
+
 class EveryNth(IterableDataset[Any]):
     """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset.
 
@@ -226,8 +234,9 @@ class EveryNth(IterableDataset[Any]):
         checksum = 0
         for number, record in enumerate(records):
             if number < COMPARED_RECORDS:
-                with suppress(RuntimeError, UnicodeError):  # some tensors have no sum
-                    self._checksum.fill_(checksum := crc32(describe([record]).encode(), checksum))
+                with suppress(RuntimeError, TypeError, ValueError):  # some values have no sum, or no text
+                    text = describe([_thinned(x) if isinstance(x, torch.Tensor) else x for x in tree_leaves(record)])
+                    self._checksum.fill_(checksum := crc32(text.encode(), checksum))
             yield record
 
     def __getattr__(self, name: str) -> Any:
