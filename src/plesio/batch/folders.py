@@ -24,7 +24,7 @@ INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")  # without leading zeros, and with
 def list_files(fs: Any, folder: str) -> list[str]:
     """Return the sorted paths of all files below `folder` that are not hidden. `fs`: None for files on this machine.
 
-    A file such as _DSC1.JPG is not hidden unless its extension differs from all others. SIDE_FILES always are.
+    A file such as _DSC1.JPG counts if the other files have its extension, and this extension is not in SIDE_FILES.
     """
     found = [x for x in (_walk(folder) if fs is None else fs.find(folder)) if not _is_hidden(os.path.relpath(x, folder))]
     plain = {path for path in found if not os.path.basename(path).startswith("_")}
