@@ -1,6 +1,7 @@
 # run: python FILE both 127.0.0.1:FREE_PORT
 # prints: records in the model: 120 of 120; trained 120 times
 # never: another one's part
+# never: the wait has timed out
 """A second machine trains its part of a stream. It fails after the first one has ended, and returns with a new name."""
 
 import signal
@@ -23,7 +24,8 @@ class Records(IterableDataset):
 
 def wait_until(condition):
     until_s = time.monotonic() + 100
-    while not condition() and time.monotonic() < until_s:
+    while not condition():
+        assert time.monotonic() < until_s, "the wait has timed out"
         time.sleep(0.05)
 
 
@@ -35,7 +37,7 @@ def train(role):
     for record in loader:
         assert record % run.learners == run.index
         if record == 41 and role == "fails":
-            wait_until(lambda: "the stream's other parts" in Path("output").read_text())
+            wait_until(lambda: "the other parts of the data" in Path("output").read_text())
             raise OSError("the data is gone")
         model(record).sum().backward()
         optimizer.step()

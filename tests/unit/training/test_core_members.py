@@ -253,3 +253,10 @@ def test_a_learner_takes_its_last_steps_without_outer_momentum_if_another_has_fi
     members.give(s.Leave("learner-0", 1, done=done))
     members.give(s.PushArrived("y", Contribution("r", "learner-1", 1, 2, (Version(1, 1),), 64, 8)))
     assert members.state.durable.merging.averaging == done
+
+
+def test_a_run_waits_for_an_expected_guest_unless_the_coordinator_deals_the_data() -> None:
+    members = Members(("learner-0", "laptop"), guests=1)
+    assert ("laptop", True, 0) in stream_parts.unfinished(members.state.durable)
+    members.give(s.AskUnits("learner-0", 1, 1, 1, Dataset(8, 1, 1)))
+    assert not stream_parts.unfinished(members.state.durable)

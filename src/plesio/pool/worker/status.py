@@ -38,7 +38,7 @@ class SlotStatus:
         return id, deadline_s
 
     def note_taken(self, id: int, at_s: float) -> None:
-        """Record which task the slot imports, runs or encodes the result of, and since when. `id` 0: none."""
+        """Record which task occupies the slot, and since when; 0: none. This includes its import and its result."""
         _TAKEN.pack_into(self._memory, _TAKEN_OFFSET, id, at_s)
 
     def slow_task(self) -> int:

@@ -21,6 +21,12 @@ def has_stream(durable: DurableRun) -> bool:
     return any(part.steps for part in durable.parts.values())
 
 
+def _uses_parts(durable: DurableRun) -> bool:
+    """Return whether the parts divide the run's data. A script without a loader can divide it by `run.index`."""
+    assert durable.spec is not None
+    return has_stream(durable) or bool(durable.spec.expected_guests and durable.parts and durable.dataset is None)
+
+
 def live_holder(durable: DurableRun, number: int) -> str:
     """Return the live learner that has this part, or ''."""
     member = durable.members.get(durable.parts.get(number, StreamPart()).holder)
@@ -47,8 +53,7 @@ def choose(tx: RunTransaction, name: str, is_new_process: bool) -> int | None:
     numbers += durable.parts if tx.volatile.standbys and (durable.spec.expected_guests or name.startswith(OWN)) else ()
     free = {number: durable.parts.get(number, StreamPart()) for number in numbers if not live_holder(durable, number)}
     best = min(free, key=lambda number: (free[number].done, free[number].steps), default=None)
-    may_have_stream = has_stream(durable) or (durable.spec.expected_guests and durable.dataset is None)
-    if (best is not None and not free[best].done) or not may_have_stream:
+    if (best is not None and not free[best].done) or not _uses_parts(durable):
         return best
     lost = _take_from_lost(tx, [number for number in numbers if number not in free])
     return best if lost is None else lost
@@ -58,7 +63,7 @@ def _take_from_lost(tx: RunTransaction, numbers: list[int]) -> int | None:
     """End the holder of these parts that has been unreachable for longest, and return its part; None if all answer."""
     holders = [tx.durable.parts[number].holder for number in numbers]
     for name in sorted(holders, key=lambda name: tx.heartbeats(name).last_s):
-        beats = tx.heartbeats(name)  # those of a hung learner do not count
+        beats = tx.heartbeats(name)  # a hung learner is suspected, too
         may_save = name == tx.durable.first and name in tx.volatile.hung
         if not may_save and (not beats.connected or beats.suspected(tx.now_s)):
             recovery.end_member(tx, tx.durable.members[name], "silent")
@@ -81,7 +86,7 @@ def for_welcome(durable: DurableRun, name: str) -> tuple[DataPosition, DataPosit
 
 def unfinished(durable: DurableRun) -> tuple[tuple[str, bool, int], ...]:
     """Return (last holder or '', whether it is live, steps) for each unfinished part, if the run expects other machines."""
-    if durable.spec is None or not durable.spec.expected_guests or not has_stream(durable):
+    if durable.spec is None or not durable.spec.expected_guests or not _uses_parts(durable):
         return ()
     parts = ((durable.parts.get(x, StreamPart()), bool(live_holder(durable, x))) for x in range(durable.spec.learners))
     return tuple((part.holder, live, part.steps) for part, live in parts if live or not part.done)

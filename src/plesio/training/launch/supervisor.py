@@ -38,15 +38,15 @@ CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the ru
 SILENT_S = 120.0  # likewise, if the coordinator is silent; this is enough to restart a frozen one
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
 VACANT_S, PAUSED_S = 300.0, 3600.0  # how long a run waits for a stream's parts: without a learner, and without progress
-WAITS_FOR_PARTS = "the scripts on this machine have ended; the run waits for the stream's other parts, on {}"
+WAITS_FOR_PARTS = "the scripts on this machine have ended; the run waits for the other parts of the data, on {}"
 VACANT = (
-    "{} part(s) of the stream are unfinished, and have no learner; add one with `plesio join` within {:.0f} s, or press "
+    "{} part(s) of the data are unfinished, and have no learner; add one with `plesio join` within {:.0f} s, or press "
     "Ctrl-C and resume the run later"
 )
-UNFINISHED_PARTS = "no learner has finished {} part(s) of the stream, so their remaining records are not in the model"
+UNFINISHED_PARTS = "no learner has finished {} part(s) of the data, so their remaining records are not in the model"
 LATER_PARTS = (
-    "this machine's scripts have ended before the stream's other parts. So files that a script has saved may lack "
-    "their last steps; use model.safetensors in the run's folder"
+    "this machine's scripts have ended before all parts of the data were trained. So files that a script has saved may "
+    "lack the last steps; use model.safetensors in the run's folder"
 )
 UNDONE = (
     "the run is not finished: all scripts have ended, but a fault has undone their last work; `{}` trains on "
@@ -240,10 +240,11 @@ class Supervisor(ProcessGroup):
             await asyncio.sleep(0.05)
         while self._is_unsettled() and self.status and (parts := [x for x in self.status.parts if x[0] not in own]):
             live = ", ".join(name for name, is_live, _ in parts if is_live)
-            if not live or before not in (None, parts):
+            progress = parts, self.status.merged_tokens
+            if not live or before not in (None, progress):
                 self.part_warnings = [LATER_PARTS]
-            if parts != before:
-                before, changed_s = parts, time.monotonic()
+            if progress != before:
+                before, changed_s = progress, time.monotonic()
             if said != (said := WAITS_FOR_PARTS.format(live) if live else VACANT.format(len(parts), VACANT_S)):
                 self.say(said)
             if time.monotonic() - changed_s > (PAUSED_S if live else VACANT_S):

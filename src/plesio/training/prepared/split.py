@@ -28,7 +28,7 @@ READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, 
 SHARES_PART = (
     "the run divides its stream into {} part(s), and none is free, so this learner has another one's part. If the stream "
     f"is the same on both machines, {TRAINED_TWICE}. Start the run with `--total-learners N`, where N counts the learners "
-    "on all machines. If this learner replaces another one, restart it"
+    "on all machines. If this learner is meant to replace a lost one, run its command again"
 )
 COMPARED_RECORDS, COMPARED_NUMBERS = 8, 4096  # for a stream's checksum
 OTHER_STREAM = (
@@ -174,7 +174,7 @@ class SplitLoader(PreparedLoader):
             )
             print(
                 f"plesio: {why}, so each learner trains on a fixed part of the data; if a learner dies, its part waits "
-                "until it is restarted or replaced. A fault can skip or repeat batches; "
+                "until the learner is restarted or replaced. A fault can skip or repeat batches; "
                 "see docs/guides/port-a-script.md",
                 file=sys.stderr,
             )
@@ -218,7 +218,7 @@ def _thinned(tensor: torch.Tensor) -> torch.Tensor:
 class EveryNth(IterableDataset[Any]):
     """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset.
 
-    `checksum`: (), gets a checksum of the dataset's first records. It is a tensor, so that a worker process can write it.
+    `checksum`: a tensor of shape () that receives a checksum of the first records, also from a worker process.
     """
 
     def __init__(self, records: Any, index: int, count: int, checksum: torch.Tensor | None) -> None:
