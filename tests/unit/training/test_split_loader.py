@@ -87,6 +87,20 @@ def test_restarts_neither_skip_nor_repeat_a_record(lives: list[int], group: int,
     assert found == 4 * OWN
 
 
+@pytest.mark.parametrize("streams", [1, 2])
+@pytest.mark.parametrize("steps", [7, 20, 45])
+def test_a_restarted_learner_in_eval_mode_continues_its_stream(steps: int, streams: int) -> None:
+    dealer, found = Dealer(), []
+    for base, limit in ((0, steps), (30, 999)):
+        learner = Learner(dealer, 0, *(DataLoader(Stream()) for _ in range(streams)), base=base)
+        learner.model.eval()
+        assert sorted(seen := values(learner.loaders[-1])) == list(range(SAMPLES))
+        assert streams == 1 or seen[: len(OWN)] == OWN  # a validation stream keeps its order
+        found += counted_samples(learner, steps=limit)
+        dealer.position = learner.script.engine.push_log.position
+    assert found == 4 * OWN
+
+
 def test_a_learner_that_trains_on_dealt_batches_continues_at_the_mean_step() -> None:
     learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True), DataLoader(Stream()))
     for _ in zip(*learner.loaders, strict=False):

@@ -13,6 +13,7 @@ from plesio.training import protocol as m
 from plesio.training.core.facts import MemberEnded
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
+from plesio.training.launch import parts_wait
 from plesio.training.launch.waits import WaitReporter
 from plesio.training.learner.connection import LearnerConnection
 from plesio.training.learner.meter import Meter
@@ -176,3 +177,20 @@ def test_a_learner_that_reaches_only_the_coordinator_is_named(cut_s: float, name
     pause_s, stack = LearnerConnection.standstill(connection)
     lines = Waiting().printed(1, learner(0), learner(1, "hangs", pause_s=pause_s, stack=stack))
     assert any("learner-1" in line and "synchronizer is broken" in line for _, line in lines) == named
+
+
+@pytest.mark.parametrize(("live", "limit_s"), [(False, parts_wait.VACANT_S), (True, parts_wait.PAUSED_S)])
+def test_the_wait_for_a_streams_part_ends_with_a_warning_after_a_time_without_progress(live: bool, limit_s: float) -> None:
+    wait = parts_wait.PartsWait(BOTH)
+    for steps, now_s in ((1, 0), (1, limit_s), (2, limit_s + 1), (2, 2 * limit_s + 1)):
+        shown = status(parts=(("learner-0", True, 9), ("laptop", live, steps)))
+        assert ("on laptop" if live else "1 part(s) of the data are unfinished") in wait.update(shown, now_s)
+    assert wait.warnings == [parts_wait.LATER_PARTS]
+    assert not wait.update(shown, 2 * limit_s + 2)
+    assert "no learner has finished 1 part(s)" in wait.warnings[-1]
+
+
+def test_a_guest_that_leaves_without_a_further_step_causes_no_warning() -> None:
+    wait = parts_wait.PartsWait(BOTH)
+    assert wait.update(status(parts=(("laptop", True, 5),)), 0.0)
+    assert not wait.update(status(), 1.0) and not wait.warnings

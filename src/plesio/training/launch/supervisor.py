@@ -26,6 +26,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
 from plesio.training.launch.local_ranks import LocalRanks
+from plesio.training.launch.parts_wait import PartsWait
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.training.launch.waits import STALE_S
 from plesio.wire.addresses import listen
@@ -37,17 +38,6 @@ DRAINED_PER_S, LONGEST_DRAIN_S = 1e6, 900.0  # DRAIN_S grows by a second for thi
 CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the run is finished
 SILENT_S = 120.0  # likewise, if the coordinator is silent; this is enough to restart a frozen one
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
-VACANT_S, PAUSED_S = 300.0, 3600.0  # how long a run waits for a stream's parts: without a learner, and without progress
-WAITS_FOR_PARTS = "the scripts on this machine have ended; the run waits for the other parts of the data, on {}"
-VACANT = (
-    "{} part(s) of the data are unfinished, and have no learner; add one with `plesio join` within {:.0f} s, or press "
-    "Ctrl-C and resume the run later"
-)
-UNFINISHED_PARTS = "no learner has finished {} part(s) of the data, so their remaining records are not in the model"
-LATER_PARTS = (
-    "this machine's scripts have ended before all parts of the data were trained. So files that a script has saved may "
-    "lack the last steps; use model.safetensors in the run's folder"
-)
 UNDONE = (
     "the run is not finished: all scripts have ended, but a fault has undone their last work; `{}` trains on "
     "these batches again. If the script would load its own checkpoint and skip them, move that checkpoint away first. "
@@ -90,7 +80,7 @@ class Supervisor(ProcessGroup):
         self.sockets: dict[str, socket.socket] = {}
         self.gathers = True  # whether the first round waits for this machine's learners
         self.reports = True  # after `run`: whether this command writes the run's report
-        self.part_warnings: list[str] = []  # for the summary; see `_wait_for_parts`
+        self.parts_wait = PartsWait({child.member for child in self.learners})
         self._of_script: UserError | None = None  # the error with which a learner's script has ended the run
 
     def may_upload(self) -> bool:
@@ -234,22 +224,13 @@ class Supervisor(ProcessGroup):
 
     async def _wait_for_parts(self) -> None:
         """Wait while learners on other machines train their parts of a stream, because no other learner reads these."""
-        own, said, before, changed_s = {child.member for child in self.learners}, "", None, 0.0
         began_s = time.monotonic()  # the status may be older than the first push of a short script
         while self.plan.spec.expected_guests and self.status_s < began_s and time.monotonic() < began_s + CONCLUDE_S:
             await asyncio.sleep(0.05)
-        while self._is_unsettled() and self.status and (parts := [x for x in self.status.parts if x[0] not in own]):
-            live = ", ".join(name for name, is_live, _ in parts if is_live)
-            progress = parts, self.status.merged_tokens
-            if not live or before not in (None, progress):
-                self.part_warnings = [LATER_PARTS]
-            if progress != before:
-                before, changed_s = progress, time.monotonic()
-            if said != (said := WAITS_FOR_PARTS.format(live) if live else VACANT.format(len(parts), VACANT_S)):
-                self.say(said)
-            if time.monotonic() - changed_s > (PAUSED_S if live else VACANT_S):
-                self.part_warnings.append(UNFINISHED_PARTS.format(len(parts)))
-                return
+        said = ""
+        while self._is_unsettled() and self.status and (line := self.parts_wait.update(self.status, time.monotonic())):
+            if line != said:
+                self.say(said := line)
             await asyncio.sleep(0.2)
 
     def _is_unsettled(self) -> bool:

@@ -106,7 +106,7 @@ class SplitLoader(PreparedLoader):
 
     def _after_missed(self, part: DataLoader[Any]) -> Iterator[Any]:
         """Yield the batches of `part`. A learner that joins late skips those of the steps that it has missed."""
-        if not any(model.training for model in self._script.models):
+        if self._is_held_out():
             yield from part
             return
         if self._script.late and self._script.position.is_own and not self._script.position.joined:
@@ -123,6 +123,12 @@ class SplitLoader(PreparedLoader):
             self.has_one_batch = self.trains
             with self._script.ignoring_steps():
                 yield batch
+
+    def _is_held_out(self) -> bool:
+        """Return whether this pass probably reads validation data. Eval mode does not prove it: some scripts train in it."""
+        script = self._script
+        is_trained = self.trains or script.loaders == 1 or script.position.saved_mean(self._number) > 0
+        return not is_trained and not any(model.training for model in script.models)
 
     def _new_part(self, part: DataLoader[Any]) -> Iterator[Any]:
         """Yield a part that no learner has begun. A late learner's first steps are ignored, so repeat their batches."""
