@@ -81,7 +81,7 @@ def test_abandoned_threads_do_not_keep_other_tasks_from_starting(client: Client,
     (error,) = time_out(client, hang, 1)
     of_coroutines = time_out(client, hang_in_to_thread, ASYNCIO_THREADS)
     assert client.gather([client.submit(pid), client.submit(pid_in_to_thread)], WAIT_S) == [first, first]
-    assert "thread runs on" in error and "a retry can overlap it" in error and "run='process'" in error
+    assert "thread runs on" in error and "A retry can overlap it" in error and "run='process'" in error
     assert error.partition("timeout of")[2] in [x.partition("timeout of")[2] for x in of_coroutines]
     (error,) = time_out(client, hang_without_a_thread, 1)
     assert "longer than its timeout" in error and "runs on" not in error

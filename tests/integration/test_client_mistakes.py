@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import queue
@@ -19,7 +20,7 @@ import pytest
 
 import plesio
 from chaos.processes import descendants
-from chaos.waiting import wait_printed
+from chaos.waiting import wait_for, wait_printed
 from plesio.errors import TaskFailed, UserError
 from plesio.pool.address import running_pool
 from plesio.pool.client import Client
@@ -392,10 +393,12 @@ def send(pids: list[int], number: int) -> None:
             os.kill(pid, number)
 
 
-def test_flush_raises_if_a_pool_without_its_journal_has_dropped_a_task(tmp_path: Path) -> None:
+def test_if_a_pool_has_lost_its_journal_flush_raises_and_a_consumer_keeps_waiting(tmp_path: Path) -> None:
     with plesio.connect(folder=tmp_path, workers=1):  # so that the next client's number is not the first one
         client = plesio.connect(folder=tmp_path)
-    with contextlib.closing(client):
+    with ThreadPoolExecutor() as threads, contextlib.closing(client):
+        waiting = threads.submit(asyncio.run, client.queue("later").get_async())
+        wait_for(lambda: client._connection.consumer.is_awaited, "the coroutine waits", WAIT_S)
         host = running_pool(tmp_path).pid
         group = [host, *descendants(host)]
         send(group, signal.SIGSTOP)
@@ -407,6 +410,8 @@ def test_flush_raises_if_a_pool_without_its_journal_has_dropped_a_task(tmp_path:
         send(group[::-1], signal.SIGKILL)
         with pytest.raises(TaskFailed, match="no longer knows"):
             client.flush(WAIT_S)
+        client.queue("later").put(2)
+        assert waiting.result(WAIT_S).value == 2
 
 
 def test_tasks_of_an_embedded_pool_do_not_get_a_databases_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -204,3 +204,8 @@ def test_a_smaller_model_is_measured_and_takes_new_versions(
     engine.update("new", new)
     run(engine)
     assert np.allclose(loaded.run_samples()[0], 2 * np.array(after.results), atol=1e-4)
+
+
+def test_pruning_refuses_a_weight_that_is_computed() -> None:
+    with pytest.raises(UserError, match="remove `weight_norm`"):
+        shrinking.shrink([torch.nn.utils.parametrizations.weight_norm(torch.nn.Linear(2, 2))], settings("Linear", prune=0.5))

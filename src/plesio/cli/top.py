@@ -32,7 +32,7 @@ QUIET_S = 10.0  # a run that has written nothing new for so many seconds was pro
 
 
 class Screen:
-    """Shows the status of a run on stdout: as a live table, or as a line of JSON for each update. Owned by the command."""
+    """Shows the status of a run on stdout: as a live table, or as a line of JSON for each update."""
 
     def __init__(self, title: str, as_json: bool) -> None:
         self.table = None if as_json else LiveTable(title, stderr=False)

@@ -31,7 +31,10 @@ class Chain:
         if not links:
             raise UserError("a chain needs at least one codec")
         if wrong := [link for link in links if not isinstance(link, Stage)]:
-            raise UserError(f"a chain takes codecs such as int8 and topk, not {wrong}; for feedback, write ef(a+b)")
+            raise UserError(
+                f"a chain takes codecs such as int8 and topk, not {wrong}; "
+                "for error feedback, wrap the whole chain, as in ef(topk(1/64)+int8)"
+            )
         object.__setattr__(self, "links", tuple(complete_chain(links)))
         check_order(self.links)
 

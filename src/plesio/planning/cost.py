@@ -72,7 +72,7 @@ def hierarchical_all_reduce_s(
 
 @_checked
 def exposed_s(communication_s: float, slack_s: float) -> float:
-    """Return the part of a transfer that computing cannot hide. Leaves out the CPU time of the transfer itself."""
+    """Return how long a learner waits for a transfer if it computes for `slack_s` meanwhile. Omits the CPU's work on it."""
     return max(0.0, communication_s - slack_s)
 
 

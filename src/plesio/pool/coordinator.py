@@ -96,6 +96,7 @@ class PoolCoordinator:
         self.inbox: list[s.Stimulus] = []
         self.questions: list[tuple[wire.Channel, m.Query]] = []
         self.released: list[str] = []  # names from ReleaseSegments
+        self.received_bytes: dict[str, int] = {}  # at the last tick, by session of a client with a lease
         # The next five are for a journal in a database.
         self.earlier: deque[tuple[list[s.Stimulus], wire.Channel]] = deque()  # see `_end_batch`
         self.muted: set[wire.Channel] = set()  # new channels; they must not get what the core decided for older ones
@@ -188,6 +189,7 @@ class PoolCoordinator:
         while True:
             await asyncio.sleep(self.driver.pause_s())
             if self.driver.tick_due():
+                self._renew_for_senders()
                 if self.shared:
                     self.must_tick = True
                     self.arrived.set()
@@ -198,6 +200,15 @@ class PoolCoordinator:
                 last_client_s = now_s
             elif self.embedded and now_s - last_client_s > IDLE_S:
                 self.stopping.set()
+
+    def _renew_for_senders(self) -> None:
+        """Renew the leases of clients whose bytes keep arriving. Their own renewals may wait behind a long message."""
+        sessions = (self.state.durable.sessions.get(client, "") for client in self.state.volatile.lease_ends_s)
+        channels, before = self.peers["client"], self.received_bytes
+        self.received_bytes = {session: channels[session].bytes_received for session in sessions if session in channels}
+        for session, size_bytes in self.received_bytes.items():
+            if size_bytes > before.get(session, size_bytes):
+                self._receive(s.RenewLeases(session))
 
     def _receive(self, stimulus: s.Stimulus) -> None:
         """Put a stimulus into the inbox. Used for stimuli that no peer sends, such as a tick or the end of a connection."""

@@ -16,6 +16,10 @@ from plesio.errors import UserError
 from plesio.serving.messages import ReplicaSettings
 
 ROUNDS = 5
+COMPUTED = (
+    "--prune cannot change a layer of the class {}, because it computes its weight in each call; remove `weight_norm` or "
+    "the like after you load the model, or omit --prune"
+)
 
 
 class ModelFigures(NamedTuple):
@@ -37,6 +41,8 @@ def shrink(modules: Sequence[nn.Module], settings: ReplicaSettings) -> None:
         if not weighted:
             raise UserError("--prune found no matrix of weights; keep the torch module in an attribute of your class")
         for layer in weighted:
+            if not isinstance(layer.weight, nn.Parameter):
+                raise UserError(COMPUTED.format(type(layer).__name__))
             weight = layer.get_parameter("weight").data
             threshold = weight.abs().flatten().float().kthvalue(max(1, round(settings.prune * weight.numel()))).values
             weight.masked_fill_(weight.abs() <= threshold, 0.0)

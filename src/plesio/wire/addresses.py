@@ -49,7 +49,7 @@ def describe(host: str, port: int) -> str:
 
 
 def split(host: str, port: int) -> list[HostPort]:
-    """Return the addresses of a list, or the only address. Raises UserError if one of them is not HOST:PORT."""
+    """Split at commas: ('a:1,b', 2) gives [('a', 1), ('b', 2)]. Raises UserError if a part is not HOST:PORT."""
     parts = [part.strip().rpartition(":") for part in f"{host}:{port}".split(",")]
     if not all(name and number.isdecimal() and int(number) < 65536 for name, _, number in parts):
         raise UserError(f"'{host}:{port}' is not a list of addresses; write HOST:PORT,HOST:PORT")

@@ -1,6 +1,6 @@
 # run: python FILE FREE_PORT
 # prints: received 20 messages
-"""A delivery takes longer than the timeout with which the program polls."""
+"""An upload takes longer than a lock's lease, and a delivery takes longer than the timeout with which the program polls."""
 
 import contextlib
 import socket
@@ -33,7 +33,8 @@ with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as pool, socket.
         threading.Thread(target=relay, args=(server,), daemon=True).start()
         with plesio.connect(f"127.0.0.1:{server.getsockname()[1]}", token_file="token") as client:
             queue = client.queue("images")
-            queue.put_many([bytes(50_000)] * 20)
+            with client.lock("upload"):
+                queue.put_many([bytes(50_000)] * 80)
             messages = next(filter(None, (queue.get_many(20, timeout=0.6) for _ in range(20))), [])
             queue.ack_many(messages)
             print("received", len(messages), "messages")

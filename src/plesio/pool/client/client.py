@@ -219,7 +219,7 @@ class Client(AsyncExecutor):
 
         If the pool has refused tasks whose futures you have not read, raises the first of these errors; later calls do not.
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
-        A thread that has submitted since its last flush ignores other running threads, unless either is the main thread.
+        Outside of tasks, a non-main thread with new submissions does not wait for those of other running non-main threads.
         """
         cancel_abandoned(self._submitter)
         self._submitter.confirm(timeout)

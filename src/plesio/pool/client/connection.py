@@ -392,5 +392,6 @@ class PoolConnection:
     def _end_all(self, error: PlesioError) -> None:
         """End all open futures and requests with this error, because the pool will not answer them."""
         self.submitter.end_all(error)
-        self.consumer.end_all()
+        if not self.is_usable:  # otherwise the client sends its requests for messages again
+            self.consumer.end_all()
         self.locks.end_all(str(error))

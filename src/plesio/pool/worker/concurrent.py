@@ -43,8 +43,8 @@ FINISH_S = 30.0  # before that, its running tasks get this many seconds to finis
 CHECK_S = 0.25  # seconds until the event loop checks again whether the connection is closed or the slot must end
 BLOCKED_S = 2 * CHECK_S  # the event loop counts as blocked if it has not done this check for so long
 RUNS_ON = (
-    "; its thread runs on, because Python cannot stop a thread, so a retry can overlap it; give the blocking call its own "
-    "timeout, or make the task a plain function with run='process', which the timeout stops"
+    "; its thread runs on, because Python cannot stop a thread. A retry can overlap it. Give the blocking call its own "
+    "timeout. Or make the task a plain function with run='process', which the timeout stops"
 )
 UNFINISHED = (
     "ends, and drops unfinished coroutines that its tasks have started: {}; "

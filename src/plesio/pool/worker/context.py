@@ -62,7 +62,7 @@ _seen: dict[int, int] = {}  # see SlotUp.seen
 
 
 def note_seen(term: int, facts: int) -> None:
-    """Record that the pool's journal has had this many facts in this term."""
+    """Record that the journal held at least `facts` facts in a coordinator's term. This reveals a restored backup later."""
     if facts > _seen.get(term, 0):
         _seen[term] = facts
 

@@ -180,7 +180,10 @@ class SendPiece(WireMessage, frozen=True):
 
 
 class PrepareVersion(WireMessage, frozen=True):
-    """Rank 0 to a rank: download and decode your piece of a version. `made`: its VersionMade. `key`: that of the piece."""
+    """Rank 0 asks a rank to download and decode its piece of a version.
+
+    `made`: the encoded VersionMade. `key`: identifies the piece; None if there is nothing to download.
+    """
 
     ticket: int
     made: bytes

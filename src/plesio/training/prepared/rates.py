@@ -159,7 +159,7 @@ class EpochRates:
             self._record()
 
     def end(self) -> None:
-        """Call this after a complete pass."""
+        """After a complete pass, stop using past rates, and record whether the script has changed a rate in the pass."""
         self._script.engine.replica.optimizers.rates_of_step = []
         self.by_step |= self._rates() != self._at_start
 
