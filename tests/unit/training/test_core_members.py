@@ -260,3 +260,15 @@ def test_a_run_waits_for_an_expected_guest_unless_the_coordinator_deals_the_data
     assert ("laptop", True, 0) in stream_parts.unfinished(members.state.durable)
     members.give(s.AskUnits("learner-0", 1, 1, 1, Dataset(8, 1, 1)))
     assert not stream_parts.unfinished(members.state.durable)
+
+
+@pytest.mark.parametrize("own", ["learner", "pool"])
+@pytest.mark.parametrize("guests_first", [False, True])
+@pytest.mark.parametrize("strategy", ["sync", "async", "localsgd"])
+def test_a_guest_may_have_another_optimizer_only_with_local_steps(strategy: str, guests_first: bool, own: str) -> None:
+    members = Members((f"{own}-0", f"{own}-1"), strategy=strategy)
+    joins = [(f"{own}-0", "Adam"), ("same", "Adam"), ("older-build", ""), ("other", "SGD")]
+    for name, optimizers in reversed(joins) if guests_first else joins:
+        members.give(s.Join(name, "z", "m", 10, optimizers=optimizers))
+    refused = dict(joins).keys() - {member.name for member in members.state.durable.live_members}
+    assert refused == (set() if strategy == "localsgd" else {"other"})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import msgspec
@@ -17,6 +18,8 @@ MAKERS: dict[str, Any] = {
     "adam": lambda groups: torch.optim.Adam(groups, lr=0.02, amsgrad=True),
     "adamw": lambda groups: torch.optim.AdamW(groups, lr=0.02, betas=(0.8, 0.95)),
     "adagrad": lambda groups: torch.optim.Adagrad(groups, lr=0.02, lr_decay=0.1),
+    "decoupled": lambda groups: torch.optim.Adam(groups, weight_decay=0.1, decoupled_weight_decay=True),
+    "accumulator": lambda groups: torch.optim.Adagrad(groups, initial_accumulator_value=0.1),
 }
 
 
@@ -43,6 +46,17 @@ def test_it_steps_like_the_learners_optimizer_through_rate_changes_and_a_restart
     for one, other in zip(mine, theirs, strict=True):
         assert torch.equal(one, other)
     assert served.state().keys() == export_state([optimizer], mine).keys()
+
+
+@pytest.mark.parametrize("names", list(itertools.permutations(["sgd", "adam", "adagrad"], 2)))
+def test_a_snapshots_state_of_another_optimizer_is_dropped(names: tuple[str, str]) -> None:
+    def step(name: str, state: dict[str, torch.Tensor]) -> ServedOptimizer:
+        served = ServedOptimizer(own := parameters(), state)
+        served.step(read_rule(rule_of([MAKERS[name](own)], own), len(own)), [torch.ones_like(p) for p in own])
+        return served
+
+    resumed, new = step(names[1], step(names[0], {}).state()), step(names[1], {})
+    torch.testing.assert_close((resumed.parameters, resumed.state()), (new.parameters, new.state()))
 
 
 def test_an_optimizer_that_the_synchronizer_does_not_have_is_refused() -> None:

@@ -125,6 +125,13 @@ def test_learners_whose_samples_differ_are_named_once() -> None:
     assert [x.learners for x in it.facts if isinstance(x, f.OtherSamples)] == [("a",)]
 
 
+def test_a_push_that_ends_a_unit_twice_is_refused() -> None:
+    it = Driver()
+    it.give(s.AskUnits("a", 1, 1, 4, Dataset(8, 1, 1)))
+    effects = it.give(s.PushArrived("y", msgspec.structs.replace(PUSH, bases=(Version(1, 0),), ended=(Span(0, 0, 2),) * 2)))
+    assert [x.reason for x in effects if isinstance(x, e.AnswerPush)] == ["lease"]
+
+
 @pytest.mark.parametrize("base", [Version(1, 0), Version(1, 5)])
 def test_a_push_that_claims_a_billion_units_is_refused_at_once(base: Version) -> None:
     it = Driver()

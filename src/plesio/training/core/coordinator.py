@@ -159,9 +159,16 @@ def _join(tx: RunTransaction, stimulus: s.Join) -> None:
             reason = _other_model(guest.name, durable.parameters, durable.signature, stimulus.signature)
             tx.refuse_join(guest.name, guest.incarnation, reason)
         tx.emit(f.ModelDeclared(stimulus.signature, stimulus.parameters))
+    if reason := _other_optimizers(tx, name, stimulus.optimizers):
+        tx.refuse_join(name, incarnation, reason)
+        return
     member = durable.members.get(name)
     if member is None or not member.live or member.incarnation != incarnation:
         member = _admit(tx, stimulus, member)
+    for guest in durable.live_members:  # a guest can come before the run's own learners
+        if reason := _other_optimizers(tx, guest.name, guest.optimizers):
+            recovery.end_member(tx, guest, "left")
+            tx.refuse_join(guest.name, guest.incarnation, reason)
     beats = tx.heartbeats(name)
     beats.beat(tx.now_s)
     beats.base = None  # a learner that joins has not loaded a version yet
@@ -178,6 +185,20 @@ def _other_model(name: str, parameters: int, signature: str, expected: str) -> s
     )
 
 
+def _other_optimizers(tx: RunTransaction, name: str, optimizers: str) -> str:
+    """Return why a guest with these optimizers cannot take part; '' if it can. With local steps, optimizers may differ."""
+    durable, prefix = tx.durable, "pool-" if tx.durable.first.startswith("pool-") else names.OWN
+    own = {member.optimizers for member in durable.members.values() if member.name.startswith(prefix)} - {""}
+    if name.startswith((prefix, names.OWN)) or not own or optimizers in {"", *own}:
+        return ""
+    if all(phase.strategy.kind == "local" for phase in durable.timeline.schedule.phases[len(durable.ends) :]):
+        return ""
+    return (
+        f"learner {name!r} trains with {optimizers}, but the run trains with {min(own)}; give every learner the same "
+        "optimizers. They may differ only in a run with local steps and --start-rounds 0"
+    )
+
+
 def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Member:
     """Start a new generation of a learner that joins. `former`: its last generation, which ends now if still live."""
     durable, name = tx.durable, stimulus.name
@@ -188,7 +209,8 @@ def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Membe
     if not durable.signature:
         tx.emit(f.ModelDeclared(stimulus.signature, stimulus.parameters))
     known, part = list(durable.members), stream_parts.choose(tx, name, is_new_process=not same)
-    tx.emit(f.MemberJoined(name, generation, stimulus.incarnation, names.owner_of(stimulus.proof), part))
+    owner = names.owner_of(stimulus.proof)
+    tx.emit(f.MemberJoined(name, generation, stimulus.incarnation, owner, part, stimulus.optimizers))
     for other in known:
         if other not in durable.members:
             tx.order(e.Forget(other))

@@ -24,6 +24,7 @@ class MemberJoined(Fact, frozen=True):
     incarnation: str  # the id of its process, such as `x`; `x.2` after this process has joined again twice
     owner: str = ""  # the digest of its proof; see names.py
     part: int | None = None  # which part of a stream it holds now; see stream_parts.py
+    optimizers: str = ""  # see Join
 
 
 class MemberEnded(Fact, frozen=True):

@@ -142,12 +142,13 @@ def units_after_roll_back(state: DurableRun) -> tuple[tuple[Span, ...], tuple[Sp
 
 
 def lacks_leases(state: DurableRun, push: Contribution) -> bool:
-    """Return whether the push names units that are not leased to its sender."""
+    """Return whether the push names units that are not leased to its sender, or ends a unit twice."""
     leased = {unit.id for unit in state.unit_table.leased_to(push.contributor, push.generation)}
     named = (*push.ended, *push.begun)
     if sum(max(0, span.stop - span.start) for span in named) > 2 * len(leased):
         return True  # decided without `ids_in`, because a faulty span can contain billions of units
-    return not set(ids_in(named)) <= leased
+    ended = list(ids_in(push.ended))
+    return len(set(ended)) < len(ended) or not set(ids_in(named)) <= leased
 
 
 def lacks_parts(state: DurableRun, push: Contribution) -> bool:

@@ -44,6 +44,7 @@ class Member(msgspec.Struct):
     joined: int = 0  # number of the run's newest version when the process first joined
     ended_at: int = 0  # the run's `fact_count` when the member ended
     positions: PushedPositions = msgspec.field(default_factory=PushedPositions)  # of all its generations
+    optimizers: str = ""  # see Join
 
     def void(self, seq: int) -> None:
         """Record that push number `seq` was refused or rolled back."""
@@ -163,6 +164,7 @@ def _member_joined(state: DurableRun, fact: f.MemberJoined) -> None:
         joined = former.joined  # so that the same learner goes on saving for the run; see `DurableRun.first`
     positions = PushedPositions() if former is None else former.positions
     state.members[fact.name] = Member(fact.name, fact.generation, fact.incarnation, joined=joined, positions=positions)
+    state.members[fact.name].optimizers = fact.optimizers
     if fact.owner:
         state.owners[fact.name] = fact.owner
     if fact.part is not None:

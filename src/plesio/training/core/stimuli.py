@@ -39,6 +39,7 @@ class Join(Stimulus, frozen=True):
     signature: PlainWords  # digest of the names, shapes and dtypes of its model's parameters and buffers
     parameters: int  # how many values the model's parameters contain in total
     proof: str = ""  # proves that the name is this learner's own; see names.py
+    optimizers: PlainWords = ""  # the names of its optimizers' classes; '' if they are unknown
 
 
 class FromLearner(Stimulus, frozen=True):

@@ -72,6 +72,7 @@ class LearnerIdentity(msgspec.Struct):
     ticket: str = ""  # see Settings
     leased: int = 0  # this field and the next: see ReportBase
     merged: int = 0
+    optimizers: str = ""  # see Join
 
 
 class LearnerConnection:
@@ -234,7 +235,7 @@ class LearnerConnection:
         """Send Join, or ReportBase if the learner already has a version. Then repeat all unanswered requests."""
         me = self.identity
         if me.base is None:
-            self._send(s.Join(me.name, me.incarnation, me.signature, me.parameters, me.proof))
+            self._send(s.Join(me.name, me.incarnation, me.signature, me.parameters, me.proof, me.optimizers))
         else:
             self._send(s.ReportBase(me.name, me.generation, me.base, me.incarnation, me.proof, me.leased, me.merged))
         if self.open_request is not None and self.open_request.generation == me.generation:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -31,6 +32,11 @@ def hookable(optimizer: Optimizer) -> list[Optimizer]:
     for each in found:
         Optimizer.__setstate__(each, {})
     return found
+
+
+def class_names(optimizers: list[Optimizer]) -> str:
+    """Return a text such as 'Muon and AdamW', in the form that the coordinator accepts."""
+    return " and ".join(re.sub(r"\W", "_", type(optimizer).__name__) for optimizer in optimizers)[:80]
 
 
 @contextmanager

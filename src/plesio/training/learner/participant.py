@@ -66,10 +66,10 @@ class Participant:
     def _identity(self) -> LearnerIdentity:
         """Return the identity with which the learner joins. It gets a new incarnation each time it joins again."""
         me, layout = self.settings, self.layout
-        incarnation = me.incarnation + (f".{self.rejoins}" if self.rejoins else "")
         return LearnerIdentity(
-            me.name, incarnation, layout.signature(), layout.numel, region=me.region, proof=me.proof, ticket=me.ticket
-        )
+            me.name, me.incarnation + (f".{self.rejoins}" if self.rejoins else ""), layout.signature(), layout.numel,
+            region=me.region, proof=me.proof, ticket=me.ticket, optimizers=self.replica.optimizers.first_classes,
+        )  # fmt: skip
 
     def join(self) -> None:
         """Join the run, and wait for a version. The learner downloads it only if its own state differs."""

@@ -18,7 +18,7 @@ from torch.utils.hooks import RemovableHandle
 from plesio.errors import UserError
 from plesio.training.learner.clipping import Clipping, clip_mean
 from plesio.training.learner.loaded_settings import LoadedSettings
-from plesio.training.learner.optimizer_objects import hookable, same_random_numbers, stand_in, with_inner
+from plesio.training.learner.optimizer_objects import class_names, hookable, same_random_numbers, stand_in, with_inner
 from plesio.training.learner.postponed import PostponedSteps
 from plesio.training.tensors.flat import Layout
 from plesio.training.tensors.optimizers import (
@@ -89,6 +89,7 @@ class UserOptimizers:
         self._early = PostponedSteps()  # postponed `apply` calls: their optimizer is not made yet
         for optimizer in optimizers:
             self._add(optimizer)
+        self.first_classes = class_names(self.steppers)  # without later optimizers, which other learners may still lack
         self._needs_state = any(optimizer.state for optimizer in self.steppers)
         self._initial, self.loaded = self._settings(), LoadedSettings()
         self.clipping = Clipping(parameters, self._steps_on_mean, in_group=bool(layout.places))

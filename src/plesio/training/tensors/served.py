@@ -22,6 +22,9 @@ SERVED: dict[str, tuple[type[Optimizer], tuple[str, ...]]] = {
     "Adagrad": (torch.optim.Adagrad, ("lr", "lr_decay", "weight_decay", "eps", "maximize")),
     "SparseAdam": (torch.optim.SparseAdam, ("lr", "betas", "eps", "maximize")),
 }
+# Learners send these settings only if the script uses them, because older builds refuse them.
+RARE = {"Adam": ("decoupled_weight_decay",), "Adagrad": ("initial_accumulator_value",)}
+STATE_OF = {"SGD": "momentum_buffer", "Adagrad": "sum"}  # a key of each optimizer's state; the others have 'exp_avg'
 NOT_TRAINED = -1  # index for a parameter that belongs to the optimizer, but not to the trained model
 MAX_OPTIMIZERS = 32
 SQUARES = ("exp_avg_sq", "max_exp_avg_sq", "sum")  # the states by whose roots the optimizers divide a step
@@ -66,6 +69,7 @@ def rule_of(
         served, options = SERVED.get(name := type(optimizer).__name__, (None, ()))
         if type(optimizer) is not served:
             raise UserError(unserved(optimizer))
+        options += tuple(key for key in RARE.get(name, ()) if any(group.get(key) for group in optimizer.param_groups))
         groups = tuple(
             Group(
                 tuple(index.get(id(p), NOT_TRAINED) for p in group["params"]),
@@ -120,7 +124,7 @@ def _check_group(name: str, group: Group, parameters: int) -> None:
         raise CodecError("the optimizer's settings name a parameter that the model does not have")
     if len(group.members) > 2 * parameters + 64:
         raise CodecError(f"a parameter group lists {len(group.members)} parameters, more than the model has")
-    if set(group.options) != set(known := SERVED[name][1]):
+    if set(group.options).difference(RARE.get(name, ())) != set(known := SERVED[name][1]):
         raise CodecError(f"each parameter group of {name} must have the settings {', '.join(known)}")
     for key, value in group.options.items():
         values, below = (value, 1.0) if isinstance(value, tuple) else ((value,), math.inf)
@@ -188,9 +192,14 @@ class ServedOptimizer:
                 {"params": [torch.empty(0) if i == NOT_TRAINED else self.parameters[i] for i in g.members], **g.options}
                 for g in groups
             ]
-            self._optimizers.append(SERVED[name][0](own))  # type: ignore[call-arg]
+            rare: dict[str, Any] = {key: x for key, x in groups[0].options.items() if key in RARE.get(name, ())}
+            self._optimizers.append(SERVED[name][0](own, **rare))
         made = [dict(optimizer.state) for optimizer in self._optimizers]  # Adagrad makes its state at once
         load_state(state, self._optimizers, self.parameters)
         for optimizer, first in zip(self._optimizers, made, strict=True):
+            key = STATE_OF.get(type(optimizer).__name__, "exp_avg")
+            for entries in optimizer.state.values():
+                if isinstance(entries, dict) and key not in entries:  # a snapshot can have the state of another class
+                    entries.clear()
             for parameter, entries in first.items():
                 optimizer.state[parameter] = entries | optimizer.state[parameter]
