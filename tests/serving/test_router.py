@@ -159,6 +159,15 @@ def test_requests_spread_by_their_tokens_and_wait_by_their_priority() -> None:
     assert list(world.work["x"]) == list(range(r.MAX_REQUESTS, 0, -1))
 
 
+def test_a_request_waits_while_the_link_to_its_replica_is_congested() -> None:
+    world = Replicas("x")
+    world.router.submit(ServeRequest(1, "predict", b"1"))
+    world.router.dispatch(congested=["x"])
+    assert not world.router.sends
+    world.deliver()
+    assert list(world.work["x"]) == [1]
+
+
 def test_a_silent_replica_hangs_after_a_deadline_that_follows_its_slowest_step() -> None:
     world = Replicas("x")
     world.submit(0)

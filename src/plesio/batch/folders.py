@@ -17,6 +17,8 @@ from plesio.processes import logs
 MANIFEST, PART_NAME = "manifest.jsonl", re.compile(r"part-(\d{5,})\.jsonl")  # in the output of a map; see output.py
 HIDDEN = (".", "_")  # files and folders whose names begin like this are no input; see `list_files` for an exception
 SIDE_FILES = {"", ".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".txt", ".parquet", ".gz"}  # such as _errors.jsonl
+TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
+PARTITIONS = re.compile(r"(/[^/=]*=[^/]*)+$")  # such as /year=2026/lang=de
 NULL = "__HIVE_DEFAULT_PARTITION__"
 INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")  # without leading zeros, and within 64 bits
 
@@ -74,6 +76,17 @@ def _is_of_map(fs: Any, path: str) -> bool:
             raise UserError(f"{os.path.dirname(path)} is the output of a map that is not finished; finish that map first")
     warn_of_changed_parts(fs, os.path.dirname(path), lines)
     return True
+
+
+def refuse_tables(fs: Any, folder: str, paths: list[str]) -> None:
+    """Raise UserError if these Parquet files belong to a table whose log decides which of their rows are valid."""
+    for table in sorted({folder, *(PARTITIONS.sub("", os.path.dirname(path)) for path in paths)}):
+        for log, kind in TABLE_LOGS.items():
+            if (os.path if fs is None else fs).isdir(os.path.join(table, log)):
+                raise UserError(
+                    f"{table} is a {kind} table, so its files can also hold deleted and outdated rows; export the table "
+                    "to plain Parquet files, and read those"
+                )
 
 
 def part_name(number: int) -> str:

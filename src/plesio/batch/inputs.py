@@ -278,7 +278,10 @@ def find(name: str, format: str = "") -> Input:
     if not paths:
         raise UserError(f"the folder {name!r} has no files to read; names that start with '.' or '_' are skipped")
     root = path if is_folder else os.path.dirname(path)
-    return Input(fs, path if fs is None else name, paths, sizes, format or _guess_format(name, paths, is_folder), root)
+    format = format or _guess_format(name, paths, is_folder)
+    if is_folder and format == "parquet":
+        folders.refuse_tables(fs, path, paths)
+    return Input(fs, path if fs is None else name, paths, sizes, format, root)
 
 
 def _locate(name: str) -> tuple[Any, str]:

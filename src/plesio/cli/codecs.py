@@ -10,7 +10,7 @@ import typer
 from plesio.cli.options import AsJson
 
 CODEC_HELP = "A codec, such as int8(128) or topk(1/64)+int4. Repeat the option for several. Default: one of each kind."
-app = typer.Typer(help="List codecs, which turn tensors into few bytes, and try them on a model.")
+app = typer.Typer(help="List the built-in codecs, which turn tensors into few bytes, and try them on a model.")
 
 
 @app.callback(invoke_without_command=True)

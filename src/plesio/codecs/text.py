@@ -78,7 +78,7 @@ def _stage(term: str) -> Stage:
             raise UserError(f"codec {term!r} has too many arguments; write sr(quantiser) or sr(quantiser, seed)")
         return Stochastic(_stage(quantiser), _number(seed[0], term, int) if seed else 0)
     if name in _WRAPPERS:
-        raise UserError(f"codec {term!r} cannot be a part of a chain or of 'sr'; for feedback, write ef(a+b)")
+        raise UserError(f"codec {term!r} cannot be a part of a chain or of 'sr'; {name!r} must be the outermost codec")
     if not name:
         raise UserError(
             f"{term!r} is not a valid codec; write a name, name(number), sr(name), a+b or ef(a+b). A name has only "

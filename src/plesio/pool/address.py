@@ -128,7 +128,10 @@ def folder_lock(folder: Path) -> Iterator[None]:
             finally:
                 notice.cancel()
                 notice.join()
-        yield
+        try:
+            yield
+        finally:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # if another thread has forked, the child would keep the lock
 
 
 def disk_problem(folder: Path) -> str:

@@ -6,6 +6,7 @@ The router remembers what each request has produced so far. See docs/decisions/0
 from __future__ import annotations
 
 import heapq
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -161,14 +162,17 @@ class RequestRouter:
             replica.silent_s += elapsed_s
         return [name for name, replica in self.replicas.items() if replica.silent_s > self._patience_s(replica)]
 
-    def dispatch(self) -> None:
-        """Give each waiting request to the replica with the fewest waiting tokens, while replicas have room."""
+    def dispatch(self, congested: Collection[str] = ()) -> None:
+        """Give each waiting request to the replica with the fewest waiting tokens, while replicas have room.
+
+        `congested`: replicas that have many bytes left to read, such as the bodies of cancelled requests. They get none.
+        """
         skipped = []
         while self._waiting:
             if (routed := self.requests.get(self._waiting[0][2])) is None:
                 heapq.heappop(self._waiting)
                 continue
-            free = [name for name, replica in self.replicas.items() if self._has_room(replica, routed)]
+            free = [name for name, x in self.replicas.items() if name not in congested and self._has_room(x, routed)]
             if routed.wants_new_s > 0:
                 free = [name for name in free if not self.replicas[name].assigned]
             elif not free:

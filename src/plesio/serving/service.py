@@ -21,7 +21,7 @@ from plesio.serving.contents import RUN, Contents, difference, has_other_code
 from plesio.serving.placement import ReplicaPlacement
 from plesio.serving.router import SILENT_S, RequestRouter
 from plesio.wire import server
-from plesio.wire.channel import Channel
+from plesio.wire.channel import QUEUE_BYTES, Channel
 from plesio.wire.frames import Limits
 from plesio.wire.tls import Tls
 
@@ -143,7 +143,7 @@ class ModelService:
     def _flush(self) -> None:
         router, frames = self.router, defaultdict(list)
         self._flush_is_due = False
-        router.dispatch()
+        router.dispatch([x.name for channel, x in self._connected.items() if channel.unsent_bytes > QUEUE_BYTES // 2])
         for name, message in router.sends:
             frames[name].append(m.encode(message))
         for output in router.answers:

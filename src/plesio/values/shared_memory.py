@@ -33,6 +33,7 @@ from plesio.values.layout import SegmentPart, offsets
 FREE_SHARE = 1 / 4  # the part of `limit_bytes` that files kept for reuse may take
 FREE_BYTES = 1 << 30  # files kept for reuse never take more than this
 RESERVE_BYTES = 256 << 20  # segments leave this much of the disk to the journal, or a tenth of a small disk
+LOCK_S = 2.0  # the longest wait for the folder's lock; the coordinator needs it, and must not miss heartbeats
 _HEX = frozenset("0123456789abcdef")
 _COUNT = struct.Struct("<q")
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
@@ -201,7 +202,7 @@ class Shares:
         try:
             if {os.geteuid()} != {os.fstat(descriptor).st_uid, os.stat(self.folder).st_uid}:
                 raise PermissionError(errno.EPERM, "the folder belongs to another user")
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            _lock_or_replace(descriptor, path)
             count = os.pread(descriptor, _COUNT.size, 0)
             before = _COUNT.unpack(count)[0] if len(count) == _COUNT.size else 0
             counter = _ByteCounter(before)
@@ -210,6 +211,7 @@ class Shares:
             finally:
                 if counter.used_bytes != before:
                     os.pwrite(descriptor, _COUNT.pack(counter.used_bytes), 0)
+                fcntl.flock(descriptor, fcntl.LOCK_UN)  # if another thread has forked, the child would keep the lock
         finally:
             os.close(descriptor)
 
@@ -219,13 +221,14 @@ class Shares:
             path = self.folder / name
             free = list(os.scandir(self._free))
             for entry in free:
-                if _free_size(entry.name) == size and not _in_use(entry.path):
-                    os.rename(entry.path, path)
-                    return _locked(path, os.O_RDWR)
+                with contextlib.suppress(FileNotFoundError):  # see `_lock_or_replace`
+                    if _free_size(entry.name) == size and not _in_use(entry.path):
+                        os.rename(entry.path, path)
+                        return _locked(path, os.O_RDWR)
             for entry in free:
                 if size <= self._room(counter):
                     break
-                os.unlink(entry.path)
+                Path(entry.path).unlink(missing_ok=True)
                 counter.used_bytes -= _free_size(entry.name)
             if size > (room := self._room(counter)):
                 raise OSError(errno.ENOSPC, f"the disk is too full, only {max(0, room) >> 20} MiB can be used")
@@ -273,6 +276,20 @@ class _ByteCounter:
         self.used_bytes = used_bytes
 
 
+def _lock_or_replace(descriptor: int, path: Path) -> None:
+    """Lock the counter's file. If that takes LOCK_S, delete the file and go on, because its holder may be stopped.
+
+    The count is then wrong until the next sweep. The segments stay safe, because only one process can rename a file.
+    """
+    began_s = time.monotonic()
+    while (waited_s := time.monotonic() - began_s) < LOCK_S:
+        with contextlib.suppress(BlockingIOError):
+            return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        time.sleep(min(waited_s / 4, 0.002))
+    if os.fstat(descriptor).st_nlink:
+        path.unlink(missing_ok=True)
+
+
 def _is_name(name: str) -> bool:
     return len(name) == 32 and _HEX.issuperset(name)
 
@@ -292,6 +309,7 @@ def _in_use(path: str) -> bool:
     descriptor = os.open(path, os.O_RDONLY | _OPEN)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child would keep the lock
     except BlockingIOError:
         return True
     finally:

@@ -77,13 +77,13 @@ class BlockingChannel:
                 self.close()
                 raise WireError(f"the connection broke: {error}") from error
 
-    def ready(self, timeout_s: float | None) -> bool:
-        """Wait up to `timeout_s` for data (None: without limit). Return whether there is any."""
+    def ready(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s`. Return whether data has arrived, or the connection has ended."""
         pending = getattr(self.sock, "pending", None)
-        if pending is not None and pending():
+        if self.closed or (pending is not None and pending()):  # another file may have a closed socket's number now
             return True
         try:
-            return bool(self._readable.poll(None if timeout_s is None else max(0, round(1000 * timeout_s + 0.49))))
+            return bool(self._readable.poll(max(0, round(1000 * timeout_s + 0.49))))
         except (OSError, ValueError) as error:
             raise WireError(f"the connection broke: {error}") from error
 
@@ -151,7 +151,8 @@ class BlockingChannel:
         """
         import ssl
 
-        self.ready(None)
+        while not self.ready(RECEIVE_S):
+            pass
         with self._sending:
             timeout_s = self.sock.gettimeout()
             self.sock.settimeout(0.0)

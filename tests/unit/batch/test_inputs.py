@@ -314,3 +314,14 @@ def test_an_underscore_hides_markers_but_no_photos(tmp_path: Path, names: list[s
 def test_a_column_name_may_contain_another_delimiter(tmp_path: Path, text: str, row: dict[str, str]) -> None:
     (tmp_path / "rows.csv").write_text(text)
     assert list(find(str(tmp_path / "rows.csv")).read(START, 5)) == [[row]]
+
+
+@pytest.mark.parametrize("log", ["_delta_log", ".hoodie"])
+@pytest.mark.parametrize("folder", ["", "table", "table/lang=de"])
+def test_a_table_whose_files_hold_deleted_rows_is_refused(tmp_path: Path, log: str, folder: str) -> None:
+    (file := tmp_path / "table/lang=de/0.parquet").parent.mkdir(parents=True)
+    file.touch()
+    assert find(str(tmp_path / folder)).paths == [str(file)]
+    (tmp_path / "table" / log).mkdir()
+    with pytest.raises(UserError, match="export the table"):
+        find(str(tmp_path / folder))

@@ -8,6 +8,7 @@ import socket
 
 import pytest
 
+from plesio.errors import WireError
 from plesio.wire import polling
 from plesio.wire.blocking import RECEIVE_S, BlockingChannel
 from plesio.wire.frames import HEADER
@@ -82,3 +83,10 @@ def test_a_channel_that_polls_returns_every_frame_and_notices_the_end() -> None:
             assert channel.wait(RECEIVE_S) == [bytes([n])]
     with pytest.raises(Exception, match="closed"):
         channel.wait(RECEIVE_S)
+
+
+def test_a_closed_channel_does_not_wait_for_the_socket_that_has_its_number_now() -> None:
+    ours, theirs = socket.socketpair()
+    channel = BlockingChannel(ours)
+    with theirs, socket.socket(fileno=ours.detach()), pytest.raises(WireError):  # the number stays in use, and is silent
+        channel.wait(0.01)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import resource
 import signal
@@ -353,3 +354,15 @@ def test_rounded_sizes_waste_at_most_an_eighth() -> None:
     for size in range(1, 5 * MB, 4999):
         chosen = module._size_class(size)
         assert size <= chosen <= max(size * 9 / 8, size + 4096) and chosen % 4096 == 0
+
+
+def test_a_process_that_hangs_with_the_folders_lock_blocks_no_other_one(shares: Shares, child: Callable[..., Any]) -> None:
+    assert child("with shares._locked_counter(): print(flush=True); sys.stdin.readline()").stdout.readline()
+    name = child("print(shares.put([memoryview(b'abc')]))").communicate(timeout=120)[0].strip()
+    assert shares.open(name)[:3] == b"abc"
+
+
+def test_a_forked_child_does_not_keep_the_folders_lock(shares: Shares, child: Callable[..., Any]) -> None:
+    assert child("with shares._locked_counter(): os.fork() or sys.stdin.readline()").wait(120) == 0
+    with (shares.folder / "ledger").open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # raises if the file is locked
