@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -643,3 +644,34 @@ def test_a_function_without_a_result_is_mentioned(client: Client, pool: Path, tm
     for function, out in (("time:sleep", "nothing"), ("builtins:repr", "texts")):
         _, err = command(tmp_path, function, "in.jsonl", "--out", out, "--dir", str(pool))
         assert ("are null" in err) == (out == "nothing")
+
+
+def test_times_from_pandas_and_spark_reach_the_function(client: Client, tmp_path: Path, capfd: Any) -> None:
+    import pyarrow as pa
+    from pyarrow.parquet import write_table
+
+    (folder := tmp_path / "in").mkdir()
+    nested = pa.struct({"spans": pa.list_(pa.duration("ns")), "times": pa.map_(pa.string(), pa.time64("ns"))})
+    row = {"at": 1001, "more": {"spans": [10**9], "times": [("a", 0)]}}
+    write_table(pa.Table.from_pylist([row], pa.schema({"at": pa.timestamp("ns"), "more": nested})), folder / "0.parquet")
+    write_table(pa.table({"at": [datetime(9999, 12, 31)]}), folder / "1.parquet", flavor="spark")
+    map_records(fn("same"), folder, tmp_path / "out", pool=client)
+    first = {"at": "1970-01-01T00:00:00.000001", "more": {"spans": ["PT1S"], "times": [["a", "00:00:00"]]}}
+    assert results(tmp_path / "out") == [first, {"at": "9999-12-31T00:00:00"}]
+    assert capfd.readouterr().err.count("lose their nanoseconds") == 1
+    (folder / "2.parquet").touch()
+    with pytest.raises(UserError, match="2.parquet cannot be read"):
+        map_records(fn("same"), folder, tmp_path / "out", pool=client, restart=True)
+
+
+def test_a_map_names_the_records_that_it_waits_for(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.batch.flow.PATIENCE_S", 0.1)
+    monkeypatch.setattr("plesio.batch.flow.say", (gate := tmp_path / "gate").write_text)
+    map_records(fn("held"), make(tmp_path / "in.jsonl", 40, gate=str(gate)), tmp_path / "out", pool=client)
+    assert "the results 0 to 39" in gate.read_text()
+
+
+def test_a_map_says_that_it_ignores_the_options_of_a_task(client: Client, tmp_path: Path, capfd: Any) -> None:
+    (file := tmp_path / "with_options.py").write_text("import plesio\n@plesio.task(timeout_s=2)\ndef same(x): return x")
+    map_records(f"{file}:same", make(tmp_path / "in.jsonl", 1), tmp_path / "out", pool=client)
+    assert "ignores the options of `@plesio.task` (timeout_s)" in capfd.readouterr().err

@@ -11,7 +11,7 @@ import pytest
 import transformers
 
 from chaos.waiting import wait_for
-from plesio.errors import ModelMismatch
+from plesio.errors import ModelMismatch, UserError
 from plesio.serving import loading
 from plesio.serving.messages import ReplicaSettings
 from plesio.training.followers.loading import end_tokens, match_configs
@@ -95,6 +95,12 @@ def test_a_server_says_that_it_guesses_the_pooling_of_a_run(tmp_path: Path, monk
     folder = tiny.save(tmp_path, "bert", kind="")
     monkeypatch.setattr(loading, "_folder", lambda _: contextlib.nullcontext(folder))
     assert "--follow runs/r" in loading.load(ReplicaSettings(model="runs/r", follow="runs/r")).warning
+    assert "mean pooling" in loading.load(ReplicaSettings(model=folder)).warning
+    Path(folder, "modules.json").write_text('[{"type": "Pooling", "path": "pooling"}]')
+    with pytest.raises(UserError, match="lacks the file pooling/config"):
+        loading.load(ReplicaSettings(model=folder))
+    Path(folder, "pooling").mkdir()
+    Path(folder, "pooling/config.json").write_text('{"pooling_mode": "cls"}')
     assert not loading.load(ReplicaSettings(model=folder, follow="runs/r")).warning
 
 

@@ -20,6 +20,7 @@ from plesio.batch import records, work
 from plesio.batch.spans import InputSpan, RecordBatch
 from plesio.errors import TaskCancelled, TaskFailed
 from plesio.pool.client import Client
+from plesio.pool.client.notices import say
 from plesio.pool.core import failures
 
 # How many batches may be unfinished: IN_FLIGHT_PER_SLOT for each slot of the pool, but always at least MIN_IN_FLIGHT.
@@ -28,6 +29,11 @@ WAIT_S = 0.25  # the longest time to wait for the next results
 COUNT_SLOTS_S = 5.0  # seconds between two counts of the pool's slots
 RETRIES = 3  # how often the pool retries a task that raises an exception, e.g. because the function's setup fails
 TASK_S = 0.1  # A task gets enough records to take about this long, because the pool needs some time for each task.
+PATIENCE_S = 60.0  # after this long without output, a map names the records that it waits for
+WAITS = (
+    "the map has waited {:.0f} s for the results {} to {}, counted from 0. A map has no timeout; if your function can hang, "
+    "let it raise an exception after a while"
+)
 QUEUE_PREFIX = "map-"
 KILLS = frozenset({failures.CRASHED, failures.MEMORY})  # after these failures, a batch is split
 # After these failures, a batch is submitted once more, and then split.
@@ -64,6 +70,7 @@ class TasksInFlight:
         self.batches: list[RecordBatch] = []  # the batches whose tasks have not ended
         self.submitted = 0  # how many batches were submitted for all `spans` together
         self._sizes: deque[int] = deque()  # how many batches were submitted for each of `spans`
+        self._waited_s, self._patience_s = 0.0, PATIENCE_S  # for the oldest span
         self._slots = 0
         self._busy: tuple[str, ...] = ()  # see work.MapRun
         self._counted_s = -COUNT_SLOTS_S
@@ -81,6 +88,7 @@ class TasksInFlight:
             self._collect()
             while self.spans and not self.spans[0].open:
                 self.submitted -= self._sizes.popleft()
+                self._waited_s = 0.0
                 yield self.spans.popleft()
             if not self.spans and not more:
                 return
@@ -97,7 +105,10 @@ class TasksInFlight:
         """Wait for about half of the tasks to end, but at most WAIT_S. Handling many results at once is cheaper."""
         ended = threading.Event()
         self.batches[len(self.batches) // 2].future.add_done_callback(lambda _: ended.set())
-        ended.wait(WAIT_S)
+        self._waited_s += 0.0 if ended.wait(WAIT_S) else WAIT_S
+        if self._waited_s >= self._patience_s:
+            self._patience_s, span = 4 * self._patience_s, self.spans[0]
+            say(WAITS.format(self._waited_s, span.first, span.first + span.count - 1))
 
     def _submit_span(self, batches: list[RecordBatch] | None) -> bool:
         if batches is None:

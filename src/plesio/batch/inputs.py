@@ -79,6 +79,11 @@ class Input:
         return FORMS[self.format]
 
     @property
+    def current_path(self) -> str:
+        """The file that is being read, for messages."""
+        return "stdin" if self.name == "-" else self.paths[self._number]
+
+    @property
     def has_offsets(self) -> bool:
         """Whether the records are lines of uncompressed files on this machine, so that a reader can seek to a line."""
         plain = self.fs is None and self.paths != ["-"] and not any(path.endswith(COMPRESSED) for path in self.paths)
@@ -174,7 +179,7 @@ class Input:
             raise self._unreadable(records.explain_encoding(error)) from error
 
     def _unreadable(self, reason: str) -> UserError:
-        return UserError(f"{'stdin' if self.name == '-' else self.paths[self._number]} cannot be read: {reason}")
+        return UserError(f"{self.current_path} cannot be read: {reason}")
 
     def _files(self) -> Iterator[BinaryIO]:
         for number, path in enumerate(self.paths):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import functools
 import io
 import itertools
 import re
@@ -73,9 +74,41 @@ def _fit(lines: list[str], delimiter: str) -> tuple[int, int]:
 
 
 def read_parquet(file: BinaryIO) -> Iterator[dict[str, Any]]:
-    """Yield the rows as dicts of Python values."""
+    """Yield the rows as dicts of Python values. Times lose their nanoseconds, which only the types of pandas can hold."""
     for batch in open_parquet(file).iter_batches(batch_size=PARQUET_ROWS):
+        for index, field in enumerate(map(_in_microseconds, batch.schema)):
+            if field.type != (column := batch.column(index)).type:
+                try:
+                    column = column.cast(field.type)
+                except ValueError:
+                    _warn_of_nanoseconds(field.name)
+                    column = column.cast(field.type, safe=False)
+                batch = batch.set_column(index, field, column)
         yield from batch.to_pylist()
+
+
+def _in_microseconds(field: Any) -> Any:
+    """Return a field of pyarrow in which all times in nanoseconds, also nested ones, are in microseconds."""
+    import pyarrow as pa
+
+    if "[ns" not in str(kind := field.type):
+        return field
+    if pa.types.is_struct(kind):
+        kind = pa.struct(map(_in_microseconds, kind))
+    elif pa.types.is_map(kind):
+        kind = pa.map_(_in_microseconds(kind.key_field), _in_microseconds(kind.item_field))
+    elif hasattr(kind, "value_field"):
+        kind = pa.large_list(_in_microseconds(kind.value_field))
+    elif pa.types.is_timestamp(kind):
+        kind = pa.timestamp("us", kind.tz)
+    elif pa.types.is_temporal(kind):
+        kind = pa.duration("us") if pa.types.is_duration(kind) else pa.time64("us")
+    return field.with_type(kind)
+
+
+@functools.cache  # so that a folder of many files causes one warning
+def _warn_of_nanoseconds(column: str) -> None:
+    logs.warn(f"the times in the column {column!r} lose their nanoseconds; if you need them, store the times as integers")
 
 
 def open_parquet(file: BinaryIO | str) -> Any:
@@ -83,4 +116,4 @@ def open_parquet(file: BinaryIO | str) -> Any:
     extras.require("reading Parquet", "data", "pyarrow")
     from pyarrow.parquet import ParquetFile
 
-    return ParquetFile(file)
+    return ParquetFile(file, coerce_int96_timestamp_unit="us")  # in nanoseconds, Spark's years after 2262 would overflow

@@ -22,6 +22,7 @@ import msgspec
 from plesio import deferred, torch_modules
 from plesio.batch import records, results
 from plesio.errors import UserError
+from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS
 from plesio.pool.worker import modules
 from plesio.pool.worker.functions import Functions
 
@@ -31,6 +32,7 @@ APPLY = (f"{__name__}:apply", f"{__name__}:apply_next")
 # What a user's code may raise without ending the worker. A CancelledError comes from the code's own `asyncio.run`.
 USER_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
 MAX_MESSAGE = 2000  # the most characters of an error message in dead.jsonl
+IGNORED = "warning: a map ignores the options of `@plesio.task` ({}); see its own options --require and --retry-failed"
 Versions = dict[str, str]  # name of a user's module -> digest of its file
 _MISSING = object()
 
@@ -106,6 +108,9 @@ def _set_up(fn: str, batched: bool) -> Prepared:
     before = modules.loaded_names()
     found = instantiate(fn)
     warning = warning_for(fn, found)
+    if (options := getattr(found, "__plesio_options__", None)) is not None:
+        ignored = ", ".join(x for x in RECIPE_OPTIONS if getattr(options, x) != getattr(NO_DEFAULTS, x))
+        warning = f"{warning}\n{IGNORED.format(ignored)}".strip() if ignored else warning
     if isinstance(_functions.get(fn), type) and hasattr(found, "batch"):
         found, batched = found.batch, True
     if not callable(found):

@@ -25,6 +25,10 @@ from plesio.serving.sources import is_code
 from plesio.training.followers.follower import Follower, follow
 
 HEADS = ("classifier.", "score.")  # the weights with which models of transformers classify
+NO_MODULES = (
+    "warning: {} has no modules.json, so the server uses mean pooling without normalization. If the model was trained "
+    "from one of sentence-transformers, copy that model's folder, and replace its model.safetensors"
+)
 NO_POOLING = (
     "warning: a run does not save its pooling method, so the server uses mean pooling without normalization. "
     "To use the pooling of a model from sentence-transformers, write `plesio serve MODEL --follow {}`"
@@ -149,6 +153,8 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
         return _language_model(model, tokenizer, folder, settings)._replace(warning=warning)
     if not kind and settings.model == settings.follow:
         warning = warning or NO_POOLING.format(settings.model)
+    elif not kind and read_json(folder, "modules.json") is None:
+        warning = warning or NO_MODULES.format(settings.model)
     limits = (read_json(folder, "sentence_bert_config.json") or {}).get("max_seq_length"), tokenizer.model_max_length
     longest = min(x for x in (*limits, getattr(config, "max_position_embeddings", None), 1 << 17) if x)
     encoder = TextEncoder(model, tokenizer, longest, read_recipe(folder, classifies=bool(kind)))

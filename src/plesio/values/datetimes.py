@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime
+from datetime import datetime, time
 
 from plesio.errors import CannotSend, ValueRefused
 
@@ -23,6 +23,13 @@ def write(value: datetime) -> str:
             "value.astimezone(zoneinfo.ZoneInfo(NAME)), or value.astimezone(datetime.UTC)"
         )
     return text
+
+
+def write_time(value: time) -> str:
+    """Return a time of day as text. Raises CannotSend if that would lose its zone."""
+    if value.tzinfo is not None and value.utcoffset() is None:
+        raise CannotSend("a time without a date would lose its zone; send a datetime")
+    return value.isoformat()
 
 
 def read(text: str) -> datetime:

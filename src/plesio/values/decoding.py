@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import date, timedelta
+from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -93,6 +93,7 @@ _READERS: dict[int, Callable[[memoryview], Any]] = {
     layout.TUPLES: _read_tuples,
     layout.DATETIME: lambda data: datetimes.read(str(data, "ascii")),
     layout.DATE: lambda data: date.fromisoformat(str(data, "ascii")),
+    layout.TIME: lambda data: time.fromisoformat(str(data, "ascii")),
     layout.TIMEDELTA: lambda data: timedelta(*_read_timedelta(data)),
     layout.DECIMAL: lambda data: Decimal(str(data, "ascii")),
     layout.UUID_BYTES: lambda data: UUID(bytes=bytes(data)),

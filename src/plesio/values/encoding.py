@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import enum
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from datetime import date, datetime, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from io import IOBase
 from itertools import chain
@@ -132,6 +132,7 @@ def _reference_or_array(value: Any, extras: _Extras) -> Ext:
 _WRITERS: dict[type, Callable[[Any], tuple[int, bytes]]] = {
     datetime: lambda value: (layout.DATETIME, datetimes.write(value).encode()),
     date: lambda value: (layout.DATE, value.isoformat().encode()),
+    time: lambda value: (layout.TIME, datetimes.write_time(value).encode()),
     timedelta: lambda value: (layout.TIMEDELTA, _pack((value.days, value.seconds, value.microseconds))),
     Decimal: lambda value: (layout.DECIMAL, str(value).encode()),
     UUID: lambda value: (layout.UUID_BYTES, value.bytes),

@@ -11,7 +11,7 @@ import base64
 import binascii
 import math
 import re
-from datetime import date, timedelta
+from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -86,7 +86,7 @@ class _Writer:
         return self._other(value)
 
     def _other(self, value: Any) -> Any:
-        if isinstance(value, date):
+        if isinstance(value, (date, time)):
             return value.isoformat()
         if isinstance(value, timedelta):
             return value.total_seconds()

@@ -30,7 +30,7 @@ COMPLEX = struct.Struct("<dd")
 REFERENCE_ID = struct.Struct("<Q")
 
 TUPLE, TUPLES, PAIRS, SET, FROZENSET, ARRAY, REFERENCE, LARGE_BYTES = range(1, 9)
-DATETIME, DATE, TIMEDELTA, DECIMAL, UUID_BYTES, COMPLEX_NUMBER = range(16, 22)
+DATETIME, DATE, TIMEDELTA, DECIMAL, UUID_BYTES, COMPLEX_NUMBER, TIME = range(16, 23)
 
 MALFORMED = (
     msgspec.MsgspecError, struct.error, ValueError, TypeError, ArithmeticError, LookupError, RuntimeError, MemoryError,

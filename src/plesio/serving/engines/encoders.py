@@ -48,7 +48,8 @@ def read_recipe(source: str, classifies: bool) -> TextRecipe:
         kind = module["type"].rpartition(".")[2]
         normalizes |= kind == "Normalize"
         if kind == "Pooling":
-            config = read_json(source, f"{module['path']}/config.json")
+            if (config := read_json(source, name := f"{module['path']}/config.json")) is None:
+                raise UserError(f"{source} lacks the file {name}; copy the model's folder with all its subfolders")
             modes = [POOLINGS.get(key, key) for key, on in config.items() if key.startswith("pooling_mode_") and on]
             pooling = config.get("pooling_mode") or "+".join(modes)
             if prompt and not config.get("include_prompt", True):
