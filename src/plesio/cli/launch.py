@@ -249,7 +249,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
             asyncio.run(_supervise(supervisor, copy, store))
     finally:
-        unsaved = [*output.warnings[-1:], *supervisor.lasting_warnings(), *supervisor.parts_wait.warnings]
+        unsaved = [*output.warnings[-1:], *supervisor.lasting_warnings(), *supervisor.stream_warnings()]
         summary = _write_report(run_dir, *unsaved) if supervisor.reports else {}
     if copy is not None:
         remote.finish(copy)

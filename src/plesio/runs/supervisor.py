@@ -217,7 +217,7 @@ def _supervise(folder: Path, pool: Reach) -> None:
         if (folder / "events.jsonl").exists():
             from plesio.training.reports.report import write_results
 
-            write_results(folder, supervisor.lasting_warnings())
+            write_results(folder, supervisor.lasting_warnings() + supervisor.stream_warnings())
 
 
 def _free_port(host: str, last: int) -> int:

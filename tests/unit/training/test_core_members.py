@@ -272,3 +272,12 @@ def test_a_guest_may_have_another_optimizer_only_with_local_steps(strategy: str,
         members.give(s.Join(name, "z", "m", 10, optimizers=optimizers))
     refused = dict(joins).keys() - {member.name for member in members.state.durable.live_members}
     assert refused == (set() if strategy == "localsgd" else {"other"})
+
+
+@pytest.mark.parametrize("steps", [3, 10])
+def test_a_finished_run_counts_the_steps_of_a_stream_that_have_never_arrived(steps: int) -> None:
+    members = with_stream()
+    members.give(s.Leave("laptop", 1, done=True, position=DataPosition(steps)))
+    assert not stream_parts.lost_steps(members.state)
+    members.state.durable.finished = "all scripts ended"
+    assert stream_parts.lost_steps(members.state) == steps - 3

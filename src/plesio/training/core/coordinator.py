@@ -244,6 +244,8 @@ def _report_base(tx: RunTransaction, stimulus: s.ReportBase) -> None:
 
 
 def _leave(tx: RunTransaction, stimulus: s.Leave) -> None:
+    if stimulus.done and stimulus.position is not None:
+        tx.volatile.final_steps[tx.durable.part_of(stimulus.name)] = stimulus.position.steps or 0
     member = tx.durable.members.get(stimulus.name)
     if member is not None and member.live and member.generation == stimulus.generation:
         tx.heartbeats(member.name).beat(tx.now_s)

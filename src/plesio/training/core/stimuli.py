@@ -11,7 +11,7 @@ from plesio.core.shared_messages import Stimulus as Stimulus
 from plesio.core.shared_messages import TakeLead as TakeLead
 from plesio.core.shared_messages import Tick as Tick
 from plesio.core.shared_messages import refused as refused
-from plesio.records import Contribution, Dataset, SharedEntry, Version
+from plesio.records import Contribution, DataPosition, Dataset, SharedEntry, Version
 from plesio.training.core.spec import RunSpec
 
 PlainWords = Annotated[str, msgspec.Meta(pattern=r"\A[\w -]{0,80}\Z")]  # a peer's text that is safe to print on a terminal
@@ -93,6 +93,7 @@ class Leave(FromLearner, frozen=True):
 
     epochs: int = 0
     done: bool = False
+    position: DataPosition | None = None  # after its last step, even if that step is lost
 
 
 class ConnectionClosed(FromLearner, frozen=True):

@@ -13,7 +13,7 @@ from plesio.training.core import recovery
 from plesio.training.core.names import OWN
 from plesio.training.core.positions import StreamPart
 from plesio.training.core.state import DurableRun
-from plesio.training.core.transaction import RunTransaction
+from plesio.training.core.transaction import RunState, RunTransaction
 
 
 def has_stream(durable: DurableRun) -> bool:
@@ -90,6 +90,13 @@ def unfinished(durable: DurableRun) -> tuple[tuple[str, bool, int], ...]:
         return ()
     parts = ((durable.parts.get(x, StreamPart()), bool(live_holder(durable, x))) for x in range(durable.spec.learners))
     return tuple((part.holder, live, part.steps) for part, live in parts if live or not part.done)
+
+
+def lost_steps(state: RunState) -> int:
+    """Return how many steps on a stream are missing in a finished run. A running script cannot read lost records again."""
+    durable, final = state.durable, state.volatile.final_steps
+    read = sum(max(part.steps, final.get(number, 0)) for number, part in durable.parts.items())
+    return max(0, read - durable.steps_merged - sum(push.steps for push in durable.held)) if durable.finished else 0
 
 
 def _own_part(durable: DurableRun, name: str) -> int | None:

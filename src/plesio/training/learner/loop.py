@@ -90,8 +90,8 @@ class LearnerEngine:
             if not self._push_rest() and self.replica.kind == "local":
                 participant.push_residual()
             participant.handle_until(lambda: not self.push_log.in_flight or participant.may_exit, until_s - LEAVE_S / 2)
-            asked, done = -1, launcher.succeeded.is_set() and not self.exit_requested
-            participant.connection.leave(s.Leave(self.settings.name, self.push_log.generation, self.epochs_trained, done))
+            asked, log, done = -1, self.push_log, launcher.succeeded.is_set() and not self.exit_requested
+            participant.connection.leave(s.Leave(log.name, log.generation, self.epochs_trained, done, log.position))
             while asked != (asked := self.arrivals.uploads):
                 participant.handle_until(lambda: participant.may_exit, until_s)
                 if participant.decide("asked to exit", self.exit_requested):

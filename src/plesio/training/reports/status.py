@@ -131,6 +131,7 @@ class StatusBoard:
             saving=not durable.finished and bool(why_over(RunTransaction(state, now_s))),
             undone=durable.undone,
             parts=stream_parts.unfinished(durable),
+            lost_steps=stream_parts.lost_steps(state),
             regions=durable.regions.regions,
         )
 

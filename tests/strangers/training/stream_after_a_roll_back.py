@@ -1,0 +1,34 @@
+# run: python FILE start
+# prints: the summary counts the missing records: True
+"""The synchronizer dies, so a stream's newest steps are lost. Each record changes its own weight."""
+
+import re
+import subprocess
+import sys
+
+import torch
+from safetensors.torch import load_file
+from torch.utils.data import DataLoader, IterableDataset
+
+import plesio
+
+
+class Records(IterableDataset):
+    def __iter__(self):
+        return iter(range(800))
+
+
+if sys.argv[1:]:
+    words = ["--name", "r", "--strategy", "async", "--codec", "none", "--chaos", "kill synchronizer at 50 tokens"]
+    said = subprocess.run(["plesio", "run", "--learners", "2", *words, __file__], capture_output=True, text=True).stderr
+    missing = int((load_file("runs/r/model.safetensors")["weight"] == 0).sum())
+    print(said, missing)
+    print("the summary counts the missing records:", missing == sum(map(int, re.findall(r"batches of (\d+) step", said))))
+else:
+    model = torch.nn.Embedding(800, 1, _weight=torch.zeros(800, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    model, optimizer, loader = plesio.join().prepare(model, optimizer, DataLoader(Records()))
+    for record in loader:
+        model(record).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
