@@ -54,6 +54,14 @@ def all_messages() -> None:
     with forks.Pool(2) as pool:  # the end of the block kills the processes
         pool.map_async(send, range(2, 6)).get(WAIT_S)
     assert sorted(client.queue("sent").drain()) == list(range(120))
+    queue = client.queue("full", capacity=1)
+    queue.put(0).result(WAIT_S)
+    child = forks.Process(target=lambda: (queue.put(1), os._exit(0)), daemon=True)
+    child.start()
+    child.join(1.0)  # a child that does not wait for room ends now, and loses its message
+    for expected in (0, 1):
+        with queue.get(WAIT_S) as value:
+            assert value == expected
 
 
 def work_of_the_parent() -> None:

@@ -168,6 +168,17 @@ def test_a_request_waits_while_the_link_to_its_replica_is_congested() -> None:
     assert list(world.work["x"]) == [1]
 
 
+def test_an_idle_replica_that_is_silent_gets_requests_only_if_no_other_is_left() -> None:
+    world = Replicas("x", "y")
+    world.router.tick(r.IDLE_SILENT_S + 1)
+    world.router.on_status("y", ("a",))
+    world.submit(1)
+    assert list(world.work["y"]) == [1]
+    world.router.on_lost("y")
+    world.deliver()
+    assert list(world.work["x"]) == [1]
+
+
 def test_a_silent_replica_hangs_after_a_deadline_that_follows_its_slowest_step() -> None:
     world = Replicas("x")
     world.submit(0)

@@ -17,7 +17,13 @@ import torch
 from torch.utils.data import IterableDataset
 
 from plesio.errors import UserError
-from plesio.integrations.lightning_callbacks import SharedCallbacks, keep_csv_rows, keep_rates, set_counters
+from plesio.integrations.lightning_callbacks import (
+    SharedCallbacks,
+    ignore_checkpoint,
+    keep_csv_rows,
+    keep_rates,
+    set_counters,
+)
 from plesio.processes import logs
 from plesio.training.followers.shared import try_lock
 from plesio.training.prepared import seeds
@@ -40,19 +46,6 @@ AVERAGED = (
 def _averagers(trainer: Any) -> list[Any]:
     """Return the callbacks that replace the model's weights with their average at the end of the training."""
     return [x for x in trainer.callbacks if any(kind.__name__.endswith("WeightAveraging") for kind in type(x).__mro__)]
-
-
-def _ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> None:
-    """Keep Lightning from loading the `ckpt_path` of this `fit`, if that is allowed. It has no public way for that."""
-
-    def skip(path: Any = None, *args: Any, **kwargs: Any) -> None:
-        del connector.resume_start
-        if not (path and may_ignore(path)):
-            connector.resume_start(path, *args, **kwargs)
-        else:
-            print(f"plesio: this learner continues where the run is, and not from the checkpoint {path}", file=sys.stderr)
-
-    connector.resume_start = skip
 
 
 def _package() -> str:
@@ -90,6 +83,13 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._set_rank()
         if not self.run.alone:
             keep_csv_rows(importlib.import_module(f"{_package()}.loggers.csv_logs").ExperimentWriter)
+
+    @classmethod
+    def register(cls, run: Run | None = None) -> str:
+        """Let `Trainer(strategy="plesio")` work, and return that name. For libraries that copy or save their arguments."""
+        registry = importlib.import_module(f"{_package()}.strategies").StrategyRegistry
+        registry.register("plesio", cls, override=True, run=run or join())
+        return "plesio"
 
     def _set_rank(self) -> None:
         """Tell Lightning which process this is. Its process 0 saves and logs; see Run.first."""
@@ -144,7 +144,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
         self._missed_steps = self.run.script.missed if self.run.script.position.is_own else self.run.step
-        _ignore_checkpoint(trainer._checkpoint_connector, self.run.script.resumption.may_ignore)
+        ignore_checkpoint(trainer._checkpoint_connector, self.run.script.resumption.may_ignore)
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(
             on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),
@@ -264,10 +264,13 @@ class PlesioStrategy(SingleDeviceStrategy):
     def _catch_up(self, trainer: Any) -> None:
         """Move a late learner's counters to the run's. Not in its first step: a script may initialize something there.
 
-        The counters then include steps of other learners. So they must not reach `max_steps` before the run does.
+        Such counters must not reach `max_steps` before the run does. The same holds for counters that include ignored
+        steps, which a learner takes if an epoch has no batch for it.
         """
         script = self.run.script
-        if script is None or self._callbacks is None or self._trained or not script.engine.participant.came_late:
+        if script is None or self._callbacks is None or self._trained:
+            return
+        if not script.engine.participant.came_late and script.own_steps == script.position.steps:
             return
         if script.late:
             keep_rates(trainer, lambda: None if script.late else self._catch_up(trainer))

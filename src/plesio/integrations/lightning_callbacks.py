@@ -65,6 +65,19 @@ def set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> N
         loop.manual_optimization.optim_step_progress.total.completed = step
 
 
+def ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> None:
+    """Keep Lightning from loading the `ckpt_path` of this `fit`, if that is allowed. It has no public way for that."""
+
+    def skip(path: Any = None, *args: Any, **kwargs: Any) -> None:
+        del connector.resume_start
+        if not (path and may_ignore(path)):
+            connector.resume_start(path, *args, **kwargs)
+        else:
+            print(f"plesio: this learner continues where the run is, and not from the checkpoint {path}", file=sys.stderr)
+
+    connector.resume_start = skip
+
+
 def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
     """Undo the learning rates that the script sets in this batch. A warm-up would otherwise remain at its first step.
 

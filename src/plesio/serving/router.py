@@ -31,6 +31,7 @@ SUSPECT = 2  # after this many lost replicas in a row, no further request begins
 GIVE_UP = 3
 # A replica hangs if it is silent for SILENT_FACTOR times its longest silence so far, and at least for SILENT_S.
 SILENT_S, FIRST_SILENT_S, SILENT_FACTOR = 10.0, 300.0, 10.0
+IDLE_SILENT_S = 3.0  # an idle replica sends its status every second
 VERSION_S = 5.0  # how long a stream waits for a replica with its version
 NO_REPLICA_S = 120.0  # how long requests wait while no replica is ready
 
@@ -63,6 +64,11 @@ class ReadyReplica:
     silent_s: float = 0.0
     has_answered: bool = False
     switching: bool = False  # see ReplicaStatus
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether it is silent although no open request can explain that."""
+        return self.silent_s > IDLE_SILENT_S and not self.requests
 
 
 class RequestRouter:
@@ -184,6 +190,7 @@ class RequestRouter:
                 free = [name for name in self._with_version(routed) if name in free]
             if routed.request.stream:
                 free = [name for name in free if not self.replicas[name].switching] or free
+            free = [name for name in free if not self.replicas[name].is_unresponsive] or free
             if free:
                 self._assign(routed, min(free, key=lambda name: self.replicas[name].load))
             else:

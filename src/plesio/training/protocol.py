@@ -314,7 +314,7 @@ OTHER_COPY = "its copy has the run's trained weights, and not the initial ones" 
 TRAINED_TWICE = "some samples were trained twice"  # likewise
 WRONG_SCORES = "return wrong scores"  # likewise
 WRONG_RATE = (  # likewise
-    "but the run's was", "but the run had", "with the last learning rate", "If the schedule should have",
+    "but the run's was", "but the run had", "with the last learning rate", "the learning rate has ended at",
 )  # fmt: skip
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "learner": (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
@@ -10,14 +11,16 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 from torch.optim import lr_scheduler
 from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import DataLoader
 
 from plesio.processes.logs import LOG_VARIABLE
 from plesio.training.launch.supervisor import Supervisor
 from plesio.training.prepared import dealt, schedules, script
 from tests.unit.training.test_bookmarks import BATCHES, loader
-from tests.unit.training.test_prepared_loader import Dealer, Learner, trained
+from tests.unit.training.test_prepared_loader import Dealer, Learner, numbers, trained
 
 Schedule = Callable[[int], float]
 SCHEDULES: dict[str, Schedule] = {
@@ -172,3 +175,20 @@ def test_only_a_schedule_with_an_end_can_end_halfway(
         monkeypatch.setattr(module, "succeeded", succeeded)
     learner.script.at_exit()
     assert capsys.readouterr().err.count("after run.prepare(...), not before") == warnings
+
+
+@pytest.mark.parametrize(("batches", "reached"), [(1, ["50%"]), (2, []), (3, ["75%"]), (11, [])])
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_schedule_from_a_rounded_length_gets_a_warning(batches: int, reached: Any, monkeypatch: Any, capsys: Any) -> None:
+    learner, succeeded = Learner(Dealer(), 0, DataLoader(numbers(batches), shuffle=True)), Event()
+    learner.script.engine.exit_requested = False
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(learner.optimizer, 4 * len(learner.loaders[0]))
+    for _ in range(4):
+        for _ in trained(learner):
+            scheduler.step()
+    succeeded.set()
+    for module in (dealt, script):
+        monkeypatch.setattr(module, "succeeded", succeeded)
+    learner.script.at_exit()
+    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=capsys.readouterr().err.splitlines())])
+    assert re.findall(r"(\S+) of the schedule", " ".join(Supervisor.lasting_warnings(supervisor))) == reached

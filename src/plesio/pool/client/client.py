@@ -147,7 +147,7 @@ class Client(AsyncExecutor):
         `requires`: how much of a worker's tags the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
         `yields_s`: if it is set, tasks of a higher priority may interrupt this task. The function then gets the exception
         `errors.Stopped`, and must end within `yields_s` seconds. The pool runs the task again later.
-        `block`: if earlier tasks still wait for room in this queue, wait for them. With block=False, raise QueueFull.
+        `block`: wait if earlier tasks wait for room in this queue. False raises QueueFull; a stalled link still blocks.
         In a coroutine, the call does not wait: await the Future. It raises QueueFull once 50,000 tasks wait for room.
         `on_durable`: a function to call once the pool has stored or refused the task. It should return quickly.
 

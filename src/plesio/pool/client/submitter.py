@@ -105,7 +105,7 @@ class TaskSubmitter:
         if on_durable is not None or self.confirms_each:
             self._link.flush()
             if self.confirms_each and block and not (context.in_coroutine() or in_callback()):
-                self._wait(lambda: not self.submissions.any_unconfirmed([id]) or self.submissions.is_postponed(id))
+                self._wait(lambda: not self.submissions.any_unconfirmed([id]))
         else:
             self._link.flush_soon()
         return future

@@ -238,6 +238,9 @@ class PreparedScript:
             by_epochs = succeeded.is_set() and self.dealt.exact_epoch() >= 0 and not self.engine.exit_requested
             if by_epochs and self.step_reads.is_unscaled(self.own_steps, self.stepped_schedules) and not self.index:
                 self.dealt.rates.past.warn_of_unfinished(self.steps // self.learners, self.learners)
+            elif by_epochs and not (self.index or self.resumed or self.counts_steps):
+                batches = self.passed // max(1, self.dealt.exact_epoch())
+                self.step_reads.warn_of_rounding(batches, self.learners, self.stepped_schedules)
 
     def count(self, samples: int) -> None:
         """Count the samples (for texts: the tokens) that the script uses for its next step."""

@@ -17,6 +17,10 @@ from plesio.training.prepared.schedules import parameters_of
 
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 MOST_OPTIMIZERS = 16  # see NewOptimizers
+ROUNDED = (
+    "{} learners share {} batch(es) in an epoch, so `len(loader)` is rounded up to {}. If your schedule's length comes from "
+    "that, the learning rate has ended at {:.0%} of the schedule. Compute the length and make the scheduler before `prepare`"
+)
 UNEVEN = (
     "between two reads of `run.step`, the script has stepped one optimizer once, and another one several times. Without a "
     "prepared DataLoader, plesio counts each of these steps. If they are one iteration of your loop, `run.step` grows "
@@ -184,6 +188,15 @@ class StepReads:
         """
         unscaled = any(_ends_later(*x) for x in schedules.values()) if schedules else 2 * self.count > own_steps
         return unscaled and not self._lengths
+
+    def warn_of_rounding(self, batches: int, learners: int, schedules: dict[object, tuple[dict[str, Any], int]]) -> None:
+        """After the last epoch, warn if a schedule seems to be planned with a `len(loader)` that is rounded up much.
+
+        `batches`: how many all learners have in an epoch. `schedules`: see `is_unscaled`.
+        """
+        share = -(-batches // learners)
+        if self._lengths and any(scale > 1 for _, scale in schedules.values()) and batches < 0.9 * share * learners:
+            logs.warn(ROUNDED.format(learners, batches, share, batches / (share * learners)))
 
     def read(self, reached: int, own_steps: int) -> None:
         """Update `shown`, because the learner has stepped. `reached`: the learners' mean number of steps."""
