@@ -281,3 +281,14 @@ def test_a_finished_run_counts_the_steps_of_a_stream_that_have_never_arrived(ste
     assert not stream_parts.lost_steps(members.state)
     members.state.durable.finished = "all scripts ended"
     assert stream_parts.lost_steps(members.state) == steps - 3
+
+
+@pytest.mark.parametrize(("every", "is_careful"), [(1, True), (8, False)])
+def test_a_late_round_of_one_step_is_careful_with_momentum_only_if_all_are_short(every: int, is_careful: bool) -> None:
+    members = Members(strategy="decoupled")
+    for seq, steps in enumerate([every] * 250 + [1], 2):
+        pushes = (Contribution("r", name, 1, seq, (Version(1, seq - 1),), 8, steps) for name in members.first)
+        members.give(*(s.PushArrived("y", push) for push in pushes))
+        closed = members.state.durable.merging
+        members.give(s.Merged("y", closed.version))
+    assert (closed.chance > 0) == is_careful

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 
 from plesio.training.core.start import chance_cosine
@@ -56,14 +57,15 @@ def test_two_halves_of_a_round_move_the_model_about_as_far_as_the_whole_round() 
         assert abs(ends[0] / ends[1] - 1.0) < 0.25
 
 
-def test_at_the_start_noise_that_the_inner_momentum_repeats_gains_little_outer_momentum() -> None:
+@pytest.mark.parametrize(("every", "steps"), [(8, 0), (2, 1000)], ids=["at the start", "short rounds"])
+def test_noise_that_the_inner_momentum_repeats_gains_little_outer_momentum(every: int, steps: int) -> None:
     theta, momentum, agreement = state(8000)
     inner, total = torch.zeros(8000), torch.zeros(8000)
     generator = torch.Generator().manual_seed(0)
     for _ in range(50):
         delta = torch.zeros(8000)
-        for _ in range(8):
+        for _ in range(every):
             delta += inner.mul_(0.9).add_(torch.randn(8000, generator=generator))
         total += delta
-        outer.adaptive_step(RULE, theta, momentum, delta, chance_cosine(8, 0), 1.0, agreement)
+        outer.adaptive_step(RULE, theta, momentum, delta, chance_cosine(every, steps, every), 1.0, agreement)
     assert theta.norm() < 1.5 * total.norm()

@@ -191,6 +191,7 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
         held.sort(key=lambda push: (push.contributor, push.seq))
     pushes, senders, last = tuple(x.id for x in held), {x.contributor for x in held}, any(x.last for x in held)
     every = strategy.fragments * sum(push.steps for push in held) / len(senders)
+    volatile.longest = max(every, 0.95 * volatile.longest)
     target = durable.spec.until_tokens
     final = ledger.all_merged(durable, frozenset(pushes)) or (
         target is not None and durable.tokens_merged + tokens >= target
@@ -213,7 +214,7 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
             evaluator=_choose_evaluator(tx, names, frozenset(pushes), final),
             ends=after.ends,
             averaging=unstable or not every or (final and (last or strategy.outer.adaptive)),
-            chance=start.chance_cosine(every, durable.steps_merged / max(1, len(durable.live_members))),
+            chance=start.chance_cosine(every, durable.steps_merged / max(1, len(durable.live_members)), volatile.longest),
             seen=tuple(push.seen for push in held) if strategy.kind == "served" else (),
             clocks=_clocks(tx, view.expected, held) if after.ends == durable.ends else {},
             fastest_s=view.step_s,

@@ -15,7 +15,7 @@ SHARE_OF_STEPS = 1 / 8  # the synchronous rounds take at most this share of the 
 PATIENCE_S = 3.0  # the rounds go on at least until learners have waited for this many seconds in total
 SLOW = 0.25  # the rounds are slow if the fastest learner waits for more than this share of the time that it computes
 NOISY_STEPS = 4.0  # see `first_share`
-CAREFUL_STEPS, INDEPENDENT_STEPS = 100, 32  # see `chance_cosine`
+CAREFUL_STEPS, INDEPENDENT_STEPS, FEW_STEPS = 100, 32, 3  # see `chance_cosine`
 USUAL_STEPS = 1000.0  # assumed number of steps of each learner, if the run's end is unknown
 
 
@@ -45,16 +45,18 @@ def first_share(every: float) -> float:
     return 1.0 - NOISY_STEPS / max(every, 2 * NOISY_STEPS)
 
 
-def chance_cosine(every: float, steps: float) -> float:
+def chance_cosine(every: float, steps: float, longest: float) -> float:
     """Return the cosine between successive deltas below which the outer step takes no momentum.
 
     An inner momentum of .9 repeats each gradient's noise in the next steps. So deltas of fewer than INDEPENDENT_STEPS
     are similar by chance. This adds about .4 to their cosine for 8 steps, and .2 for 16. Outer momentum from this
     similarity works like a higher learning rate: it harms at the start, but helps later. So the returned value falls to 0
-    between CAREFUL_STEPS steps and twice as many.
+    between CAREFUL_STEPS steps and twice as many. It does not fall if no recent round had over FEW_STEPS steps, as with
+    very short epochs. There the two momenta would multiply, and make the training unstable.
     `every`: see `first_share`. `steps`: how many steps of each learner are merged.
+    `longest`: about the largest `every` of the recent rounds.
     """
-    fading = min(1.0, max(0.0, 2.0 - steps / CAREFUL_STEPS))
+    fading = min(1.0, max(0.0, 2.0 - steps / CAREFUL_STEPS, 2.0 - longest / FEW_STEPS))
     return fading * 0.2 * math.log2(INDEPENDENT_STEPS / min(max(every, 2.0), INDEPENDENT_STEPS))
 
 

@@ -29,6 +29,7 @@ class VolatileRun(msgspec.Struct):
     admitting: set[str] = set()  # new learners that the next synchronous round waits for
     leaving: dict[str, int] = {}  # learners that asked to leave, each with its generation
     done: dict[str, bool] = {}  # for each learner in `leaving`: see Leave
+    longest: float = 0.0  # see `start.chance_cosine`
     final_steps: dict[int, int] = {}  # for each part of a stream: the position at which its script has ended
     merged_in: dict[str, Version] = {}  # learner -> the newest version with one of its pushes
     first: str = ""  # the learner that was last told that it is the first one
