@@ -340,7 +340,7 @@ def test_an_unusable_second_function_is_refused_before_the_first_one_runs(client
 def test_an_unreadable_input_is_refused_with_the_position(client: Client, tmp_path: Path) -> None:
     source = tmp_path / "in.csv.gz"
     source.write_bytes(gzip.compress(b"a\n" + b"1\n" * 30_000)[:-10])
-    with pytest.raises(UserError, match=r"in.csv.gz cannot be read after record \d+: Compressed file ended"):
+    with pytest.raises(UserError, match=r"in.csv.gz cannot be read after record \d+ of the input: Compressed file ended"):
         map_records(fn("same"), source, tmp_path / "out", pool=client)
 
 

@@ -179,6 +179,16 @@ def test_an_idle_replica_that_is_silent_gets_requests_only_if_no_other_is_left()
     assert list(world.work["x"]) == [1]
 
 
+def test_a_busy_replica_that_is_silent_for_long_gets_no_further_request() -> None:
+    world = Replicas("x", "y")
+    world.submit(1)
+    world.submit(2, b"1" * 400)
+    assert not world.router.tick(r.SILENT_S + 1)
+    world.step("y")
+    world.submit(3)
+    assert list(world.work["y"]) == [2, 3]
+
+
 def test_a_silent_replica_hangs_after_a_deadline_that_follows_its_slowest_step() -> None:
     world = Replicas("x")
     world.submit(0)

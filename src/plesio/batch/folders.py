@@ -80,7 +80,8 @@ def _is_of_map(fs: Any, path: str) -> bool:
 
 def refuse_tables(fs: Any, folder: str, paths: list[str]) -> None:
     """Raise UserError if these Parquet files belong to a table whose log decides which of their rows are valid."""
-    for table in sorted({folder, *(PARTITIONS.sub("", os.path.dirname(path)) for path in paths)}):
+    parents = {folder, *map(os.path.dirname, paths)}
+    for table in sorted({PARTITIONS.sub("", os.path.realpath(x) if fs is None else x) for x in parents} | {folder}):
         for log, kind in TABLE_LOGS.items():
             if (os.path if fs is None else fs).isdir(os.path.join(table, log)):
                 raise UserError(

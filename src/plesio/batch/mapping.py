@@ -258,7 +258,7 @@ class _Run:
 
     def _explained(self, chunks: Iterator[list[Any]]) -> Iterator[list[Any]]:
         """Yield lists of records from the input. Raises UserError if a record cannot be read."""
-        return _explained(chunks, lambda: f"{self.source.current_path} cannot be read after record {self.read}")
+        return _explained(chunks, lambda: f"{self.source.current_path} cannot be read after record {self.read} of the input")
 
     def _position(self, records: int) -> Position:
         self.read = records

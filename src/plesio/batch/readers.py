@@ -91,7 +91,7 @@ def _in_microseconds(field: Any) -> Any:
     """Return a field of pyarrow in which all times in nanoseconds, also nested ones, are in microseconds."""
     import pyarrow as pa
 
-    if "[ns" not in str(kind := field.type):
+    if "[ns" not in str(kind := field.type) or re.search(r"[:,] null\b", str(kind)):  # a cast damages lists of nulls
         return field
     if pa.types.is_struct(kind):
         kind = pa.struct(map(_in_microseconds, kind))
@@ -116,4 +116,7 @@ def open_parquet(file: BinaryIO | str) -> Any:
     extras.require("reading Parquet", "data", "pyarrow")
     from pyarrow.parquet import ParquetFile
 
-    return ParquetFile(file, coerce_int96_timestamp_unit="us")  # in nanoseconds, Spark's years after 2262 would overflow
+    # In nanoseconds, Spark's years after 2262 overflow. In microseconds, an older pyarrow's years before 1970 do.
+    opened = ParquetFile(file, coerce_int96_timestamp_unit="us")
+    writer = re.match(r"parquet-cpp\S* version (\d+)", opened.metadata.created_by or "")
+    return ParquetFile(file, metadata=opened.metadata) if writer and int(writer[1]) < 23 else opened

@@ -65,11 +65,6 @@ class ReadyReplica:
     has_answered: bool = False
     switching: bool = False  # see ReplicaStatus
 
-    @property
-    def is_unresponsive(self) -> bool:
-        """Whether it is silent although no open request can explain that."""
-        return self.silent_s > IDLE_SILENT_S and not self.requests
-
 
 class RequestRouter:
     """Owns all unfinished requests. Its owner calls `dispatch` after some changes, and empties `sends` and `answers`."""
@@ -190,7 +185,7 @@ class RequestRouter:
                 free = [name for name in self._with_version(routed) if name in free]
             if routed.request.stream:
                 free = [name for name in free if not self.replicas[name].switching] or free
-            free = [name for name in free if not self.replicas[name].is_unresponsive] or free
+            free = [name for name in free if not self._is_unresponsive(self.replicas[name])] or free
             if free:
                 self._assign(routed, min(free, key=lambda name: self.replicas[name].load))
             else:
@@ -202,6 +197,10 @@ class RequestRouter:
         if replica.suspect >= 0 or len(replica.requests) >= MAX_REQUESTS or replica.load >= MAX_TOKENS:
             return False
         return routed.losses < SUSPECT or all(other.answered for other in replica.requests.values())
+
+    def _is_unresponsive(self, replica: ReadyReplica) -> bool:
+        """Return whether a replica has been silent for longer than its requests can explain."""
+        return replica.silent_s > (max(SILENT_S, 2 * self._longest_silence_s) if replica.requests else IDLE_SILENT_S)
 
     def _with_version(self, routed: RoutedRequest) -> list[str]:
         return [name for name, x in self.replicas.items() if not routed.version or routed.version in x.versions]

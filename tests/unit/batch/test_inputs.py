@@ -7,6 +7,9 @@ import gzip
 import io
 import json
 import os
+import re
+import struct
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -325,3 +328,14 @@ def test_a_table_whose_files_hold_deleted_rows_is_refused(tmp_path: Path, log: s
     (tmp_path / "table" / log).mkdir()
     with pytest.raises(UserError, match="export the table"):
         find(str(tmp_path / folder))
+
+
+def test_an_older_pyarrows_times_before_1970_are_read_right(tmp_path: Path) -> None:
+    import pyarrow as pa
+    from pyarrow.parquet import write_table
+
+    row, file, half_day_ns = {"at": datetime(1960, 1, 1, 12)}, tmp_path / "old.parquet", 43_200 * 10**9
+    write_table(pa.Table.from_pylist([row]), file, flavor="spark", compression="none")
+    new, old = struct.pack("<qi", half_day_ns, 2436935), struct.pack("<qi", -half_day_ns, 2436936)  # with the Julian day
+    file.write_bytes(re.sub(rb"version \d\d", b"version 21", file.read_bytes().replace(new, old)))
+    assert old in file.read_bytes() and list(find(str(file)).read(START, 5)) == [[row]]
