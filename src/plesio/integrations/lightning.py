@@ -270,7 +270,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         script = self.run.script
         if script is None or self._callbacks is None or self._trained:
             return
-        if not script.engine.participant.came_late and script.own_steps == script.position.steps:
+        may_be_idle = script.own_steps != script.position.steps or self._batches() <= script.learners
+        if not (script.engine.participant.came_late or may_be_idle):
             return
         if script.late:
             keep_rates(trainer, lambda: None if script.late else self._catch_up(trainer))

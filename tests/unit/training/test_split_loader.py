@@ -12,11 +12,21 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import ChainDataset, DataLoader, IterableDataset
 
 from plesio.records import NO_PART, DataPosition
 from plesio.training.prepared.accelerated import AcceleratedLoader
-from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, learners, numbers, trained, values
+from tests.unit.training.test_prepared_loader import (
+    BATCH,
+    SAMPLES,
+    Dealer,
+    Learner,
+    again_and_again,
+    learners,
+    numbers,
+    trained,
+    values,
+)
 
 OWN = list(range(0, SAMPLES, 2))  # the samples of learner 0 in each epoch of a stream
 
@@ -99,6 +109,40 @@ def test_a_restarted_learner_in_eval_mode_continues_its_stream(steps: int, strea
         found += counted_samples(learner, steps=limit)
         dealer.position = learner.script.engine.push_log.position
     assert found == 4 * OWN
+
+
+@pytest.mark.parametrize(("interval", "evaluates"), [(1, True), (2, True), (10, True), (2, False), (10, False)])
+@pytest.mark.parametrize("batches", [1, 25])
+@pytest.mark.parametrize("steps", [33, 65])
+def test_a_cycled_validation_stream_loses_no_record(steps: int, batches: int, interval: int, evaluates: bool) -> None:
+    def records(learner: Learner) -> Iterator[int]:
+        held_out = again_and_again(learner.loaders[1])
+        for number, (batch,) in enumerate(batch for _ in range(4) for batch in learner.loaders[0]):
+            counts = not learner.script.ignores_steps
+            learner.train()
+            yield from [int(batch)] * counts
+            if number % interval == 0:
+                learner.model.train(not evaluates)
+                values(itertools.islice(held_out, batches))
+                learner.model.train()
+
+    dealer, found = Dealer(), []
+    for base, limit in ((0, steps), (30, None)):
+        learner = Learner(dealer, 0, DataLoader(Stream()), DataLoader(Stream()), base=base)
+        found += itertools.islice(records(learner), limit)
+        dealer.position = learner.script.engine.push_log.position
+    assert found == 4 * OWN
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("steps", [7, 20, 65])
+def test_a_short_cycled_stream_costs_a_long_one_no_record_after_a_restart(steps: int, order: int) -> None:
+    (dealer := Dealer()).position = DataPosition(steps, (1.0, 1.0))
+    late, found = Learner(dealer, 0, DataLoader(ChainDataset([Stream()] * 4)), DataLoader(Stream()), base=30), []
+    for batches in zip(*[late.loaders[0], again_and_again(late.loaders[1])][::order], strict=False):
+        found += [] if late.script.ignores_steps else values(batches[::order][:1])
+        late.train()
+    assert found == (4 * OWN)[steps:]
 
 
 def test_a_learner_that_trains_on_dealt_batches_continues_at_the_mean_step() -> None:

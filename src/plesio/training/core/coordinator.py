@@ -195,7 +195,7 @@ def _other_optimizers(tx: RunTransaction, name: str, optimizers: str) -> str:
         return ""
     return (
         f"learner {name!r} trains with {optimizers}, but the run trains with {min(own)}; give every learner the same "
-        "optimizers. They may differ only in a run with local steps and --start-rounds 0"
+        "optimizers. They may differ only if all remaining rounds have local steps, as with --start-rounds 0"
     )
 
 

@@ -29,9 +29,9 @@ class PushedPositions(msgspec.Struct):
             self.committed = self.uncommitted.pop(0)[2]
 
     def for_welcome(self, others: Iterable[PushedPositions]) -> tuple[DataPosition, DataPosition]:
-        """Return (newest position, committed position). A new learner gets only another learner's `batches`."""
+        """Return (newest position, committed position). A new learner gets another one's, but without `steps`."""
         known = self.newest or next((other.newest for other in others if other.newest), DataPosition())
-        without_steps = DataPosition(None, known.batches)
+        without_steps = DataPosition(None, known.batches, known.occasional)
         return self.newest or without_steps, self.committed or without_steps
 
 

@@ -79,7 +79,7 @@ def for_welcome(durable: DurableRun, name: str) -> tuple[DataPosition, DataPosit
     if number == NO_PART:
         return newest, committed, number
     if durable.spec.expected_guests and has_stream(durable):  # no other learner trains the records that it would skip
-        newest = committed = DataPosition(0, newest.batches)
+        newest = committed = DataPosition(0, newest.batches, newest.occasional)
     part = durable.parts[number]
     return part.newest or newest, part.committed or committed, number
 

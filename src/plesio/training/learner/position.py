@@ -31,12 +31,28 @@ class PositionTracker:
         self.repeated = min(optimizers, 2) if self.is_own else 0
         self._saved, self._means = saved.batches, list(saved.batches)
         self._has_loader = self._has_units = False
+        self.occasional = saved.occasional  # see DataPosition
+        self.eval_batch_steps = -1  # `own_steps` at the first loader's newest batch; -1 if a model was in training mode
+        self._batch_steps = -1, -1  # the last two values of the script's `own_steps` at which it got batches
 
     def add_step(self, has_units: bool) -> DataPosition | None:
         """Count a step, and return the new position; None if no loader needs one. `has_units`: it used a dealt batch."""
         self.steps += 1
         self._has_units |= has_units
-        return DataPosition(None if self._has_units else self.steps, tuple(self._means)) if self._has_loader else None
+        steps = None if self._has_units else self.steps
+        return DataPosition(steps, tuple(self._means), self.occasional) if self._has_loader else None
+
+    def before_batch(self, loader_number: int, own_steps: int, in_training_mode: bool) -> None:
+        """Record that the script gets a batch from this loader."""
+        if loader_number == 1:
+            self.eval_batch_steps = -1 if in_training_mode else own_steps
+        if own_steps != self._batch_steps[1]:
+            self._batch_steps = self._batch_steps[1], own_steps
+
+    def after_batch(self, loader_number: int, steps_before: int, own_steps: int) -> None:
+        """Record that the script asks this loader for the next batch. It got the last one after `steps_before` steps."""
+        if loader_number not in self.occasional and any(steps_before < x < own_steps for x in self._batch_steps):
+            self.occasional = (*self.occasional, loader_number)[:MOST_LOADERS]
 
     def saved_mean(self, loader_number: int) -> float:
         """Return how many batches of this loader a step took before the learner joined; 0 if that is unknown."""

@@ -220,7 +220,10 @@ class PreparedLoader(LoaderProxy):
                     self._at_batch, self._early = (self._script.activity, self._script.own_steps), set()
                     if may_skip and not self._script.ignores_steps:
                         self._measured.add_batch(self._script.own_steps)
+                    position, steps = self._script.position, self._script.own_steps
+                    position.before_batch(self._number, steps, any(model.training for model in self._script.models))
                     yield batch
+                    position.after_batch(self._number, steps, self._script.own_steps)
             finally:
                 self._script.sources.discard(self)
                 self._optimizers_made = self._script.new_optimizers.count

@@ -84,12 +84,13 @@ class SplitLoader(PreparedLoader):
                 if script.engine.arrivals.part == NO_PART and script.activity != before:
                     self._warn_of_sharing()
             skipped = missed - self._missed - (self._got[0] - got)
-            if skipped > 0 and script.activity == before and not self.trains:
+            if skipped > 0 and script.activity == before and not (self.trains or self._is_occasional()):
                 if self._reads_ahead and self._missed < 0:
                     return  # the script holds the epoch's last batches, and its steps on them must count
                 yield from self._skipped_batches(epoch, skipped)
             if script.activity != before or self.trains:
-                self._leave_missed(self._missed)
+                if not self._is_occasional():
+                    self._leave_missed(self._missed)
                 self._compare_streams()
                 break  # a script that trains must not get the other learners' parts
 
@@ -118,17 +119,37 @@ class SplitLoader(PreparedLoader):
             self._missed -= 1  # before the `yield`, because `zip` may not come back to this loader
             if self._missed < (repeated if self._script.late else 0):
                 skips_all = False
-                yield batch
-        if skips_all and batch is not None:  # all batches were skipped, but code after the loop may need one
+                yield from self._until_counted(batch)
+        if skips_all and batch is not None and self._is_occasional():
+            self._missed = 0
+            yield batch
+        elif skips_all and batch is not None:  # all batches were skipped, but code after the loop may need one
             self.has_one_batch = self.trains
             with self._script.ignoring_steps():
                 yield batch
 
+    def _until_counted(self, batch: Any) -> Iterator[Any]:
+        """Yield a batch. Repeat it while steps are ignored, because a shorter loader in the same loop still replays."""
+        script = self._script
+        for _ in range(script.position.joined if script.replaying and self._missed < 0 else 0):
+            if script.late or script.passes < 2 or not script.ignores_steps or self._is_occasional():
+                break
+            yield _copied(batch)
+            if not script.replaying:
+                return
+        yield batch
+
     def _is_held_out(self) -> bool:
         """Return whether this pass probably reads validation data. Eval mode does not prove it: some scripts train in it."""
-        script = self._script
-        is_trained = self.trains or script.loaders == 1 or script.position.saved_mean(self._number) > 0
-        return not is_trained and not any(model.training for model in script.models)
+        script, position = self._script, self._script.position
+        if self.trains or script.loaders == 1 or any(model.training for model in script.models):
+            return False
+        interrupts_training = self._number > 1 and script.passes > 1 and position.eval_batch_steps != script.own_steps
+        return interrupts_training or self._number in position.occasional or not position.saved_mean(self._number)
+
+    def _is_occasional(self) -> bool:
+        """Return whether this is a further loader that only some steps use. It must not make the script's steps ignored."""
+        return self._number > 1 and self._number in self._script.position.occasional
 
     def _new_part(self, part: DataLoader[Any]) -> Iterator[Any]:
         """Yield a part that no learner has begun. A late learner's first steps are ignored, so repeat their batches."""
@@ -136,8 +157,7 @@ class SplitLoader(PreparedLoader):
         for number, batch in enumerate(part):
             if number < count:
                 ignored.append(batch)
-                with suppress(TypeError, RuntimeError):  # the script may change its batch, but not all batches can be copied
-                    batch = copy.deepcopy(batch)
+                batch = _copied(batch)
             yield batch
             while ignored and not self._script.late:
                 yield ignored.pop(0)
@@ -214,6 +234,13 @@ class SplitLoader(PreparedLoader):
         own = [(index + turn) % len(found) for turn in range(0, len(found), count)]  # the same length for each learner
         yield load(loader, [found[n] for n in own])
         yield load(loader, [samples for n, samples in enumerate(found) if n not in own])
+
+
+def _copied(batch: Any) -> Any:
+    """Return a copy if the batch can be copied, because a script may change its batch."""
+    with suppress(TypeError, RuntimeError):
+        return copy.deepcopy(batch)
+    return batch
 
 
 def _thinned(tensor: torch.Tensor) -> torch.Tensor:
