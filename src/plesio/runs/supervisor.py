@@ -39,6 +39,10 @@ REPLACE_S = (10.0, 60.0, 600.0)  # while other learners train, a failed learner 
 LEAVE_S = 30.0  # how many seconds the supervisor waits for the learners to leave the run
 MAX_WARNINGS, MAX_CHARACTERS = 20, 2000  # for each learner, and for each of its warnings
 PROGRESS_S = 0.5  # seconds between two writes of the run's progress file
+LACKS_PART = (
+    "the run is not finished, because no other learner reads a failed learner's part of the stream ({}); mend the cause, "
+    "and continue with `{}`"
+)
 PORTS = range(20000, 32000, 2)  # ports for runs, lower than the ports that systems use for outgoing connections
 
 
@@ -94,8 +98,15 @@ class PoolSupervisor(Supervisor):
         if len(errors) == len(ends):
             self._of_script = UserError(f"all learners have failed: {storage.error_text(errors[0])}")
             self.give_up(self._of_script)
+        elif errors and await self._has_stream():
+            await self._drain()
+            self.give_up(PlesioError(LACKS_PART.format(storage.error_text(errors[0]), self.resume_command())))
         else:
             self.on_all_done()
+
+    async def _has_stream(self) -> bool:
+        await self.wait_for_status()
+        return self.status is not None and self.status.has_stream and not self.status.finished
 
     async def _watch(self, index: int) -> None:
         """Wait for the end of this learner's script. Raises TaskFailed if it has failed, and is not replaced."""
@@ -114,6 +125,7 @@ class PoolSupervisor(Supervisor):
                 if self.status is not None and any(x.name == name for x in self.status.learners):
                     self.failed_at[name] = self.status.merged_tokens
                 if pause_s is None or not await self._replace(index, pause_s):
+                    self.failures[name] = self.failures[name].replace(plan, "is not replaced" if pause_s else plan, 1)
                     raise
                 del self.failures[name]
 

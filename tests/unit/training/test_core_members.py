@@ -292,3 +292,25 @@ def test_a_late_round_of_one_step_is_careful_with_momentum_only_if_all_are_short
         closed = members.state.durable.merging
         members.give(s.Merged("y", closed.version))
     assert (closed.chance > 0) == is_careful
+
+
+def test_an_own_learner_that_comes_late_begins_its_part_at_the_start() -> None:
+    members = Members()
+    members.give(s.PushArrived("y", Contribution("r", "learner-0", 1, 2, (Version(1, 1),), 8, 1, position=DataPosition(2))))
+    assert welcome(members, "learner-1") == (1, 0, 0)
+
+
+def test_a_standbys_silent_learner_keeps_its_steps_on_a_stream_until_it_is_lost() -> None:
+    members = with_stream()
+    members.give(s.AllowStandbys(False), s.ProcessEnded("laptop", "x", "killed"))
+    assert welcome(members, "learner-s1-0")[0] == 1
+    members.now_s = 100.0
+    members.give(s.Beat("learner-0", 1))
+    assert members.state.durable.members["learner-s1-0"].live
+
+
+def test_an_idle_coordinator_wakes_to_end_a_lost_learner() -> None:
+    members = with_stream()
+    members.now_s = core.wake_s(members.state, 100.0)
+    members.give(s.Tick())
+    assert not members.state.durable.live_members

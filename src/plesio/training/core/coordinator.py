@@ -86,9 +86,9 @@ def wake_s(state: RunState, now_s: float) -> float | None:
     """Return the time by which the driver must send the next Tick. If no Tick is needed, return None."""
     volatile = state.volatile
     times = [b.last_s + b.deadline_s() for b in volatile.heartbeats.values() if not b.suspected(now_s)]
-    if volatile.standbys and not state.durable.finished:  # see `recovery.end_lost_learners`
-        silent_s = (b.last_s + SILENCE_FACTOR * b.deadline_s() for b in volatile.heartbeats.values())
-        times += [at_s for at_s in silent_s if at_s > now_s]
+    for beats in () if state.durable.finished else volatile.heartbeats.values():  # see `recovery.end_lost_learners`
+        waits_s = (recovery.LOST_S, SILENCE_FACTOR * beats.deadline_s()) if volatile.standbys else (recovery.LOST_S,)
+        times += [beats.last_s + wait_s for wait_s in waits_s if beats.last_s + wait_s > now_s]
     if volatile.recheck_s is not None:
         times.append(volatile.recheck_s)
     if volatile.unit_requests:

@@ -62,11 +62,15 @@ def end_lost_learners(tx: RunTransaction) -> None:
     """End silent learners whose command cannot report their end, because their machine is lost or the journal is restored.
 
     Those of a leader or standby end before LOST_S. Otherwise one of them would remain the learner that saves for the run,
-    and a run without units would never finish.
+    and a run without units would never finish. But if the run waits for the parts of a stream, only the saving learner
+    ends early. Another one may return, and could not read the records of its unmerged steps again.
     """
+    spec = tx.durable.spec
+    awaits_parts = spec is not None and spec.expected_guests and any(part.steps for part in tx.durable.parts.values())
     for member in tx.durable.live_members:
         beats = tx.heartbeats(member.name)
-        due = tx.now_s - beats.last_s >= LOST_S or (tx.volatile.standbys and member.name.startswith("learner-"))
+        is_own = tx.volatile.standbys and member.name.startswith("learner-")
+        due = tx.now_s >= beats.last_s + LOST_S or (is_own and (not awaits_parts or member.name == tx.durable.first))
         if due and member.name not in tx.volatile.hung and beats.silent(tx.now_s):
             end_member(tx, member, "silent")
 

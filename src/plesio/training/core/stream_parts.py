@@ -78,7 +78,8 @@ def for_welcome(durable: DurableRun, name: str) -> tuple[DataPosition, DataPosit
     newest, committed = members[name].positions.for_welcome(member.positions for member in members.values())
     if number == NO_PART:
         return newest, committed, number
-    if durable.spec.expected_guests and has_stream(durable):  # no other learner trains the records that it would skip
+    is_new = durable.spec.expected_guests or newest.steps is None  # an older build kept only the member's position
+    if is_new and has_stream(durable):  # no other learner trains the records that it would skip
         newest = committed = DataPosition(0, newest.batches, newest.occasional)
     part = durable.parts[number]
     return part.newest or newest, part.committed or committed, number

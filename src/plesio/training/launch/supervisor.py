@@ -39,7 +39,7 @@ CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the ru
 SILENT_S = 120.0  # likewise, if the coordinator is silent; this is enough to restart a frozen one
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
 LOST_STEPS = (
-    "the batches of {} step(s) are not in the model. A fault or a late start has lost these steps, and plesio cannot read "
+    "the batches of {} step(s) are not in the model. A fault has lost these steps, and plesio cannot read "
     "a stream backwards. To lose no batch, use a dataset with `__getitem__` and `__len__`"
 )
 UNDONE = (
@@ -233,14 +233,19 @@ class Supervisor(ProcessGroup):
 
     async def _wait_for_parts(self) -> None:
         """Wait while learners on other machines train their parts of a stream, because no other learner reads these."""
-        began_s = time.monotonic()  # the status may be older than the first push of a short script
-        while self.plan.spec.expected_guests and self.status_s < began_s and time.monotonic() < began_s + CONCLUDE_S:
-            await asyncio.sleep(0.05)
+        if self.plan.spec.expected_guests:
+            await self.wait_for_status()
         said = ""
         while self._is_unsettled() and self.status and (line := self.parts_wait.update(self.status, time.monotonic())):
             if line != said:
                 self.say(said := line)
             await asyncio.sleep(0.2)
+
+    async def wait_for_status(self) -> None:
+        """Wait up to CONCLUDE_S for a new status. The last one may be older than the first push of a short script."""
+        began_s = time.monotonic()
+        while self.status_s < began_s and time.monotonic() < began_s + CONCLUDE_S:
+            await asyncio.sleep(0.05)
 
     def _is_unsettled(self) -> bool:
         return not (self.finished.is_set() or self.ending or self.stop_requested.is_set())
