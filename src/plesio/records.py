@@ -47,12 +47,12 @@ class DataPosition(msgspec.Struct, frozen=True, array_like=True):
 
     `steps`: how many optimizer steps lie before the position. None: continue at the mean of all learners' steps.
     `batches`: for each of the script's loaders, the mean number of batches in a step; 0: unknown.
-    `occasional`: the numbers, from 1, of loaders that give no batch in some steps of their pass, while others do.
+    `idle`: for each loader, the share of the steps in its passes that took only other loaders' batches.
     """
 
     steps: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)] | None = None
     batches: Annotated[tuple[BatchCount, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
-    occasional: Annotated[tuple[int, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
+    idle: Annotated[tuple[Annotated[float, msgspec.Meta(ge=0, le=1)], ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
 
 
 class Contribution(msgspec.Struct, frozen=True, array_like=True):

@@ -98,15 +98,17 @@ class PoolSupervisor(Supervisor):
         if len(errors) == len(ends):
             self._of_script = UserError(f"all learners have failed: {storage.error_text(errors[0])}")
             self.give_up(self._of_script)
-        elif errors and await self._has_stream():
+        elif errors and await self._lacks_records([n for n, end in enumerate(ends) if end is not None]):
             await self._drain()
             self.give_up(PlesioError(LACKS_PART.format(storage.error_text(errors[0]), self.resume_command())))
         else:
             self.on_all_done()
 
-    async def _has_stream(self) -> bool:
+    async def _lacks_records(self, failed: list[int]) -> bool:
+        """Return whether these learners' parts of a stream are behind. If not, they have failed after their training."""
         await self.wait_for_status()
-        return self.status is not None and self.status.has_stream and not self.status.finished
+        steps = {} if self.status is None or self.status.finished else self.status.part_steps
+        return any(steps.get(index, 0) + 1 < max(steps.values(), default=0) for index in failed)
 
     async def _watch(self, index: int) -> None:
         """Wait for the end of this learner's script. Raises TaskFailed if it has failed, and is not replaced."""

@@ -200,7 +200,7 @@ class Status(WireMessage, frozen=True):
     undone: bool = False  # whether a fault has undone merged work, and no round has been merged since
     parts: tuple[tuple[str, bool, int], ...] = ()  # see `stream_parts.unfinished`
     lost_steps: int = 0  # see `stream_parts.lost_steps`
-    has_stream: bool = False
+    part_steps: dict[int, int] = {}  # how many steps each part of a stream has had
 
 
 class SubscribeVersions(WireMessage, frozen=True):

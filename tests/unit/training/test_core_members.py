@@ -298,6 +298,7 @@ def test_an_own_learner_that_comes_late_begins_its_part_at_the_start() -> None:
     members = Members()
     members.give(s.PushArrived("y", Contribution("r", "learner-0", 1, 2, (Version(1, 1),), 8, 1, position=DataPosition(2))))
     assert welcome(members, "learner-1") == (1, 0, 0)
+    assert welcome(members, "learner-0")[2] == 0  # its push is not committed
 
 
 def test_a_standbys_silent_learner_keeps_its_steps_on_a_stream_until_it_is_lost() -> None:
@@ -314,3 +315,12 @@ def test_an_idle_coordinator_wakes_to_end_a_lost_learner() -> None:
     members.now_s = core.wake_s(members.state, 100.0)
     members.give(s.Tick())
     assert not members.state.durable.live_members
+
+
+def test_a_resumed_run_on_a_pool_does_not_wait_for_a_learner_whose_script_has_ended() -> None:
+    members = Members(("pool-0", "pool-1"), strategy="async")
+    members.give(s.Merged("y", Version(1, 2)), s.Leave("pool-0", 1, done=True))
+    members.state.volatile.left_early.clear()  # a resumed run has a new coordinator
+    members.give(s.StartRun(members.state.durable.spec, gather=True), s.ReportBase("pool-1", 1, Version(1, 2)))
+    members.give(s.PushArrived("y", Contribution("r", "pool-1", 1, 2, (Version(1, 2),), 8, 1)))
+    assert members.state.durable.merging is not None

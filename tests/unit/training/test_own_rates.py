@@ -90,6 +90,17 @@ def test_a_resume_between_two_epochs_may_change_the_rate(capsys: pytest.CaptureF
     assert "but the run's was" not in capsys.readouterr().err
 
 
+def final_warnings(learner: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> list[str]:
+    """End the script normally, and return the warnings that the summary repeats."""
+    learner.script.engine.exit_requested, succeeded = False, Event()
+    succeeded.set()
+    for module in (dealt, script):
+        monkeypatch.setattr(module, "succeeded", succeeded)
+    learner.script.at_exit()
+    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=capsys.readouterr().err.splitlines())])
+    return Supervisor.lasting_warnings(supervisor)
+
+
 @pytest.mark.parametrize(("epochs", "warnings"), [(2, 0), (4, 1), (None, 0)])
 @pytest.mark.parametrize("by_hand", [True, False])
 @pytest.mark.filterwarnings("ignore:Detected call of")  # `Learner.train` calls only the hooks of a step
@@ -100,9 +111,8 @@ def test_a_schedule_that_ends_halfway_gets_a_warning(
 
     Without `epochs`, the schedule is the Transformer's, which has no end.
     """
-    learner, succeeded = Learner(Dealer(), 0, loader()), Event()
+    learner = Learner(Dealer(), 0, loader())
     engine: Any = learner.script.engine
-    engine.exit_requested = False
 
     def rate(step: int) -> float:
         return 1 - step / (epochs * BATCHES + 1) if epochs else (step + 9) ** -0.5
@@ -116,12 +126,7 @@ def test_a_schedule_that_ends_halfway_gets_a_warning(
                 learner.optimizer.param_groups[0]["lr"] = rate(learner.script.step)
             else:
                 scheduler.step()
-    succeeded.set()
-    for module in (dealt, script):
-        monkeypatch.setattr(module, "succeeded", succeeded)
-    learner.script.at_exit()
-    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=capsys.readouterr().err.splitlines())])
-    assert sum("after run.prepare(...), not before" in x for x in Supervisor.lasting_warnings(supervisor)) == warnings
+    assert sum("after run.prepare(...), not before" in x for x in final_warnings(learner, monkeypatch, capsys)) == warnings
 
 
 def test_a_replayed_batch_does_not_lower_a_loaded_rate_again() -> None:
@@ -180,15 +185,9 @@ def test_only_a_schedule_with_an_end_can_end_halfway(
 @pytest.mark.parametrize(("batches", "reached"), [(1, ["50%"]), (2, []), (3, ["75%"]), (11, [])])
 @pytest.mark.filterwarnings("ignore:Detected call of")
 def test_a_schedule_from_a_rounded_length_gets_a_warning(batches: int, reached: Any, monkeypatch: Any, capsys: Any) -> None:
-    learner, succeeded = Learner(Dealer(), 0, DataLoader(numbers(batches), shuffle=True)), Event()
-    learner.script.engine.exit_requested = False
+    learner = Learner(Dealer(), 0, DataLoader(numbers(batches), shuffle=True))
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(learner.optimizer, 4 * len(learner.loaders[0]))
     for _ in range(4):
         for _ in trained(learner):
             scheduler.step()
-    succeeded.set()
-    for module in (dealt, script):
-        monkeypatch.setattr(module, "succeeded", succeeded)
-    learner.script.at_exit()
-    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=capsys.readouterr().err.splitlines())])
-    assert re.findall(r"(\S+) of the schedule", " ".join(Supervisor.lasting_warnings(supervisor))) == reached
+    assert re.findall(r"(\S+) of the schedule", " ".join(final_warnings(learner, monkeypatch, capsys))) == reached

@@ -277,8 +277,10 @@ def test_a_run_on_a_pool_replaces_a_failed_learner_a_few_times_and_names_it(tmp_
     assert "pool-1 has failed, and is not replaced until the run is resumed: No space" in (tmp_path / PROGRESS).read_text()
 
 
-@pytest.mark.parametrize("has_stream", [False, True])
-def test_a_run_on_a_pool_names_a_learner_that_fails_after_the_others_have_ended(tmp_path: Path, has_stream: bool) -> None:
+@pytest.mark.parametrize(("steps", "stops"), [({}, False), ({0: 9, 1: 8}, False), ({0: 9, 1: 4}, True), ({0: 9}, True)])
+def test_a_run_on_a_pool_names_a_learner_that_fails_after_the_others_have_ended(
+    tmp_path: Path, steps: dict[int, int], stops: bool
+) -> None:
     async def scenario() -> None:
         spec = RunSpec(run="r", learners=2, schedule=Schedule.of(Sync()))
         group = PoolSupervisor(Plan(spec=spec, run_dir=tmp_path, token="t", local=False), mock.Mock(), mock.Mock())
@@ -286,10 +288,10 @@ def test_a_run_on_a_pool_names_a_learner_that_fails_after_the_others_have_ended(
         ended.set_result(None)
         failed.set_exception(TaskFailed("raised", "OSError: No space left on device"))
         group.learner_tasks, group.on_all_done = [ended, failed], lambda: None  # type: ignore
-        group.status, group.status_s = msgspec.structs.replace(STATUS, has_stream=has_stream), float("inf")
+        group.status, group.status_s = msgspec.structs.replace(STATUS, part_steps=steps), float("inf")
         with mock.patch.object(group, "_drain"):
             await asyncio.wait_for(group._wait_for_tasks(), 30)
-        assert ("plesio runs resume" in str(group.error)) == has_stream
+        assert ("plesio runs resume" in str(group.error)) == stops
         group.show(STATUS)
         group.finished.set()
         assert ["No space" in text for text in group.lasting_warnings()] == [True]

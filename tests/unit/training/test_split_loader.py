@@ -145,6 +145,20 @@ def test_a_short_cycled_stream_costs_a_long_one_no_record_after_a_restart(steps:
     assert found == (4 * OWN)[steps:]
 
 
+@pytest.mark.parametrize("main", [0, 1])
+def test_steps_on_another_stream_cause_a_warning_and_no_repeated_epoch(main: int, capsys: Any) -> None:
+    dealer, counts = Dealer(), []
+    for base, epochs in ((0, 3), (30, 4)):
+        learner = Learner(dealer, 0, DataLoader(Stream()), DataLoader(Stream()), base=base)
+        extra = trained(learner, 1 - main)
+        for sample in (sample for _ in range(epochs) for sample in trained(learner, main)):
+            counts.append(not learner.script.replaying)
+            if sample == 20:
+                next(extra, None)
+        dealer.position = learner.script.engine.push_log.position
+    assert sum(counts) == 4 * len(OWN) - 3 and "skips too many batches" in capsys.readouterr().err
+
+
 def test_a_learner_that_trains_on_dealt_batches_continues_at_the_mean_step() -> None:
     learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True), DataLoader(Stream()))
     for _ in zip(*learner.loaders, strict=False):

@@ -62,7 +62,7 @@ _seen: dict[int, int] = {}  # see SlotUp.seen
 
 
 def note_seen(term: int, facts: int) -> None:
-    """Record that the journal held at least `facts` facts in a coordinator's term. This reveals a restored backup later."""
+    """Record that the journal held at least `facts` facts in this term. The pool can then notice a restored backup."""
     if facts > _seen.get(term, 0):
         _seen[term] = facts
 

@@ -86,9 +86,11 @@ def wake_s(state: RunState, now_s: float) -> float | None:
     """Return the time by which the driver must send the next Tick. If no Tick is needed, return None."""
     volatile = state.volatile
     times = [b.last_s + b.deadline_s() for b in volatile.heartbeats.values() if not b.suspected(now_s)]
-    for beats in () if state.durable.finished else volatile.heartbeats.values():  # see `recovery.end_lost_learners`
-        waits_s = (recovery.LOST_S, SILENCE_FACTOR * beats.deadline_s()) if volatile.standbys else (recovery.LOST_S,)
-        times += [beats.last_s + wait_s for wait_s in waits_s if beats.last_s + wait_s > now_s]
+    if volatile.standbys and not state.durable.finished:  # see `recovery.end_lost_learners`
+        silent_s = (b.last_s + SILENCE_FACTOR * b.deadline_s() for b in volatile.heartbeats.values())
+        times += [at_s for at_s in silent_s if at_s > now_s]
+    if not times and not state.durable.finished:  # all learners are silent
+        times += [at_s for b in volatile.heartbeats.values() if (at_s := b.last_s + recovery.LOST_S) > now_s]
     if volatile.recheck_s is not None:
         times.append(volatile.recheck_s)
     if volatile.unit_requests:
@@ -187,9 +189,11 @@ def _other_model(name: str, parameters: int, signature: str, expected: str) -> s
 
 def _other_optimizers(tx: RunTransaction, name: str, optimizers: str) -> str:
     """Return why a guest with these optimizers cannot take part; '' if it can. With local steps, optimizers may differ."""
+    if not optimizers or name.startswith(names.OWN):
+        return ""
     durable, prefix = tx.durable, "pool-" if tx.durable.first.startswith("pool-") else names.OWN
     own = {member.optimizers for member in durable.members.values() if member.name.startswith(prefix)} - {""}
-    if name.startswith((prefix, names.OWN)) or not own or optimizers in {"", *own}:
+    if name.startswith(prefix) or not own or optimizers in own:
         return ""
     if all(phase.strategy.kind == "local" for phase in durable.timeline.schedule.phases[len(durable.ends) :]):
         return ""

@@ -31,7 +31,7 @@ class PushedPositions(msgspec.Struct):
     def for_welcome(self, others: Iterable[PushedPositions]) -> tuple[DataPosition, DataPosition]:
         """Return (newest position, committed position). A new learner gets another one's, but without `steps`."""
         known = self.newest or next((other.newest for other in others if other.newest), DataPosition())
-        without_steps = DataPosition(None, known.batches, known.occasional)
+        without_steps = DataPosition(None, known.batches, known.idle)
         return self.newest or without_steps, self.committed or without_steps
 
 

@@ -125,7 +125,8 @@ def _waits_for_learners(tx: RunTransaction) -> bool:
     if (durable.merged.number > 0 and not volatile.gathering) or volatile.started_s is None:
         return False
     until_s = volatile.started_s + START_WAIT_S
-    if len(volatile.left_early.union(tx.ready_learners())) >= durable.spec.learners or tx.now_s >= until_s:
+    done = (x.holder for x in durable.parts.values() if x.done and x.holder.startswith("pool-"))  # their tasks have ended
+    if len(volatile.left_early.union(tx.ready_learners(), done)) >= durable.spec.learners or tx.now_s >= until_s:
         volatile.gathering = False
         return False
     volatile.recheck_s = until_s

@@ -78,9 +78,9 @@ def for_welcome(durable: DurableRun, name: str) -> tuple[DataPosition, DataPosit
     newest, committed = members[name].positions.for_welcome(member.positions for member in members.values())
     if number == NO_PART:
         return newest, committed, number
-    is_new = durable.spec.expected_guests or newest.steps is None  # an older build kept only the member's position
-    if is_new and has_stream(durable):  # no other learner trains the records that it would skip
-        newest = committed = DataPosition(0, newest.batches, newest.occasional)
+    if has_stream(durable):  # a part without a position begins at 0, because no other learner trains its records
+        start = DataPosition(0, newest.batches, newest.idle)
+        newest, committed = (start if durable.spec.expected_guests or x.steps is None else x for x in (newest, committed))
     part = durable.parts[number]
     return part.newest or newest, part.committed or committed, number
 

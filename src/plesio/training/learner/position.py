@@ -5,11 +5,14 @@ Each push carries a DataPosition. The coordinator journals it, and returns it wh
 
 from __future__ import annotations
 
+from collections import Counter
+
 from plesio.processes import logs
 from plesio.records import MOST_BATCHES, MOST_LOADERS, DataPosition
 from plesio.training.protocol import TRAINED_TWICE
 
 ACCUMULATES = 1.5  # a smaller mean of batches in a step counts as 1, because reading ahead can cause it
+FAR_FEWER = 0.4  # a share of the steps; see `is_occasional`
 TOO_FEW = (
     "this learner has skipped one batch for each step, but the script takes {:.3g} batches for a step. So "
     f"{TRAINED_TWICE}. This happens only at the start of a run, or after an upgrade of plesio"
@@ -31,7 +34,8 @@ class PositionTracker:
         self.repeated = min(optimizers, 2) if self.is_own else 0
         self._saved, self._means = saved.batches, list(saved.batches)
         self._has_loader = self._has_units = False
-        self.occasional = saved.occasional  # see DataPosition
+        self.idle = dict(enumerate(saved.idle, 1))  # by the loader's number; see DataPosition
+        self._idle_steps, self._pass_steps = Counter[int](), Counter[int]()  # likewise
         self.eval_batch_steps = -1  # `own_steps` at the first loader's newest batch; -1 if a model was in training mode
         self._batch_steps = -1, -1  # the last two values of the script's `own_steps` at which it got batches
 
@@ -40,7 +44,8 @@ class PositionTracker:
         self.steps += 1
         self._has_units |= has_units
         steps = None if self._has_units else self.steps
-        return DataPosition(steps, tuple(self._means), self.occasional) if self._has_loader else None
+        idle = tuple(self.idle.get(index + 1, 0.0) for index in range(len(self._means))) if self.idle else ()
+        return DataPosition(steps, tuple(self._means), idle) if self._has_loader else None
 
     def before_batch(self, loader_number: int, own_steps: int, in_training_mode: bool) -> None:
         """Record that the script gets a batch from this loader."""
@@ -51,8 +56,16 @@ class PositionTracker:
 
     def after_batch(self, loader_number: int, steps_before: int, own_steps: int) -> None:
         """Record that the script asks this loader for the next batch. It got the last one after `steps_before` steps."""
-        if loader_number not in self.occasional and any(steps_before < x < own_steps for x in self._batch_steps):
-            self.occasional = (*self.occasional, loader_number)[:MOST_LOADERS]
+        self._pass_steps[loader_number] += own_steps - steps_before
+        if any(steps_before < x < own_steps for x in self._batch_steps):
+            self._idle_steps[loader_number] += own_steps - steps_before - 1
+        if self._idle_steps[loader_number]:
+            self.idle[loader_number] = self._idle_steps[loader_number] / self._pass_steps[loader_number]
+
+    def is_occasional(self, loader_number: int) -> bool:
+        """Return whether far fewer steps use this loader than another one."""
+        lowest = min((self.idle.get(number, 0.0) for number, mean in enumerate(self._means, 1) if mean), default=0.0)
+        return self.idle.get(loader_number, 0.0) > lowest + FAR_FEWER
 
     def saved_mean(self, loader_number: int) -> float:
         """Return how many batches of this loader a step took before the learner joined; 0 if that is unknown."""

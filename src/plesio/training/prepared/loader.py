@@ -223,7 +223,8 @@ class PreparedLoader(LoaderProxy):
                     position, steps = self._script.position, self._script.own_steps
                     position.before_batch(self._number, steps, any(model.training for model in self._script.models))
                     yield batch
-                    position.after_batch(self._number, steps, self._script.own_steps)
+                    if not self._script.replaying:
+                        position.after_batch(self._number, steps, self._script.own_steps)
             finally:
                 self._script.sources.discard(self)
                 self._optimizers_made = self._script.new_optimizers.count

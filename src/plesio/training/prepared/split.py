@@ -22,7 +22,7 @@ from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import describe, is_endless, load
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import has_generator, mix
-from plesio.training.protocol import TOO_LONG, TRAINED_TWICE
+from plesio.training.protocol import TOO_EARLY, TOO_LONG, TRAINED_TWICE
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
 SHARES_PART = (
@@ -35,6 +35,10 @@ OTHER_STREAM = (
     "this learner's stream has begun with other records than another learner's, but each learner takes every n-th record. "
     f"If the stream shuffles, {TRAINED_TWICE}, and others not at all. Each learner has its own random numbers, so "
     "shuffle with a generator such as `random.Random(epoch)`. Ignore this warning if the records themselves are random"
+)
+SKIPS_TOO_FAR = (
+    "this restarted learner skips a batch of a stream for each earlier step, but some steps used only another loader. So it "
+    f"skips too many batches, and its script may {TOO_EARLY}. To prevent that, use all streams in each step"
 )
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
@@ -113,6 +117,9 @@ class SplitLoader(PreparedLoader):
         if self._script.late and self._script.position.is_own and not self._script.position.joined:
             yield from self._new_part(part)
             return
+        has_gaps = self._script.position.idle.get(self._number) and not self._is_occasional()
+        if has_gaps and self._missed > 0 and not self._measured.skipped:
+            logs.warn(SKIPS_TOO_FAR)
         self._measured.skipped |= self._missed > 0
         batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._per_step)
         for batch in self._without_loading(part, max(1, repeated)) if self._missed > max(1, repeated) else part:
@@ -145,11 +152,11 @@ class SplitLoader(PreparedLoader):
         if self.trains or script.loaders == 1 or any(model.training for model in script.models):
             return False
         interrupts_training = self._number > 1 and script.passes > 1 and position.eval_batch_steps != script.own_steps
-        return interrupts_training or self._number in position.occasional or not position.saved_mean(self._number)
+        return interrupts_training or position.is_occasional(self._number) or not position.saved_mean(self._number)
 
     def _is_occasional(self) -> bool:
-        """Return whether this is a further loader that only some steps use. It must not make the script's steps ignored."""
-        return self._number > 1 and self._number in self._script.position.occasional
+        """Return whether this is a further loader that only some steps use. Its replay must not ignore any step."""
+        return self._number > 1 and self._script.position.is_occasional(self._number)
 
     def _new_part(self, part: DataLoader[Any]) -> Iterator[Any]:
         """Yield a part that no learner has begun. A late learner's first steps are ignored, so repeat their batches."""

@@ -132,7 +132,7 @@ class StatusBoard:
             undone=durable.undone,
             parts=stream_parts.unfinished(durable),
             lost_steps=stream_parts.lost_steps(state),
-            has_stream=stream_parts.has_stream(durable),
+            part_steps={number: part.steps for number, part in durable.parts.items() if part.steps},
             regions=durable.regions.regions,
         )
 
