@@ -7,6 +7,7 @@ The host "@/PATH" stands for the leader that a LeaderFile names.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import errno
 import queue
@@ -23,11 +24,13 @@ from plesio.errors import AccessRefused, PlesioError, PortInUse, UserError, Wire
 
 PROBE_S = 0.3  # the pause between two attempts to connect to a standby
 ALIAS_PAUSES = 100  # an address at which the present leader answers is tried again after this many pauses
+THREAD_NAME = "plesio-leader-search"
 
 HostPort = tuple[str, int]
 
 # The epoch of each address whose last probe succeeded. It outlives a connection, so all searches of a process share it.
 _epochs: dict[HostPort, int] = {}
+_exiting = threading.Event()
 
 
 def is_list(host: str) -> bool:
@@ -253,7 +256,7 @@ def find_in_thread(find: Callable[[], HostPort]) -> Future[HostPort]:
         except Exception as error:  # the edge of this thread; the caller raises the error
             found.set_exception(error)
 
-    threading.Thread(target=search, name="plesio-leader-search", daemon=True).start()
+    threading.Thread(target=search, name=THREAD_NAME, daemon=True).start()
     return found
 
 
@@ -261,7 +264,7 @@ def _wait_open(closed: Callable[[], bool], pauses: int) -> bool:
     """Sleep for this many pauses, and return True. Return False as soon as `closed()` is true."""
     for _ in range(pauses):
         time.sleep(PROBE_S)
-        if closed():
+        if closed() or _exiting.is_set():
             return False
     return True
 
@@ -271,8 +274,18 @@ def _in_threads(ask: Callable[[HostPort], None], addresses: list[HostPort]) -> N
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGALRM})
     try:
         for address in addresses:
-            threading.Thread(target=ask, args=(address,), name="plesio-leader-search", daemon=True).start()
+            threading.Thread(target=ask, args=(address,), name=THREAD_NAME, daemon=True).start()
     except RuntimeError as error:  # newer Pythons start no thread while the program ends
         raise PlesioError(f"cannot look for the leader: {error}; close clients before the program ends") from error
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@atexit.register  # at the import, so that it runs after clients and learners have closed
+def _end_threads() -> None:
+    """Wait briefly for the searching threads. A thread that ends while OpenSSL frees its memory can crash the process."""
+    _exiting.set()
+    until_s = time.monotonic() + 2 * PROBE_S
+    for thread in threading.enumerate():
+        if thread.name == THREAD_NAME and thread.is_alive():
+            thread.join(max(0.0, until_s - time.monotonic()))

@@ -303,3 +303,13 @@ def test_a_pool_without_a_database_gets_no_client_of_a_list_although_it_has_the_
     own, other = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
     with own, other, mock.patch("plesio.pool.coordinator.gc"):
         asyncio.run(asyncio.wait_for(scenario(own, other), 120))
+
+
+def test_the_threads_that_watch_standbys_end_before_the_interpreter_does() -> None:
+    code = (
+        "import atexit, threading\n"
+        "atexit.register(lambda: [x.join() for x in threading.enumerate() if x.daemon])\n"
+        "from plesio.wire.addresses import LeaderSearch\n"
+        "LeaderSearch([('b', 1)], lambda _: 0).watch(('a', 1), 1, lambda: False, print)"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
