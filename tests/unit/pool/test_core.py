@@ -296,6 +296,16 @@ def test_a_task_can_be_retried_without_limit(attempts: int) -> None:
     assert pool.task(1).failures == attempts
 
 
+def test_a_retry_prefers_a_machine_on_which_the_task_has_not_failed() -> None:
+    pool = Bench("x", "y", "z")
+    pool.state.volatile.slots["x"].speed = 2.0
+    tried = list(runs(pool.submit(1, retries=3)))
+    for attempt in range(3):
+        pool.fail(tried[-1], 1, attempt=attempt)
+        tried += runs(pool.wait(pool.task(1).due_s - pool.now_s + 0.01))
+    assert sorted(tried[:3]) == ["x", "y", "z"] and len(tried) == 4
+
+
 def test_a_lost_worker_is_not_a_failure_of_its_task_if_the_node_reports_it() -> None:
     pool = Bench("x")
     pool.submit(1)

@@ -117,6 +117,9 @@ def _lease_next(tx: PoolTransaction, ready: ReadyQueue, slots: dict[SlotSchedule
         able = [slot for slot in able if slot.reserved or not _may_run_coroutines(slot)]
     if not able:
         return 0
+    if head.failures:  # the machine may be the cause, as with a full disk
+        tried = {slot.node for slot in tx.volatile.slots.values() if head.id in slot.failed}
+        able = [slot for slot in able if slot.node not in tried] or able
     tx.volatile.placements += 1
     slot = able[tx.policies.placement.choose(able, each_s or 0.0, tx.volatile.placements)]
     share = max(1, len(ready) // (2 * len(able)))

@@ -286,6 +286,8 @@ def fail(
         spread = 0.5 + draw(task.id, task.failures) / (1 << 64)
         pause_s = min(max(MAX_BACKOFF_S, MAX_GROWTH * first_s), first_s * 2.0 ** min(task.failures, 20)) * spread
         tx.emit(f.AttemptFailed(task.id, slot, kind, message, tx.now_s + pause_s))
+        if slot in tx.volatile.slots:
+            tx.volatile.slots[slot].failed.append(task.id)
     elif kind in failures.BY_CRASHES and task.crashes + 1 < failures.CRASHES:
         tx.emit(f.AttemptFailed(task.id, slot, kind, message, 0.0))
     elif kind == failures.LOST and task.losses + 1 < failures.LOSSES:
