@@ -40,6 +40,7 @@ NO_PART = -1  # the part of a learner that has joined while other learners had a
 MOST_LOADERS = 16  # in a DataPosition, all further loaders share the last entry
 MOST_BATCHES = 4096.0  # the most batches in one step; a huge number would keep a late learner skipping for ever
 BatchCount = Annotated[float, msgspec.Meta(ge=0, le=MOST_BATCHES)]
+StepCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
 
 
 class DataPosition(msgspec.Struct, frozen=True, array_like=True):
@@ -48,11 +49,13 @@ class DataPosition(msgspec.Struct, frozen=True, array_like=True):
     `steps`: how many optimizer steps lie before the position. None: continue at the mean of all learners' steps.
     `batches`: for each of the script's loaders, the mean number of batches in a step; 0: unknown.
     `idle`: for each loader, the share of the steps in its passes that took only other loaders' batches.
+    `used`: for each loader, how many of the steps took its batches; empty if that is unknown.
     """
 
-    steps: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)] | None = None
+    steps: StepCount | None = None
     batches: Annotated[tuple[BatchCount, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
     idle: Annotated[tuple[Annotated[float, msgspec.Meta(ge=0, le=1)], ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
+    used: Annotated[tuple[StepCount, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
 
 
 class Contribution(msgspec.Struct, frozen=True, array_like=True):

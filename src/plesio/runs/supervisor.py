@@ -28,6 +28,7 @@ from plesio.runs.requests import submit_once
 from plesio.runs.run_task import Reach
 from plesio.training import protocol as m
 from plesio.training.core.spec import RunSpec, decode_spec
+from plesio.training.core.stream_parts import any_behind
 from plesio.training.launch import run_lock
 from plesio.training.launch.process_group import ManagedProcess
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
@@ -107,8 +108,7 @@ class PoolSupervisor(Supervisor):
     async def _lacks_records(self, failed: list[int]) -> bool:
         """Return whether these learners' parts of a stream are behind. If not, they have failed after their training."""
         await self.wait_for_status()
-        steps = {} if self.status is None or self.status.finished else self.status.part_steps
-        return any(steps.get(index, 0) + 1 < max(steps.values(), default=0) for index in failed)
+        return self.status is not None and not self.status.finished and any_behind(self.status.part_steps, failed)
 
     async def _watch(self, index: int) -> None:
         """Wait for the end of this learner's script. Raises TaskFailed if it has failed, and is not replaced."""

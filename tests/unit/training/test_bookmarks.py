@@ -23,6 +23,7 @@ from plesio.training.prepared.objects import prepare_loaders
 from plesio.training.prepared.order import first_batches
 from plesio.training.prepared.script import PreparedScript
 from tests.unit.training.test_prepared_loader import BATCH, LEARNERS, SAMPLES, Dealer, Engine, Learner, numbers, trained
+from tests.unit.training.test_split_loader import at_own_step, with_stream
 
 BATCHES = SAMPLES // BATCH
 
@@ -156,6 +157,13 @@ def test_a_script_that_skips_epochs_without_its_optimizer_trains_all_others(
     monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-1.log"))
     assert loop(Learner(dealer, 1, loader(), base=2 * BATCHES), dealer, start, 6) == [set()] * (4 - start) + [{4}, {5}]
     assert loop(Learner(dealer, 0, loader(), base=3 * BATCHES), dealer, start, 7) == [set()] * (6 - start) + [{6}]
+
+
+def test_a_script_that_skips_epochs_without_its_optimizer_continues_its_stream(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
+    with_for(with_stream(Dealer()), Dealer(), 0, 3)
+    with_for(late := at_own_step(47), Dealer(), 2, 4)
+    assert late.script.position.steps == 4 * SAMPLES // LEARNERS
 
 
 @pytest.mark.parametrize("case", ["new machine", "same machine", "older file", "no epoch"])

@@ -71,7 +71,7 @@ class Engine:
         )
         self.arrivals = SimpleNamespace(
             spec=SimpleNamespace(learners=LEARNERS, epochs=None, started_unix_s=dealer.started_unix_s),
-            steps=base * LEARNERS, run_over=False, position=dealer.position, part=dealer.part,
+            steps=base * LEARNERS, run_over=False, position=dealer.position, part=dealer.part, live=0,
         )  # fmt: skip
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
         optimizers.searching, optimizers.loaded = "", LoadedSettings()

@@ -41,8 +41,11 @@ def restored_constructors() -> Iterator[None]:
 
 
 class Stream(IterableDataset[Any]):
+    def __init__(self, length: int = SAMPLES) -> None:
+        self.length = length
+
     def __iter__(self) -> Iterator[tuple[int]]:
-        return ((n,) for n in range(SAMPLES))
+        return ((n,) for n in range(self.length))
 
 
 def with_stream(dealer: Dealer, base: int = 0) -> Learner:
@@ -146,7 +149,8 @@ def test_a_short_cycled_stream_costs_a_long_one_no_record_after_a_restart(steps:
 
 
 @pytest.mark.parametrize("main", [0, 1])
-def test_steps_on_another_stream_cause_a_warning_and_no_repeated_epoch(main: int, capsys: Any) -> None:
+@pytest.mark.parametrize("is_old", [False, True])
+def test_steps_on_another_stream_lose_nothing_or_cause_a_warning(main: int, is_old: bool, capsys: Any) -> None:
     dealer, counts = Dealer(), []
     for base, epochs in ((0, 3), (30, 4)):
         learner = Learner(dealer, 0, DataLoader(Stream()), DataLoader(Stream()), base=base)
@@ -155,8 +159,65 @@ def test_steps_on_another_stream_cause_a_warning_and_no_repeated_epoch(main: int
             counts.append(not learner.script.replaying)
             if sample == 20:
                 next(extra, None)
-        dealer.position = learner.script.engine.push_log.position
-    assert sum(counts) == 4 * len(OWN) - 3 and "skips too many batches" in capsys.readouterr().err
+        saved = learner.script.engine.push_log.position
+        dealer.position = DataPosition(saved.steps, saved.batches, saved.idle) if is_old else saved
+    assert sum(counts) == 4 * len(OWN) - 3 * is_old
+    assert ("skips too many batches" in capsys.readouterr().err) == is_old
+
+
+def steps_with_two_streams(learner: Learner, interval: int, together: bool) -> Iterator[dict[int, Any]]:
+    """Yield the batches of each step, by loader. The second loader is cycled, and used after every `interval` batches."""
+    second = again_and_again(learner.loaders[1])
+    for number, batch in enumerate((batch for _ in range(4) for batch in learner.loaders[0]), 1):
+        yield {0: batch, 1: next(second)} if together and number % interval == 0 else {0: batch}
+        if not together and number % interval == 0:
+            yield {1: next(second)}
+
+
+def counted_in_lives(lengths: list[int], lives: list[Any], steps: Any) -> list[list[int]]:
+    """Restart a learner after each number of steps in `lives`. Return the counted samples of each stream."""
+    dealer, found = Dealer(), [[] for _ in lengths]
+    for base, life in enumerate(lives):
+        learner = Learner(dealer, 0, *(DataLoader(Stream(length)) for length in lengths), base=base)
+        position = learner.script.position
+        for batches in steps(learner):
+            for number, batch in batches.items():
+                found[number] += [] if learner.script.ignores_steps else values([batch])
+            learner.train()
+            if position.steps - position.joined == life:
+                break
+        dealer.position = getattr(learner.script.engine.push_log, "position", dealer.position)
+    return found
+
+
+@settings(max_examples=40, deadline=None)
+@example([38, 30], 1, False, 14)
+@example([38, 30], 1, True, 100)
+@given(st.lists(st.integers(12, 38), max_size=2), st.sampled_from([1, 2, 5]), st.booleans(), st.integers(4, 200))
+def test_a_second_stream_costs_the_first_no_record(lives: list[int], interval: int, together: bool, length: int) -> None:
+    found = counted_in_lives([SAMPLES, length], [*lives, None], lambda x: steps_with_two_streams(x, interval, together))
+    assert found[0] == 4 * OWN
+
+
+@pytest.mark.parametrize("lengths", [[9999, 9999, 9999], [9999, 14, 6]])
+@pytest.mark.parametrize("seed", range(3))
+def test_each_stream_of_a_mixture_continues_at_its_own_position(seed: int, lengths: list[int]) -> None:
+    def steps(learner: Learner) -> Iterator[dict[int, Any]]:
+        streams = [again_and_again(loader) for loader in learner.loaders]
+        return ({n: next(streams[n])} for n in generator.choices(range(3), (5, 4, 1), k=999))
+
+    generator = random.Random(seed)
+    for found, length in zip(counted_in_lives(lengths, [70, 30, 50], steps), lengths, strict=True):
+        assert found and found == [2 * n % length for n in range(len(found))]
+
+
+@pytest.mark.parametrize("live", [1, 2])
+def test_a_stream_counts_no_steps_for_learners_that_have_ended(live: int) -> None:
+    learner = with_stream(Dealer())
+    learner.script.engine.arrivals.live = live
+    for _ in trained(learner):
+        learner.script.engine.push_log.unsent.steps += 1
+    assert learner.script.steps == live * len(OWN)
 
 
 def test_a_learner_that_trains_on_dealt_batches_continues_at_the_mean_step() -> None:

@@ -144,7 +144,7 @@ class Arrivals(msgspec.Struct):
         """
         if message.generation == self.push_log.generation or self.push_log.base is not None:
             return False
-        self.spec, self.welcome = message.spec, message
+        self.spec, self.welcome, self.live = message.spec, message, message.live or self.live
         if message.spec.expected_guests and message.part != NO_PART:
             self.expected_part = message.part
         self.push_log.run = message.spec.run

@@ -175,8 +175,8 @@ def _join(tx: RunTransaction, stimulus: s.Join) -> None:
     beats.beat(tx.now_s)
     beats.base = None  # a learner that joins has not loaded a version yet
     tx.order(e.Admit(name, member.generation, member.incarnation))
-    in_stream = stream_parts.for_welcome(durable, name)
-    tx.order(e.WelcomeLearner(name, member.generation, durable.spec, durable.lineage, *in_stream))
+    in_stream, live = stream_parts.for_welcome(durable, name), len(durable.live_members) if durable.steps_merged else 0
+    tx.order(e.WelcomeLearner(name, member.generation, durable.spec, durable.lineage, *in_stream, live))
     recovery.tell_first(tx, member)
 
 

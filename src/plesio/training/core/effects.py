@@ -25,6 +25,7 @@ class WelcomeLearner(ToLearner, frozen=True):
     position: DataPosition = DataPosition()  # where you continue in your data
     committed_position: DataPosition = DataPosition()  # replaces `position` if the run rolls back before you begin
     part: int | None = None  # which part of a stream you read, or NO_PART; None: an older coordinator
+    live: int = 0  # how many learners the run has now; 0 if it has not merged a step yet
 
 
 REWOUND = "the run has continued from an earlier state"

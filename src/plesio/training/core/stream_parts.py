@@ -93,6 +93,11 @@ def unfinished(durable: DurableRun) -> tuple[tuple[str, bool, int], ...]:
     return tuple((part.holder, live, part.steps) for part, live in parts if live or not part.done)
 
 
+def any_behind(part_steps: dict[int, int], numbers: list[int]) -> bool:
+    """Return whether one of these parts has fewer steps than another part. Complete parts can differ by one step."""
+    return any(part_steps.get(number, 0) + 1 < max(part_steps.values(), default=0) for number in numbers)
+
+
 def lost_steps(state: RunState) -> int:
     """Return how many steps on a stream are missing in a finished run. A running script cannot read lost records again."""
     durable, final = state.durable, state.volatile.final_steps

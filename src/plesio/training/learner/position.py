@@ -30,12 +30,17 @@ class PositionTracker:
         self.is_own = late and saved.steps is not None  # whether the learner continues at its own position
         self.joined = late * (mean_steps if saved.steps is None else saved.steps)  # how many steps it must pass over
         self.steps = self.joined
+        self.checkpoint_steps = 0  # how many of them lie before a checkpoint that the script has loaded
+        self.in_last_replay = False  # whether a trainer knows that the position lies in the epoch under way
         # A late learner's first steps are ignored. So it takes this many steps on batches that it has trained before.
         self.repeated = min(optimizers, 2) if self.is_own else 0
-        self._saved, self._means = saved.batches, list(saved.batches)
+        self._saved, self._means = saved, list(saved.batches)
         self._has_loader = self._has_units = False
         self.idle = dict(enumerate(saved.idle, 1))  # by the loader's number; see DataPosition
         self._idle_steps, self._pass_steps = Counter[int](), Counter[int]()  # likewise
+        self.used = Counter(dict(enumerate(saved.used * self.is_own, 1)))  # likewise
+        self._knows_used = bool(self.used) or not self.joined
+        self._in_step: set[int] = set()  # the loaders of the newest step that took batches
         self.eval_batch_steps = -1  # `own_steps` at the first loader's newest batch; -1 if a model was in training mode
         self._batch_steps = -1, -1  # the last two values of the script's `own_steps` at which it got batches
 
@@ -45,14 +50,17 @@ class PositionTracker:
         self._has_units |= has_units
         steps = None if self._has_units else self.steps
         idle = tuple(self.idle.get(index + 1, 0.0) for index in range(len(self._means))) if self.idle else ()
-        return DataPosition(steps, tuple(self._means), idle) if self._has_loader else None
+        self.used.update(self._in_step)
+        used = tuple(self.used[index + 1] for index in range(len(self._means))) if steps and self._knows_used else ()
+        return DataPosition(steps, tuple(self._means), idle, used) if self._has_loader else None
 
     def before_batch(self, loader_number: int, own_steps: int, in_training_mode: bool) -> None:
         """Record that the script gets a batch from this loader."""
         if loader_number == 1:
             self.eval_batch_steps = -1 if in_training_mode else own_steps
         if own_steps != self._batch_steps[1]:
-            self._batch_steps = self._batch_steps[1], own_steps
+            self._batch_steps, self._in_step = (self._batch_steps[1], own_steps), set()
+        self._in_step.add(loader_number)
 
     def after_batch(self, loader_number: int, steps_before: int, own_steps: int) -> None:
         """Record that the script asks this loader for the next batch. It got the last one after `steps_before` steps."""
@@ -67,10 +75,21 @@ class PositionTracker:
         lowest = min((self.idle.get(number, 0.0) for number, mean in enumerate(self._means, 1) if mean), default=0.0)
         return self.idle.get(loader_number, 0.0) > lowest + FAR_FEWER
 
+    def saved_share(self, loader_number: int) -> float:
+        """Return the share of the missed steps that used this loader. Return 0 if the loader has no position of its own.
+
+        Loaders that follow one another have none: each skips the steps that the earlier ones have left.
+        """
+        saved, index = self._saved, loader_number - 1
+        if not (self.is_own and self.joined and max(1, index) < len(saved.used)):
+            return 0.0
+        share = min(1.0, saved.used[index] / self.joined)
+        return share if any(saved.idle[index:loader_number]) or (share == 1 and not index) else 0.0
+
     def saved_mean(self, loader_number: int) -> float:
         """Return how many batches of this loader a step took before the learner joined; 0 if that is unknown."""
         index = min(loader_number, MOST_LOADERS) - 1
-        return self._saved[index] if index < len(self._saved) else 0.0
+        return self._saved.batches[index] if index < len(self._saved.batches) else 0.0
 
     def set_mean(self, loader_number: int, mean: float) -> None:
         """Record how many batches of this loader a step takes; 0 means that this is not known yet."""

@@ -212,8 +212,8 @@ class PreparedLoader(LoaderProxy):
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
         may_skip = self._script.main is None or self._script.loaders > 1  # a single dealt loader never skips
-        self._update_missed(may_skip)
         with self._script.passing(), closing(self._part()) as part:
+            self._update_missed(may_skip)  # not earlier, because `passing` can find out where a resumed script begins
             try:
                 for batch in part:
                     self._script.sources.add(self)

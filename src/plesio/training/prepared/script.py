@@ -76,6 +76,7 @@ class PreparedScript:
         self.optimizer_steps = 0  # unlike `own_steps`, this counts each optimizer of an iteration
         self.activity = 0  # how often gradients were computed, or an optimizer stepped
         self.between_passes = self._ignoring = False
+        self._ignores_since = -1  # `optimizer_steps` when the newest block of `ignoring_steps` began, if it is open
         self.handles_end = False  # whether the script itself checks that the run is over
         self.stepped_schedules: dict[object, tuple[dict[str, Any], int]] = {}  # see `StepReads.is_unscaled`
         self.ends_alone = False  # whether its own steps have ended the script, so that a slower learner must go on
@@ -146,7 +147,8 @@ class PreparedScript:
         own = log.unsent.steps + sum(work.steps for work in log.in_flight.values())
         at_most = self._first_step + self.own_steps * self.learners
         at_most = at_most if self.dealt is None else self.dealt.limit_steps(at_most)
-        self._known_steps = max(self._known_steps, step_numbers.estimate(arrivals.steps, own, at_most, self.learners))
+        live = min(self.learners, arrivals.live or self.learners) if self.loads and self.dealt is None else self.learners
+        self._known_steps = max(self._known_steps, step_numbers.estimate(arrivals.steps, own, at_most, live))
         return self._known_steps
 
     @property
@@ -286,7 +288,7 @@ class PreparedScript:
     def ignoring_steps(self) -> Iterator[None]:
         """Ignore all optimizer steps within this block. If a generator is closed here before a step, ignore that step."""
         self._hooked.skipping = self._ignoring = True
-        steps, held = self.optimizer_steps, 0
+        steps, held, self._ignores_since = self.optimizer_steps, 0, self.optimizer_steps
         try:
             yield
             self.engine.participant.edits.resume()
@@ -294,13 +296,14 @@ class PreparedScript:
             held = int(self.optimizer_steps == steps)
             raise
         finally:
-            self._ignoring = False
+            self._ignoring = steps < self._ignores_since == self.optimizer_steps  # another loader's block has just begun
+            self._ignores_since = self._ignores_since if self._ignoring else -1
             self.ignore_next(held)
             self.engine.replica.drop_gradients()
 
     def ignore_next(self, steps: int) -> None:
         """Ignore this many optimizer steps, or fewer if the script gets a new batch first."""
-        self._holds_ignored, self._hooked.skipping = steps, self.engine.arrivals.run_over or steps > 0
+        self._holds_ignored, self._hooked.skipping = steps, self.engine.arrivals.run_over or steps > 0 or self._ignoring
 
     def log(self, values: dict[str, Any]) -> None:
         """Keep values for the run's table and report. The value `loss` is the training loss."""
@@ -391,9 +394,6 @@ class PreparedScript:
         """The run is over. Keep the final model, and end a loop that would not end by itself."""
         self._hooked.skipping = True
         if not self.loads and not self.handles_end:
-            print(
-                "plesio: the run is over, so the script ends here; if it has more to do after its loop, let the loop end "
-                "when `run.finished` is true",
-                file=sys.stderr,
-            )
+            advice = "if it has more to do after its loop, let the loop end when `run.finished` is true"
+            print(f"plesio: the run is over, so the script ends here; {advice}", file=sys.stderr)
             raise SystemExit(0)

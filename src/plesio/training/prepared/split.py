@@ -22,6 +22,7 @@ from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import describe, is_endless, load
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.seeds import has_generator, mix
+from plesio.training.prepared.step_numbers import LONGEST_ITERATION
 from plesio.training.protocol import TOO_EARLY, TOO_LONG, TRAINED_TWICE
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
@@ -30,6 +31,7 @@ SHARES_PART = (
     f"is the same on both machines, {TRAINED_TWICE}. Start the run with `--total-learners N`, where N counts the learners "
     "on all machines. If this learner is meant to replace a lost one, run its command again"
 )
+READ_AHEAD = 4  # how many batches a script may hold beyond those of its step; see `_until_counted`
 COMPARED_RECORDS, COMPARED_NUMBERS = 8, 4096  # for a stream's checksum
 OTHER_STREAM = (
     "this learner's stream has begun with other records than another learner's, but each learner takes every n-th record. "
@@ -58,13 +60,28 @@ class SplitLoader(PreparedLoader):
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
+        self._checkpoint_steps = -1  # the value in PositionTracker when `_missed` was computed from it
         compares = isinstance(loader.dataset, IterableDataset) and script.learners > 1 and not script.own_steps
         self._checksum = torch.zeros((), dtype=torch.int64, device="cpu") if compares else None  # see EveryNth
+
+    def _own_share(self) -> float:
+        """See `PositionTracker.saved_share`. With equal parts, a trainer sets the steps to skip in each epoch."""
+        return 0.0 if self._script.equal_parts else self._script.position.saved_share(self._number)
+
+    def _update_missed(self, may_skip: bool) -> None:
+        position = self._script.position
+        if not (share := self._own_share()):
+            super()._update_missed(may_skip)
+        elif self._checkpoint_steps != position.checkpoint_steps:
+            self._checkpoint_steps, self._per_step = position.checkpoint_steps, self._measured.earlier * share
+            self._missed = round((position.joined - position.checkpoint_steps) * self._per_step)
+            self._began = -1, 0
 
     def _part(self) -> Generator[Any, None, None]:
         script, before = self._script, self._script.activity
         if self._began[0] == before and script.replaying and not self.trains:  # the script has only read the last pass
-            self._missed = min(self._began[1], round(script.missed * self._per_step))
+            most = self._began[1] if self._own_share() else round(script.missed * self._per_step)
+            self._missed = min(self._began[1], most)
         if self._left and self._measured.skipped and not (self._told_of_break or self.trains or script.counts_steps):
             self._told_of_break = True
             logs.warn(BREAKS)
@@ -76,7 +93,7 @@ class SplitLoader(PreparedLoader):
         epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
-            for batch in part if turn else self._after_missed(part):
+            for batch in part if turn else self._until_counted(self._after_missed(part)):
                 self._count(self._loader.batch_size or 1, batch)
                 if script.late and not script.ignores_steps:  # a replay ends only with an ignored step
                     script.ignore_next(1)
@@ -88,12 +105,12 @@ class SplitLoader(PreparedLoader):
                 if script.engine.arrivals.part == NO_PART and script.activity != before:
                     self._warn_of_sharing()
             skipped = missed - self._missed - (self._got[0] - got)
-            if skipped > 0 and script.activity == before and not (self.trains or self._is_occasional()):
+            if skipped > 0 and script.activity == before and not (self.trains or self._skips_passes()):
                 if self._reads_ahead and self._missed < 0:
                     return  # the script holds the epoch's last batches, and its steps on them must count
                 yield from self._skipped_batches(epoch, skipped)
             if script.activity != before or self.trains:
-                if not self._is_occasional():
+                if not self._skips_passes():
                     self._leave_missed(self._missed)
                 self._compare_streams()
                 break  # a script that trains must not get the other learners' parts
@@ -114,37 +131,55 @@ class SplitLoader(PreparedLoader):
         if self._is_held_out():
             yield from part
             return
-        if self._script.late and self._script.position.is_own and not self._script.position.joined:
-            yield from self._new_part(part)
-            return
-        has_gaps = self._script.position.idle.get(self._number) and not self._is_occasional()
+        has_gaps = self._script.position.idle.get(self._number) and not (self._is_occasional() or self._own_share())
         if has_gaps and self._missed > 0 and not self._measured.skipped:
             logs.warn(SKIPS_TOO_FAR)
-        self._measured.skipped |= self._missed > 0
-        batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._per_step)
+        self._measured.skipped |= (missed := self._missed) > 0
+        batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._measured.earlier)
         for batch in self._without_loading(part, max(1, repeated)) if self._missed > max(1, repeated) else part:
             self._missed -= 1  # before the `yield`, because `zip` may not come back to this loader
             if self._missed < (repeated if self._script.late else 0):
                 skips_all = False
-                yield from self._until_counted(batch)
-        if skips_all and batch is not None and self._is_occasional():
-            self._missed = 0
-            yield batch
+                yield batch
+        if skips_all and batch is not None and self._skips_passes():
+            passes, self._missed = divmod(missed, missed - self._missed)
+            self._loops += passes
+            yield from self._after_missed(next(self._parts(self._loops - 1)))
         elif skips_all and batch is not None:  # all batches were skipped, but code after the loop may need one
             self.has_one_batch = self.trains
             with self._script.ignoring_steps():
                 yield batch
 
-    def _until_counted(self, batch: Any) -> Iterator[Any]:
-        """Yield a batch. Repeat it while steps are ignored, because a shorter loader in the same loop still replays."""
-        script = self._script
-        for _ in range(script.position.joined if script.replaying and self._missed < 0 else 0):
-            if script.late or script.passes < 2 or not script.ignores_steps or self._is_occasional():
-                break
-            yield _copied(batch)
-            if not script.replaying:
-                return
-        yield batch
+    def _until_counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yield the batches. Repeat an untrained one if its step was ignored, as it is while another loader replays."""
+        script, position, group = self._script, self._script.position, round(self._measured.earlier)
+        given: deque[tuple[Any, bool]] = deque(maxlen=group + READ_AHEAD)  # (batch, whether it is untrained)
+        repeats = position.joined + LONGEST_ITERATION  # a limit, in case the other loader never ends its replay
+        for new in batches:
+            waiting = [(new, self._missed < 0 and (position.is_own or not script.late))]
+            while waiting:
+                if not (repeats and self._may_be_ignored()):
+                    yield waiting.pop(0)[0]
+                    continue
+                given.append(waiting.pop(0))
+                steps, used = script.own_steps, position.used[self._number]
+                yield _copied(given[-1][0])
+                if position.used[self._number] != used or script.engine.arrivals.run_over:
+                    given.clear()
+                elif script.own_steps != steps:
+                    ignored = [given.popleft() for _ in range(min(group, len(given)))]
+                    waiting, repeats = [entry for entry in ignored if entry[1]] + waiting, repeats - 1
+
+    def _may_be_ignored(self) -> bool:
+        """Return whether a late learner may ignore its next step, although the step has untrained batches."""
+        script, position = self._script, self._script.position
+        if not position.joined:  # no learner has begun this part, so there are no trained batches for the first steps
+            return position.is_own and script.late
+        return script.loaders > 1 and (script.replaying or (script.ignores_steps and position.is_own))
+
+    def _skips_passes(self) -> bool:
+        """Return whether the script cycles this loader within an epoch. Then missed passes need no ignored step."""
+        return self._is_occasional() or self._script.position.in_last_replay
 
     def _is_held_out(self) -> bool:
         """Return whether this pass probably reads validation data. Eval mode does not prove it: some scripts train in it."""
@@ -157,17 +192,6 @@ class SplitLoader(PreparedLoader):
     def _is_occasional(self) -> bool:
         """Return whether this is a further loader that only some steps use. Its replay must not ignore any step."""
         return self._number > 1 and self._script.position.is_occasional(self._number)
-
-    def _new_part(self, part: DataLoader[Any]) -> Iterator[Any]:
-        """Yield a part that no learner has begun. A late learner's first steps are ignored, so repeat their batches."""
-        count, ignored = self._script.position.repeated * round(self._measured.earlier), []
-        for number, batch in enumerate(part):
-            if number < count:
-                ignored.append(batch)
-                batch = _copied(batch)
-            yield batch
-            while ignored and not self._script.late:
-                yield ignored.pop(0)
 
     def _without_loading(self, part: DataLoader[Any], kept: int) -> DataLoader[Any]:
         """Return `part` without its missed batches, except the last `kept` of them.
