@@ -20,6 +20,7 @@ from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors import buffers, optimizers
 from plesio.training.tensors.flat import Layout, pack_state, unpack_state
 from plesio.training.tensors.served import ServedOptimizer, read_rule, rule_of
+from plesio.training.tensors.shards import like
 from plesio.training.tensors.tensor_files import TensorFile
 from plesio.training.tensors.updates import Rows, Update
 from tests.unit.training.test_hostile_peers import loaded, state_file
@@ -147,3 +148,19 @@ def test_the_reason_for_refusing_an_upload_can_be_sent() -> None:
     with pytest.raises(CodecError) as refusal:
         unpack_state(save({"plesio.layout": torch.tensor([*rb'{"dtype": "\ud800"}'], dtype=torch.uint8)}))
     assert str(refusal.value).isprintable()
+
+
+@pytest.mark.parametrize("kind", ["AdamW", "Adagrad", "SGD"])
+def test_a_fused_optimizer_steps_correctly_on_received_tensors_with_channels_last(kind: str) -> None:
+    def trained(memory_format: torch.memory_format) -> torch.Tensor:
+        weight = torch.nn.Parameter(torch.zeros(2, 3, 4, 4).to(memory_format=memory_format))
+        optimizer = getattr(torch.optim, kind)([weight], 0.1, fused=True)
+        for gradient in gradients:
+            weight.grad = like(weight, gradient.clone())
+            optimizer.step()
+            sent = {name: x.contiguous() for name, x in optimizers.export_state([optimizer], [weight]).items()}
+            optimizers.load_state(sent, [optimizer], [weight])
+        return weight
+
+    gradients = torch.randn(3, 2, 3, 4, 4)
+    torch.testing.assert_close(trained(torch.channels_last), trained(torch.contiguous_format))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 
@@ -34,9 +35,14 @@ def place_of(tensor: Any) -> Place:
 
 
 def like(parameter: Any, values: Tensor) -> Tensor:
-    """Move a gradient or an optimizer's state to the parameter's device, and make it a DTensor if the parameter is one."""
-    values = values.to(parameter.device)
-    if local(parameter) is parameter or values.shape != local(parameter).shape:
+    """Move a gradient or an optimizer's state to the parameter's device, and make it a DTensor if the parameter is one.
+
+    Also give it the parameter's memory format, such as channels_last, because a fused optimizer ignores the strides.
+    """
+    values, own = values.to(parameter.device), local(parameter)
+    if values.shape == own.shape and not values.is_sparse and values.stride() != own.stride():
+        values = torch.empty_like(own, dtype=values.dtype).copy_(values)
+    if own is parameter or values.shape != own.shape:
         return values
     from torch.distributed.tensor import DTensor
 
