@@ -85,6 +85,14 @@ def test_a_follower_may_rename_the_labels_but_not_reorder_them() -> None:
         match_configs([reordered], config_files([trained]))
 
 
+@pytest.mark.parametrize("change", [{"rope_theta": 77.0}, {"hidden_act": "relu"}, {"num_attention_heads": 8}])
+def test_a_follower_refuses_a_setting_that_changes_the_results(change: dict[str, object]) -> None:
+    trained = config_files([tiny.model()])
+    assert match_configs([tiny.model(use_cache=False, attention_dropout=0.3, pad_token_id=3)], trained) == []
+    with pytest.raises(ModelMismatch, match=next(iter(change))):
+        match_configs([tiny.model(**change)], trained)
+
+
 @pytest.mark.parametrize(("size", "warns"), [(15, True), (257, False), (320, False), (5000, True)])
 def test_a_server_warns_of_a_tokenizer_with_another_size(tmp_path: Path, size: int, warns: bool) -> None:
     folder = tiny.save(tmp_path, vocab_size=size)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
+import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -18,6 +20,8 @@ from plesio.training.tensors.models import by_file, config_of, in_words, problem
 
 SINGLE_LABEL = "single_label_classification"
 PROBLEM_TYPES = "regression", SINGLE_LABEL, "multi_label_classification"
+# The settings of transformers that change a model's results, but not the shapes of its weights.
+COMPUTING = re.compile(r"(.*_)?(heads?|act|activation|activation_function|eps|epsilon|rope_theta|rope_type|sliding_window)")
 SHOWN = 6  # how many differences an error names
 POLL_S = 0.002  # how often a coroutine looks whether an update has ended
 STILL_PINNED = (
@@ -60,11 +64,13 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
 def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[tuple[Any, str]]:
     """Return (configuration, the run's `problem_type`) for each model whose own value is None or SINGLE_LABEL.
 
-    Raises ModelMismatch if a model has the run's labels in another order.
+    Raises ModelMismatch if a model has the run's labels in another order, or differs in a setting of COMPUTING.
     """
     found = []
     for number, model in enumerate(models):
         config = {} if problem_type(model) == "" else config_of(tensors, number)
+        if config:
+            _compare_settings(json.loads(model.config.to_json_string()), config)
         if isinstance(labels := config.get("id2label"), dict):
             own, theirs = ({(str(n), str(x).lower()) for n, x in y.items()} for y in (model.config.id2label or {}, labels))
             if {label for _, label in own - theirs} & {label for _, label in theirs - own}:
@@ -72,6 +78,17 @@ def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[
         if problem_type(model) in (None, SINGLE_LABEL) and config.get("problem_type") in PROBLEM_TYPES:
             found.append((model.config, config["problem_type"]))
     return found
+
+
+def _compare_settings(own: dict[str, Any], trained: dict[str, Any]) -> None:
+    for key in sorted(own.keys() & trained.keys()):
+        if isinstance(own[key], dict) and isinstance(trained[key], dict) and key != "label2id":
+            _compare_settings(own[key], trained[key])
+        elif own[key] != trained[key] and COMPUTING.fullmatch(key):
+            raise ModelMismatch(
+                f"the model's configuration has {key}={own[key]!r}, but the run trains with {trained[key]!r:.60}; "
+                "use the run's value, for example in the model's config.json"
+            )
 
 
 def end_tokens(tensors: Mapping[str, Tensor]) -> set[int]:
