@@ -10,6 +10,7 @@ import sys
 from importlib.metadata import distributions
 from pathlib import Path
 
+import numpy
 import pytest
 
 import plesio
@@ -244,3 +245,18 @@ def test_a_model_planted_between_two_checks_is_refused(name: str, public: Path, 
     os.chown(public / name, STRANGER, STRANGER)
     with pytest.raises(UserError, match="belongs to the user"):
         sources.check_hub_names(name)
+
+
+def test_the_slot_for_runs_and_the_gateway_import_nothing_from_the_current_folder(tmp_path: Path) -> None:
+    (tmp_path / "numpy.py").write_text("open('ran', 'w')")
+    words = ["up", "--workers", "0", "--listen", "127.0.0.1:0", "--json", "--dir", "pool"]
+    with subprocess.Popen([sys.executable, "-P", "-m", "plesio", *words], cwd=tmp_path, stdout=subprocess.PIPE) as pool:
+        try:
+            assert pool.stdout is not None and pool.stdout.readline()
+            with plesio.connect(folder=tmp_path / "pool") as client:
+                assert client.submit("plesio.runs.storage:show", numpy.ones(1), requires={"@host": 1}).exception(60)
+        finally:
+            pool.kill()
+    gateway = "from plesio.pool.worker import modules; modules.become_gateway(); import numpy; print(modules.user_folders())"
+    assert str(tmp_path) in subprocess.check_output([sys.executable, "-P", "-c", gateway], cwd=tmp_path, text=True)
+    assert not (tmp_path / "ran").exists()

@@ -13,6 +13,7 @@ import pytest
 
 from plesio.cli.placers import PlacerOptions, read_hosts
 from plesio.errors import UserError
+from plesio.pool.placers.over_ssh import SshPlacer
 from plesio.pool.placers.placed_worker import WorkerOrder
 from plesio.pool.placers.ssh_session import pool_host
 
@@ -69,3 +70,12 @@ def test_a_session_ends_when_its_connection_stays_open_but_silent() -> None:
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, bufsize=0) as session:
         session.stdin.write(msgspec.json.encode(ORDER) + b"\n")
         assert session.wait(50) == 0
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize("option", ["-oPort=22", "-Jjump", "-oProxyCommand=nc %h %p"])
+def test_a_worker_does_not_take_a_jump_host_for_the_pools_machine(option: str) -> None:
+    placer = SshPlacer({"a": 1}, ["ssh", "-F/dev/null", option], "echo $SSH_CONNECTION")
+    placer.open(ORDER, print)
+    on_host = f"export SSH_CONNECTION=10.9.9.9; {placer.sessions['a'].words[-1]}"
+    assert (b"10.9.9.9" in subprocess.check_output(["sh", "-c", on_host], timeout=60)) == (option == "-oPort=22")

@@ -179,12 +179,13 @@ def test_a_host_runs_no_code_from_a_path_that_another_user_has_created(site: Sit
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
 @pytest.mark.parametrize("planted", ["", "link", "venv"])
-def test_a_host_checks_the_links_on_the_way_to_its_python(tmp_path: Path, planted: str) -> None:
+@pytest.mark.parametrize("end", ["", "//", "/."])
+def test_a_host_checks_the_links_on_the_way_to_its_python(tmp_path: Path, planted: str, end: str) -> None:
     (tmp_path / "scratch/venv").mkdir(parents=True)
     (tmp_path / "scratch").chmod(0o1777)
     (tmp_path / "scratch/venv/python").symlink_to("/bin/echo")
     (tmp_path / "scratch/link").symlink_to("../scratch/venv")
-    (tmp_path / "my venv").symlink_to(tmp_path / "scratch/link")
+    (tmp_path / "my venv").symlink_to(f"{tmp_path}/scratch/link{end}")
     if planted:
         os.lchown(tmp_path / "scratch" / planted, 65534, 65534)
     script = f"{_default_python(tmp_path / 'my venv/python')} started"

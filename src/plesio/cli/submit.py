@@ -12,6 +12,7 @@ from plesio.cli.output import print_json, say
 from plesio.errors import PlesioError, TaskFailed
 from plesio.pool.client import Client
 from plesio.pool.client.functions import from_anywhere
+from plesio.pool.exceptions import reported
 
 DURABLE_S = 30.0  # seconds that the pool may take to write the task to disk
 
@@ -34,7 +35,8 @@ def submit(client: Client, fn: str, args: list[Any], options: dict[str, Any], wa
     except TaskFailed as error:
         if not as_json:
             raise _named(future.name, error) from error
-        print_json({"task": future.name, "state": "failed", "kind": error.kind, "message": error.message})
+        failure = reported(error)
+        print_json({"task": future.name, "state": "failed", "kind": failure.kind, "message": failure.message})
         return False
     except KeyboardInterrupt:
         name = future.name
@@ -49,7 +51,7 @@ def _named(task: str, error: BaseException) -> BaseException:
     """Return the error of a failed task with the task's name in its message. Return any other error unchanged."""
     if not isinstance(error, TaskFailed):
         return error
-    return PlesioError(f"task {task} failed ({error.kind}): {error.message}")
+    return PlesioError(f"task {task} failed ({reported(error).kind}): {reported(error).message}")
 
 
 def _print(record: dict[str, Any], words: str, as_json: bool) -> None:

@@ -84,6 +84,11 @@ def unpack(kind: str, message: str, data: bytes) -> TaskFailed:
     return TaskFailed(kind, message)
 
 
+def reported(error: TaskFailed) -> TaskFailed:
+    """Return the error with the pool's `kind` and `message`. The task's own exception can have these attributes, too."""
+    return getattr(error, "__reported__", error)
+
+
 def _find_class(name: str) -> type[Exception] | None:
     module, _, path = name.partition(":")
     scripts = (other for other in tuple(sys.modules) if other == "__main__" or other.startswith(modules.SCRIPT))
@@ -106,7 +111,7 @@ def _rebuild(original: type, sent: SentException, kind: str, message: str) -> Ta
         base = base.__base__
     error: TaskFailed = base.__new__(_combined(original))
     error.args = (sent.text,)
-    vars(error).update(kind=kind, message=message, __text__=sent.text)
+    vars(error).update(kind=kind, message=message, __text__=sent.text, __reported__=TaskFailed(kind, message))
     for name, data in sent.attributes.items():
         if name in BUILT_IN and hasattr(base, name):
             getattr(base, name).__set__(error, decode(data))

@@ -27,7 +27,7 @@ def decode(data: Buffer, shares: SegmentStore | None = None, results: Mapping[in
 
     `shares`: the store that holds the segments of large values. None: refuse these values.
     Raises ValueRefused for bytes that are not an encoded value, and SegmentGone if the value's segment was deleted. Even
-    for invalid bytes, it allocates at most a small multiple of the length of `data`.
+    for invalid bytes, it allocates at most a small multiple of the length of `data`, except if many scalars share a buffer.
     """
     try:
         if data[0] != layout.ESCAPE:

@@ -22,6 +22,7 @@ from plesio.errors import AccessRefused, NotStored, PlesioError, QueueFull, Task
 from plesio.pool.client import Client, Future
 from plesio.pool.client.future import in_loop
 from plesio.pool.core.options import MESSAGE, id_of
+from plesio.pool.exceptions import reported
 from plesio.web.problems import Refusal, unavailable
 from plesio.web.unacknowledged import UnacknowledgedMessages
 
@@ -148,7 +149,7 @@ class Gateway:
                 "or if it may run twice"
             ) from None
         error = future.exception(0) if future.done() else None
-        if isinstance(error, QueueFull) or (isinstance(error, TaskFailed) and error.kind == "refused"):
+        if isinstance(error, QueueFull) or (isinstance(error, TaskFailed) and reported(error).kind == "refused"):
             raise refusal_of(error)
         return future
 
@@ -226,8 +227,8 @@ def state_of(future: Future) -> str:
     if error is None:
         return "done"
     if isinstance(error, TaskFailed):
-        if error.kind in ("forgotten", "lost"):
-            raise Refusal(404, "unknown", f"the pool no longer keeps task {future.name}: {error.message}")
+        if reported(error).kind in ("forgotten", "lost"):
+            raise Refusal(404, "unknown", f"the pool no longer keeps task {future.name}: {reported(error).message}")
         return "cancelled" if future.cancelled() else "dead"
     raise refusal_of(error)
 
@@ -237,7 +238,7 @@ def refusal_of(error: PlesioError) -> Refusal:
     if isinstance(error, QueueFull):
         return Refusal(429, "full", str(error), retry_s=max(1.0, error.retry_s))
     if isinstance(error, TaskFailed):
-        return Refusal(422, error.kind, error.message)
+        return Refusal(422, reported(error).kind, reported(error).message)
     if isinstance(error, UserError) and not isinstance(error, AccessRefused | NotStored):
         return Refusal(422, "invalid", str(error), where="body")
     return unavailable(str(error))

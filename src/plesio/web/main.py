@@ -77,8 +77,7 @@ def serve(settings: WebSettings) -> None:
     """Serve the pool over HTTP until STOP_SIGNAL. Raises UserError if no pool runs in the folder."""
     listener = HttpListener(settings.listener)
     app = build(_wait_for_pool(settings.folder), settings.token, Path(settings.folder))
-    modules.use_current_folder()  # a task names this folder, so that workers find the user's modules there
-    modules.is_gateway = True
+    modules.become_gateway()
     limits = {"limit_concurrency": MAX_CONNECTIONS, "timeout_graceful_shutdown": SHUTDOWN_S}
     server = _ServerWithoutSigterm(configure(app, listener, settings.tls, http=LimitedProtocol, **limits))
     signal.signal(STOP_SIGNAL, server.handle_exit)

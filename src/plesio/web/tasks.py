@@ -11,6 +11,7 @@ from fastapi.responses import JSONResponse
 from plesio.errors import PlesioError, TaskFailed, UserError
 from plesio.pool import traces
 from plesio.pool.client import Future
+from plesio.pool.exceptions import reported
 from plesio.pool.queries import MAX_ROWS
 from plesio.values.json_values import MAX_JSON_BYTES, TooLarge, from_json, to_json
 from plesio.web.gateway import gateway_of, refusal_of
@@ -81,7 +82,7 @@ def _result(future: Future) -> JSONResponse:
     try:
         return JSONResponse({"id": future.name, "state": "done", "result": to_json(future.result(0))})
     except TaskFailed as error:
-        raise Refusal(409, error.kind, error.message) from error
+        raise Refusal(409, reported(error).kind, reported(error).message) from error
     except TooLarge as error:
         mend = "let the function write it to a file and return the path, or fetch it with plesio's Python client"
         message = f"the result of {future.name} is larger than {MAX_JSON_BYTES >> 20} MiB, the limit for JSON; {mend}"
@@ -98,7 +99,7 @@ def _outcome(future: Future) -> dict[str, Any]:
     error = future.exception(0)
     if isinstance(error, TaskFailed):
         state = "cancelled" if future.cancelled() else "dead"
-        return {"state": state, "error": Error(kind=error.kind, message=error.message).model_dump()}
+        return {"state": state, "error": Error(kind=reported(error).kind, message=reported(error).message).model_dump()}
     try:
         return {"state": "done", "result": to_json(future.result(0))}
     except PlesioError:

@@ -76,6 +76,9 @@ class BlockingChannel:
             except (OSError, ValueError) as error:
                 self.close()
                 raise WireError(f"the connection broke: {error}") from error
+            except BaseException:  # after Ctrl-C, the peer would take the next frame for the rest of this one
+                self.close()
+                raise
 
     def ready(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s`. Return whether data has arrived, or the connection has ended."""

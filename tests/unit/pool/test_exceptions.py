@@ -16,7 +16,7 @@ from plesio.errors import QueueFull, TaskFailed
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
-from plesio.pool.exceptions import SentException, class_names, pack, unpack
+from plesio.pool.exceptions import SentException, class_names, pack, reported, unpack
 from tests.pool_by_hand import ANN, Bench
 
 ERRORS = [
@@ -91,3 +91,9 @@ def test_an_exception_that_cannot_be_rebuilt_keeps_its_base_class() -> None:
         pydantic.TypeAdapter(int).validate_python("x")
     error = unpack("raised", "the traceback", pack(raised.value))
     assert isinstance(error, ValueError) and str(error) == str(raised.value)
+
+
+def test_an_exceptions_own_kind_and_message_do_not_hide_those_of_the_pool() -> None:
+    vars(raised := ValueError()).update(kind="lost", message={"code": 7})
+    error = unpack("raised", "the traceback", pack(raised))
+    assert (error.message, reported(error).kind, reported(error).message) == ({"code": 7}, "raised", "the traceback")

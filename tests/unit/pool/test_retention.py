@@ -111,3 +111,29 @@ def test_a_value_that_all_dead_letters_share_stays_with_the_newest(monkeypatch: 
     pool.wait(1.0)
     pool.handle(s.Revive(tuple(task_id(1, number) for number in (5, 6, 7))))
     assert [pool.task(number).ended for number in (5, 6, 7)] == [True, False, False]
+
+
+def test_a_put_value_outlasts_a_day_and_a_restart_until_its_client_drops_it_or_leaves() -> None:
+    def kept_after(seconds: float) -> list[int]:
+        pool.now_s += seconds
+        pool.wait(1.0)
+        return [n for n in (1, 2) if task_id(1, n) in pool.state.durable.tasks.records]
+
+    pool = Bench("x")
+    for number in (1, 2):
+        pool.submit(number, fn="plesio.pool.noop:identity")
+        pool.finish("x", number)
+    pool.restart()
+    assert kept_after(retention.RETENTION_S) == [1, 2]
+    pool.handle(s.ClientUp(ANN), s.AckResults(ANN, (task_id(1, 1),)))
+    assert kept_after(retention.RETENTION_S) == [2]
+    pool.handle(s.ClientLost(ANN))
+    assert kept_after(retention.RETENTION_S) == []
+
+
+def test_the_messages_in_a_chain_of_failures_do_not_grow() -> None:
+    pool = Bench("x")
+    for number in range(1, 9):
+        pool.submit(number, needs=(task_id(1, number - 1),) if number > 1 else ())
+    pool.fail("x", 1)
+    assert pool.task(8).message == pool.task(2).message and "needs task 1-1, which failed" in pool.task(8).message

@@ -112,7 +112,7 @@ def describe(conditions: Conditions, size: int, model_size: int | None) -> str:
 
 
 def restart_with_permission() -> None:
-    """If this process may not simulate machines, replace it by one that may. Raises UserError if that is impossible."""
+    """Restart this command in a user namespace if it lacks permission to simulate machines, or raise UserError."""
     try:
         prefix = find_prefix()
     except UserError as error:

@@ -376,7 +376,7 @@ class PoolConnection:
         if self.address.embedded and self.is_usable and not (self._must_open or self.block_has_failed):
             note_stranded(self.ask)
         self.submitter.print_refusals()
-        for id in () if keep_results else tuple(self.large.received):
+        for id in () if keep_results else sorted(self.submitter.received.union(self.large.received)):
             self.submitter.release(id, True)
         self.flush()
         self.large.close(lambda: self.ask("waiting"), CLOSE_S)

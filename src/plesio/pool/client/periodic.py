@@ -20,6 +20,7 @@ from plesio.pool.client.future import Future
 from plesio.pool.client.locks import held_here
 from plesio.pool.core.options import RECIPE_OPTIONS
 from plesio.pool.core.submissions import find_recipe_problem
+from plesio.pool.exceptions import reported
 from plesio.pool.worker.functions import call_problem, find_in
 from plesio.values import Ref, encode_call
 
@@ -189,4 +190,4 @@ class PeriodicTask:
 def _print_failure(future: Future) -> None:
     error = future.exception()
     if isinstance(error, TaskFailed) and not future.cancelled():
-        notices.say(f"periodic task {future.name} failed ({error.kind}): {error.message}")
+        notices.say(f"periodic task {future.name} failed ({reported(error).kind}): {reported(error).message}")

@@ -52,7 +52,7 @@ class TaskSubmitter:
         self._by_task: dict[int, list[submitted.TaskSubmissions]] = {}  # by id of a task's unconfirmed submission
         self._recipes: dict[Recipe, Recipe] = {}
         self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
-        self._large_released = False
+        self._large_released, self.received = False, set[int]()  # `received`: ids of unreleased results
         self.abandoned: set[tuple[Future, ...]] = set()  # see `cancel_abandoned`
         self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
         self.inherited: UserError | None = None  # set if this object belongs to the parent of this forked process
@@ -274,9 +274,10 @@ class TaskSubmitter:
         if not self.must_release:
             return groups
         self._large_released = False
-        ids = tuple([self._released.popleft() for _ in range(len(self._released))])
+        ids = tuple(dict.fromkeys([self._released.popleft() for _ in range(len(self._released))]))
         named = self.named.intersection(ids)
         self.named.difference_update(named)
+        self.received.difference_update(ids)
         return [*groups, s.AckResults(self._session, ids, tuple(named)), *self._large.unsent(ids)]
 
     def due(self) -> Sequence[msgspec.Struct]:
@@ -303,14 +304,13 @@ class TaskSubmitter:
         with self._lock:
             if isinstance(message, e.SendResults):
                 for id, data in zip(message.ids, message.results, strict=True):
-                    future = self._futures.pop(id, None)
-                    if future is not None:
+                    if (future := self._futures.pop(id, None)) is not None:
+                        self.received.add(id)
                         future.succeed(data)
                         if future.callbacks:
                             ended.append(future)
             elif isinstance(message, e.SendFailure):
-                future = self._futures.pop(message.id, None)
-                if future is not None:
+                if (future := self._futures.pop(message.id, None)) is not None:
                     future.fail(message.kind, message.message, message.exception)
                     ended.append(future)
             elif isinstance(message, e.AcceptTasks):

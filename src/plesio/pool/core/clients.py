@@ -178,7 +178,7 @@ def propagate_end(tx: PoolTransaction, task: TaskRecord) -> None:
 def fail_dependent(tx: PoolTransaction, task: TaskRecord, failed: TaskRecord) -> None:
     """End a task that needs the result of the task `failed`. An alias (see submissions.py) gets the error of `failed`."""
     kind, message = failed.kind, failed.message
-    if task.recipe.fn:
+    if task.recipe.fn and kind != failures.NEEDED:  # name only the first failure, because a chain can be long
         kind, message = failures.NEEDED, f"the task needs task {name_of(failed.id)}, which failed ({kind}): {message}"
     tx.emit(f.TaskDied(task.id, "", kind, message, tx.now_s, failed.exception))
 

@@ -28,6 +28,8 @@ UNNAMED_BYTES = 16 << 20  # the limit for the other results without a key
 DEAD_LETTER_BYTES = 256 << 20  # the limit for large dropped results that only dead letters need
 COUNTED_BYTES = 1 << 10  # smaller results do not count towards these limits, because KEPT bounds them
 RETENTION_S = 86_400.0  # the pool deletes a task this many seconds after its end, even if no client received the result
+RECONNECT_S = 3600.0  # how long an older value of `Client.put` outlasts its client's connection
+PUT = "plesio.pool.noop:identity"  # the function of `Client.put`
 _HEAD_AT = 9  # where the head of an encoded value begins; see values/layout.py, which the core must not import
 
 
@@ -127,10 +129,18 @@ def trim_for_dead_letters(tx: PoolTransaction) -> None:
 
 
 def forget_old(tx: PoolTransaction) -> None:
-    """Forget all tasks that ended more than a day ago."""
-    old_s = tx.now_s - RETENTION_S
-    if old_s > 0:
-        _forget(tx, [id for id, task in tx.tasks.records.items() if task.ended and task.ended_s < old_s])
+    """Forget all tasks that ended more than a day ago, except values of `Client.put` that their clients may still use."""
+    old_s, volatile = tx.now_s - RETENTION_S, tx.volatile
+    volatile.first_sweep_s = volatile.first_sweep_s or tx.now_s
+    old = [task for task in tx.tasks.records.values() if task.ended and task.ended_s < old_s] if old_s > 0 else []
+    held = {task.id for task in old if task.recipe.fn == PUT and _may_be_alive(tx, client_of(task.id))}
+    held.difference_update(volatile.delivered, volatile.delivered_large)
+    _forget(tx, [task.id for task in old if task.id not in held])
+
+
+def _may_be_alive(tx: PoolTransaction, client: int) -> bool:
+    left_s = tx.volatile.left_s.get(client, tx.volatile.first_sweep_s)
+    return tx.durable.sessions.get(client) in tx.volatile.online or tx.now_s - left_s < RECONNECT_S
 
 
 def _forget(tx: PoolTransaction, ids: list[int]) -> None:

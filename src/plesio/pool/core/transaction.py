@@ -171,6 +171,7 @@ class VolatilePool:
         self.ticked_s = 0.0  # when the last `Tick` was handled
         self.resumed_s = 0.0  # when the coordinator last went on after a stall, such as an outage of its database
         self.swept_s = 0.0  # when the pool last searched for old tasks and barriers
+        self.first_sweep_s = 0.0  # when this leader first did so
 
 
 class PoolState:

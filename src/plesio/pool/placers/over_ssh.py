@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -61,9 +62,19 @@ class SshPlacer:
         slots = ("--slots", str(self.slots[host])) if self.slots[host] else ()
         line = msgspec.json.encode(msgspec.structs.replace(order, name=name, options=order.options + slots)) + b"\n"
         python = f"exec {self.python}" if self.python else _default_python(Path(sys.executable))
-        script = f"{python} -P -m {ssh_session.__name__}"
+        script = f"{'unset SSH_CONNECTION; ' * has_proxy(self.ssh, host)}{python} -P -m {ssh_session.__name__}"
         words = [*self.ssh, *OPTIONS, "--", host, f"exec sh -c {shlex.quote(script)}"]  # the login shell may be csh
         return RestartedCommand("ssh", words, lambda: self.sessions[host].write(line))
+
+
+def has_proxy(ssh: Sequence[str], host: str) -> bool:
+    """Return whether ssh may reach this host through another machine. The worker must not take that one for the pool's."""
+    try:
+        words = [*ssh, "-G", "--", host]  # only prints the configuration
+        settings = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=30, check=True).stdout
+    except (OSError, subprocess.SubprocessError):
+        return True
+    return re.search(rb"^proxy(jump|command) ", settings, re.MULTILINE) is not None
 
 
 def _default_python(own: Path) -> str:
@@ -75,6 +86,7 @@ def _default_python(own: Path) -> str:
     foreign = '[ -z "$(find "$path" -prune -user 0 -o -prune -user "$(id -u)")" ]'
     refuse = 'echo "another user may have created $path; name a Python that you trust with --hosts-python"; exit 2'
     target = 'to=$(readlink "$path"); case $to in /*) ;; *) to=$(dirname "$path")/$to;; esac'
+    target += '; while [ "$to" != "${to%?/}" ]; do to=${to%/}; done'  # a final slash would hide the next link
     step = f'if {public} && {foreign}; then {refuse}; fi; if [ -L "$path" ]; then {target}; (walk "$to") || exit 2; fi'
     walk = f'walk() {{ path=$1; while [ "$path" != "$(dirname "$path")" ]; do {step}; path=$(dirname "$path"); done; }}'
     check = f'{walk}; walk "$python"'

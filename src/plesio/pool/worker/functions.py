@@ -50,7 +50,7 @@ class Functions:
     """The functions that this process has imported so far, by name. `reserved`: allow only RESERVED_FUNCTIONS."""
 
     def __init__(self, reserved: bool = False) -> None:
-        self._reserved = reserved
+        self.reserved = reserved
         self._known: dict[str, Callable[..., Any]] = {}
         self._checked: dict[tuple[int, str, CodeOrigin], tuple[str, ...]] = {}  # (client, function, origin) -> folders
         self._matched: dict[bytes, int] = {}  # helpers -> how many modules were loaded when they last matched
@@ -60,7 +60,7 @@ class Functions:
 
     def select_code(self, item: QueuedTask) -> None:
         """Import the code that the task's client means, for `get`. Raises NotImportable if this worker lacks that code."""
-        if self._reserved:
+        if self.reserved:
             if item.fn not in RESERVED_FUNCTIONS:
                 raise NotImportable(
                     f"this slot only manages training runs, and does not call {item.fn!r}; require no tag that begins with @"

@@ -94,6 +94,15 @@ def use_current_folder() -> None:
     record_imports()
 
 
+def become_gateway() -> None:
+    """Name the current folder in submitted tasks. Do not import from it, because tasks may be able to write there."""
+    global is_gateway, _task_folders
+    is_gateway = True
+    with contextlib.suppress(FileNotFoundError):  # the folder was deleted
+        _task_folders = _not_installed((os.getcwd(), *sys.path))
+    record_imports()
+
+
 def is_installed(path: str) -> bool:
     """Does this file or folder belong to Python, to plesio, or to an installed package?"""
     return "/site-packages" in path or "/dist-packages" in path or any(map(Path(path).is_relative_to, INSTALLED))

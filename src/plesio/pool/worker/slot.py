@@ -30,6 +30,7 @@ from plesio.pool.transfers.remote import RemoteShares
 from plesio.pool.transfers.repeated import RepeatedValues
 from plesio.pool.worker import command_line, context, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
+from plesio.pool.worker.interrupts import interrupt
 from plesio.pool.worker.settings import ConcurrentCalls, QueuedTask, SlotSettings
 from plesio.pool.worker.status import STUCK_S, SlotStatus
 from plesio.processes.child import handle_sigterm
@@ -87,7 +88,10 @@ class WorkerSlot:
 
     def serve(self) -> None:
         """Run tasks until the process must end, as after SIGTERM. Raises AccessRefused if the pool refuses the slot."""
-        modules.use_current_folder()
+        if self.functions.reserved:  # tasks may be able to write to the current folder
+            modules.record_imports()
+        else:
+            modules.use_current_folder()
         command_line.watch()
         context.on_progress = self._add_progress
         leftovers.watch_folder(lambda: self.current != 0)
@@ -382,12 +386,12 @@ class WorkerSlot:
     def _stop(self) -> None:
         if self._stopped != self.current:
             self._stopped = self.current
-            raise Stopped
+            interrupt(Stopped(), lambda: self.current != 0)
 
     def _on_alarm(self, *_: Any) -> None:
         id, deadline_s = self.status.running()
         # Without this check, a late signal from an earlier task's timer would stop the present task.
         if self.current == id != 0 and 0.0 < deadline_s <= time.monotonic() + EARLY_S:
-            raise OutOfTime
-        if self.concurrent is not None:
+            interrupt(OutOfTime(), lambda: self.current != 0)
+        elif self.concurrent is not None:
             self.concurrent.on_alarm()

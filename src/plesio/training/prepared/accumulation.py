@@ -101,7 +101,10 @@ class Accumulation:
         self._script.engine.participant.units.group = (self._cached_group or self._group) if whole else 1
 
     def _carry_over(self) -> None:
-        """Before a pass, count left-over batches for the next step. If their gradients are gone, repeat them or warn."""
+        """Before a pass, handle the batches that got no optimizer step.
+
+        If their gradients remain, count the batches for the next step. Otherwise repeat the batches, or warn.
+        """
         script, units = self._script, self._script.engine.participant.units
         if self._left_over and self._has_gradients():
             script.count(max(0, self._samples - script.samples))

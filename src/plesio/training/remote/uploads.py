@@ -1,7 +1,7 @@
-"""The synchronizer's side of a run at a URL: snapshots and the model go there before the coordinator hears of them.
+"""If a run's folder is a URL, the synchronizer uploads snapshots and the model before it reports them to the coordinator.
 
-At the URL, a snapshot's name contains its digest, and that of the run's frozen parameters, if the run has any.
-So a displaced synchronizer cannot replace a snapshot by other bytes.
+At the URL, a snapshot's name contains its digest, and the digest of any frozen parameters.
+So an old synchronizer cannot overwrite a snapshot with different content.
 """
 
 from __future__ import annotations

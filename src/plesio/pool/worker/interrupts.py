@@ -1,0 +1,45 @@
+"""Raises a timeout or a cancellation in a task, but not in the middle of the pool's client.
+
+All tasks of a slot share one connection. An exception at an arbitrary point could lose a message, or leave a lock held.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from types import FrameType
+
+CLIENT = "plesio.pool.client."
+TRANSFER = "RemoteShares._transfer"  # it can take long, and closes its own connection after an exception
+WAITS = "PoolConnection.wait_until"  # its callers are prepared for an exception
+RESUMABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+
+def interrupt(error: BaseException, is_running: Callable[[], bool]) -> None:
+    """In a signal handler, raise `error`. If the client is at work, raise it when a function returns to a safe place.
+
+    `is_running`: returns whether the task still runs. If the client stays blocked, the node kills the process.
+    """
+
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        can_raise = event == "return" and frame.f_code.co_name != "__del__" and not frame.f_code.co_flags & RESUMABLE
+        if can_raise and _is_safe(frame.f_back):
+            sys.setprofile(None)
+            if is_running():
+                raise error
+
+    if _is_safe(sys._getframe()):
+        raise error
+    sys.setprofile(on_event)
+
+
+def _is_safe(frame: FrameType | None) -> bool:
+    """Return whether an exception in this frame leaves the client intact."""
+    if frame is not None and frame.f_code.co_qualname == WAITS:
+        return True
+    while frame is not None and frame.f_code.co_qualname != TRANSFER:
+        if str(frame.f_globals.get("__name__")).startswith(CLIENT):
+            return False
+        frame = frame.f_back
+    return True
