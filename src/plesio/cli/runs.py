@@ -57,7 +57,9 @@ def resume(client: Client, name: Name, as_json: AsJson = False) -> None:
     """Continue a run that was stopped or has failed, and print its progress. Ctrl-C ends only the printing."""
     from plesio.runs import requests
 
-    follow(client, name, requests.resume(client, name), as_json)
+    resumed = requests.resume(client, name)
+    say(f"run {name} continues with the code that it was started with; for a changed script, start a new run")
+    follow(client, name, resumed, as_json)
 
 
 @app.command()

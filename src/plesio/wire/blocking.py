@@ -5,6 +5,7 @@ One thread can receive while others send. With TLS only one thread at a time use
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import select
 import socket
@@ -24,7 +25,7 @@ from plesio.wire.handshake import AUTH_DEADLINE_S, CONNECT_S, PROBE, ClientHands
 from plesio.wire.polling import AdaptivePoller
 
 if TYPE_CHECKING:
-    from ssl import SSLError
+    from ssl import SSLError, SSLSocket
 
     from plesio.wire.tls import Tls
 
@@ -82,8 +83,8 @@ class BlockingChannel:
 
     def ready(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s`. Return whether data has arrived, or the connection has ended."""
-        pending = getattr(self.sock, "pending", None)
-        if self.closed or (pending is not None and pending()):  # another file may have a closed socket's number now
+        # Another file may have a closed socket's number now.
+        if self.closed or (self._uses_tls and cast("SSLSocket", self.sock).pending()):
             return True
         try:
             return bool(self._readable.poll(max(0, round(1000 * timeout_s + 0.49))))
@@ -232,7 +233,8 @@ def connect(
             frame = handshake.answer(_next_message(channel, where, answer_s))
         channel.limits, channel.epoch, channel.journal_id = LIMITS, handshake.epoch, handshake.journal_id
         sock.settimeout(SEND_S)
-        if kind == "control" and (tls is None or local):
+        is_native = isinstance(sock, _socket.socket)  # gevent's sockets ignore the system's timeouts
+        if kind == "control" and (tls is None or local) and is_native:
             sock.settimeout(None)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEVAL.pack(0, int(RECEIVE_S * 1e6)))
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(int(SEND_S), 0))

@@ -91,6 +91,8 @@ def connect(
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
         token, path = read(Path(token_file)), str(Path(token_file).absolute())
         return _open(Address(name.strip("[]"), int(number), token, load(tls) if tls else None, token_file=path))
+    if token_file and folder == FOLDER and running_pool(Path(folder)) is None:
+        raise UserError("connect() got token_file=, but no address; pass 'HOST:PORT', or omit token_file= for a local pool")
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
     if workers and pool_address.workers not in (0, workers):
