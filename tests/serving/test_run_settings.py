@@ -88,7 +88,7 @@ def test_a_follower_may_rename_the_labels_but_not_reorder_them() -> None:
 @pytest.mark.parametrize("change", [{"rope_theta": 77.0}, {"hidden_act": "relu"}, {"num_attention_heads": 8}])
 def test_a_follower_refuses_a_setting_that_changes_the_results(change: dict[str, object]) -> None:
     trained = config_files([tiny.model()])
-    assert match_configs([tiny.model(use_cache=False, attention_dropout=0.3, pad_token_id=3)], trained) == []
+    assert match_configs([tiny.model(use_cache=False, attention_dropout=0.3, hidden_act="swish")], trained) == []
     with pytest.raises(ModelMismatch, match=next(iter(change))):
         match_configs([tiny.model(**change)], trained)
 

@@ -1,8 +1,8 @@
-# The pool frees the results of clients that have closed, also of those that kept their futures until then.
-# prints: kept at most 16 MiB: True
-import time
-
+# The pool frees the results that clients have dropped shortly before they closed.
+# prints: freed
 import plesio
+from chaos.waiting import wait_for
+from plesio.pool.core.options import name_of
 
 
 def render():
@@ -11,13 +11,12 @@ def render():
 
 if __name__ == "__main__":
     with plesio.connect(workers=1) as owner:
-        futures = []
+        names = []
         for _ in range(30):
             with plesio.connect() as client:
-                futures.append(client.submit(render))
-                futures[-1].result()
-        until_s = time.monotonic() + 30
-        while (kept := sum(x.exception(30) is None for x in owner.follow([x.name for x in futures]))) > 18:
-            if time.monotonic() > until_s:
-                break
-        print("kept at most 16 MiB:", kept <= 18)
+                future = client.submit(render)
+                future.result()
+                names.append(name_of(future.id))  # `future.name` would make the pool keep the result
+                del future
+        wait_for(lambda: sum(x.exception(30) is None for x in owner.follow(names)) <= 18, "16 MiB remain", 60)
+        print("freed")

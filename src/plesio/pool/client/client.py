@@ -101,7 +101,7 @@ class Client(AsyncExecutor):
     def close(self, *, keep_results: bool = False) -> None:
         """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
 
-        The pool may then delete the received results, unless `keep_results` is true, or you know their key or name.
+        The pool deletes received results of 1 MiB or more, unless `keep_results` is true, or you know their key or name.
         Without `keep_results`, the client prints a line about failed tasks whose futures the program never reads.
         """
         self._stop_schedules()

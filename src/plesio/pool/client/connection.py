@@ -376,8 +376,9 @@ class PoolConnection:
         if self.address.embedded and self.is_usable and not (self._must_open or self.block_has_failed):
             note_stranded(self.ask)
         self.submitter.print_refusals()
-        for id in () if keep_results else sorted(self.submitter.received.union(self.large.received)):
+        for id in () if keep_results else tuple(self.large.received):
             self.submitter.release(id, True)
+        self.submitter.releases_now |= not (keep_results or self._must_open)  # for the last dropped futures
         self.flush()
         self.large.close(lambda: self.ask("waiting"), CLOSE_S)
         self._closed = True

@@ -52,7 +52,7 @@ class TaskSubmitter:
         self._by_task: dict[int, list[submitted.TaskSubmissions]] = {}  # by id of a task's unconfirmed submission
         self._recipes: dict[Recipe, Recipe] = {}
         self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
-        self._large_released, self.received = False, set[int]()  # `received`: ids of unreleased results
+        self.releases_now = False  # whether the next flush must send them, as for a large result
         self.abandoned: set[tuple[Future, ...]] = set()  # see `cancel_abandoned`
         self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
         self.inherited: UserError | None = None  # set if this object belongs to the parent of this forked process
@@ -258,12 +258,12 @@ class TaskSubmitter:
     def release(self, id: int, large: bool) -> None:
         """Record that a task's result is no longer needed. The garbage collector calls this, so it must acquire no lock."""
         self._released.append(id)
-        self._large_released |= large
+        self.releases_now |= large
 
     @property
     def must_release(self) -> bool:
         """Whether it is time to tell the pool which results this client no longer needs."""
-        return self._large_released or bool(self._large.released) or len(self._released) >= RELEASED_TOGETHER
+        return self.releases_now or bool(self._large.released) or len(self._released) >= RELEASED_TOGETHER
 
     # -- called by the connection
 
@@ -273,11 +273,10 @@ class TaskSubmitter:
             groups = self.submissions.take_unsent()
         if not self.must_release:
             return groups
-        self._large_released = False
-        ids = tuple(dict.fromkeys([self._released.popleft() for _ in range(len(self._released))]))
+        self.releases_now = False
+        ids = tuple([self._released.popleft() for _ in range(len(self._released))])
         named = self.named.intersection(ids)
         self.named.difference_update(named)
-        self.received.difference_update(ids)
         return [*groups, s.AckResults(self._session, ids, tuple(named)), *self._large.unsent(ids)]
 
     def due(self) -> Sequence[msgspec.Struct]:
@@ -304,13 +303,14 @@ class TaskSubmitter:
         with self._lock:
             if isinstance(message, e.SendResults):
                 for id, data in zip(message.ids, message.results, strict=True):
-                    if (future := self._futures.pop(id, None)) is not None:
-                        self.received.add(id)
+                    future = self._futures.pop(id, None)
+                    if future is not None:
                         future.succeed(data)
                         if future.callbacks:
                             ended.append(future)
             elif isinstance(message, e.SendFailure):
-                if (future := self._futures.pop(message.id, None)) is not None:
+                future = self._futures.pop(message.id, None)
+                if future is not None:
                     future.fail(message.kind, message.message, message.exception)
                     ended.append(future)
             elif isinstance(message, e.AcceptTasks):

@@ -28,6 +28,7 @@ from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.worker import context, culprits, leftovers, submitted
 from plesio.pool.worker.functions import describe_error
+from plesio.pool.worker.interrupts import interrupt
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import OutOfTime, WorkerSlot
 from plesio.pool.worker.threads import TaskThreads
@@ -122,7 +123,7 @@ class ConcurrentTasks:
         id, _ = context.concurrent_task.get((0, 0))  # the asyncio tasks that a task has created also have its id
         if id in self._deadlines_s and self._deadlines_s[id] <= time.monotonic():
             self._interrupted.add(id)
-            raise OutOfTime
+            interrupt(OutOfTime(), lambda: id in self._deadlines_s and context.concurrent_task.get((0, 0))[0] == id)
 
     def _set_alarm(self) -> None:
         """Postpone SIGALRM, so that it arrives only while the event loop is blocked and a timeout has ended."""

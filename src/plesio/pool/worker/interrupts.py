@@ -11,7 +11,9 @@ from collections.abc import Callable
 from types import FrameType
 
 CLIENT = "plesio.pool.client."
-TRANSFER = "RemoteShares._transfer"  # it can take long, and closes its own connection after an exception
+# These modules and functions of the client hold no shared state. They can sleep, or read the user's iterables.
+STATELESS = {"client", "periodic", "averaging", "map_results", "arguments", "dial", "put_many"}
+SLOW = {"plesio.pool.transfers.remote:_transfer", "plesio.pool.client.dial:dial"}  # they use connections of their own
 WAITS = "PoolConnection.wait_until"  # its callers are prepared for an exception
 RESUMABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
@@ -24,7 +26,7 @@ def interrupt(error: BaseException, is_running: Callable[[], bool]) -> None:
 
     def on_event(frame: FrameType, event: str, _: object) -> None:
         can_raise = event == "return" and frame.f_code.co_name != "__del__" and not frame.f_code.co_flags & RESUMABLE
-        if can_raise and _is_safe(frame.f_back):
+        if can_raise and not _module(frame).startswith("asyncio.") and _is_safe(frame.f_back):
             sys.setprofile(None)
             if is_running():
                 raise error
@@ -38,8 +40,13 @@ def _is_safe(frame: FrameType | None) -> bool:
     """Return whether an exception in this frame leaves the client intact."""
     if frame is not None and frame.f_code.co_qualname == WAITS:
         return True
-    while frame is not None and frame.f_code.co_qualname != TRANSFER:
-        if str(frame.f_globals.get("__name__")).startswith(CLIENT):
+    while frame is not None and f"{_module(frame)}:{frame.f_code.co_name}" not in SLOW:
+        names = _module(frame).removeprefix(CLIENT), *frame.f_code.co_qualname.split(".")
+        if _module(frame).startswith(CLIENT) and STATELESS.isdisjoint(names):
             return False
         frame = frame.f_back
     return True
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))

@@ -21,7 +21,11 @@ from plesio.training.tensors.models import by_file, config_of, in_words, problem
 SINGLE_LABEL = "single_label_classification"
 PROBLEM_TYPES = "regression", SINGLE_LABEL, "multi_label_classification"
 # The settings of transformers that change a model's results, but not the shapes of its weights.
-COMPUTING = re.compile(r"(.*_)?(heads?|act|activation|activation_function|eps|epsilon|rope_theta|rope_type|sliding_window)")
+COMPUTING = re.compile(
+    r"(?!summary_)(.*_)?(heads?|act|activation|activation_function|eps|epsilon|sliding_window|softcapping|experts_per_tok)"
+    r"|rope_theta|rope_type|factor|partial_rotary_factor|use_parallel_residual|is_decoder|scale_attn_.*"
+)
+SYNONYMS = ({"silu", "swish"}, {"gelu_new", "gelu_fast", "gelu_pytorch_tanh"})
 SHOWN = 6  # how many differences an error names
 POLL_S = 0.002  # how often a coroutine looks whether an update has ended
 STILL_PINNED = (
@@ -84,6 +88,8 @@ def _compare_settings(own: dict[str, Any], trained: dict[str, Any]) -> None:
     for key in sorted(own.keys() & trained.keys()):
         if isinstance(own[key], dict) and isinstance(trained[key], dict) and key != "label2id":
             _compare_settings(own[key], trained[key])
+        elif trained[key] == "default" or any({str(own[key]), str(trained[key])} <= names for names in SYNONYMS):
+            continue  # a server may scale the default RoPE, for longer texts
         elif own[key] != trained[key] and COMPUTING.fullmatch(key):
             raise ModelMismatch(
                 f"the model's configuration has {key}={own[key]!r}, but the run trains with {trained[key]!r:.60}; "
