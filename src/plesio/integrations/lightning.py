@@ -224,7 +224,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         steps = -(-share // accumulated)
         missed = int(max(0, self._missed_steps - trainer.current_epoch * steps))
         script.missed = min(script.missed, missed)  # the loaders must not skip the batches of earlier epochs, too
-        script.position.in_last_replay = missed < steps and len(self._loaders) > 1 and all(map(length_hint, self._loaders))
+        cycles = len(self._loaders) > 1 and getattr(trainer.fit_loop._combined_loader, "_mode", "") == "max_size_cycle"
+        script.position.in_last_replay = missed < steps and cycles and all(map(length_hint, self._loaders))
         if not trainer.current_epoch and missed < steps:
             missed -= script.position.repeated
         return int(max(0, min(share, (steps - missed) * accumulated)))

@@ -169,3 +169,38 @@ def test_a_module_whose_hash_changes_keeps_its_tensors(capsys: Any) -> None:
     model(torch.ones(2, 1))
     changes.check()
     assert not capsys.readouterr().err
+
+
+def test_a_loaded_state_does_not_move_a_stream_when_the_script_saves_later() -> None:
+    class Stream(torch.utils.data.IterableDataset[int]):
+        at = 0
+
+        def __iter__(self) -> Any:
+            while True:
+                self.at += 1
+                yield self.at
+
+        def state_dict(self) -> dict[str, int]:
+            return {"at": self.at}
+
+        def load_state_dict(self, state: dict[str, int]) -> None:
+            self.at = state["at"]
+
+    loader = StatefulDataLoader(Stream())
+    loader.load_state_dict(loader.state_dict())
+    batches = iter(load(loader, loader.batch_sampler))
+    assert next(batches) == 1 and loader.state_dict() and next(batches) == 2
+
+
+def test_extra_state_that_changes_causes_one_warning(capsys: Any) -> None:
+    class Scaled(nn.Module):
+        scale = 1.0
+
+        def get_extra_state(self) -> torch.Tensor:
+            return torch.tensor(self.scale)
+
+    changes = ModelChanges([model := Scaled()])
+    for scale, warnings in ((1.0, 0), (2.0, 1), (3.0, 0)):
+        model.scale, changes.due = scale, True
+        changes.check()
+        assert capsys.readouterr().err.count("`get_extra_state` in Scaled") == warnings

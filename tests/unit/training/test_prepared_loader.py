@@ -74,7 +74,7 @@ class Engine:
             steps=base * LEARNERS, run_over=False, position=dealer.position, part=dealer.part, live=0,
         )  # fmt: skip
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)
-        optimizers.searching, optimizers.loaded = "", LoadedSettings()
+        optimizers.searching, optimizers.loaded, optimizers.applied = "", LoadedSettings(), []
         self.replica = SimpleNamespace(
             optimizers=optimizers, kind="local", drop_gradients=lambda: None, reset_buffers=lambda: None, parameters=[],
             buffers={}, base_buffers={}, layout=SimpleNamespace(places=(), names=()),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import random
 from collections.abc import Iterator
@@ -34,6 +35,8 @@ OWN = list(range(0, SAMPLES, 2))  # the samples of learner 0 in each epoch of a 
 @pytest.fixture(autouse=True, scope="module")
 def restored_constructors() -> Iterator[None]:
     """Each script wraps some constructors of torch. Hundreds of such wrappers would exceed the recursion limit."""
+    Learner(Dealer(), 0)  # imports much of torch
+    gc.freeze()  # each script searches all other objects for schedulers
     with pytest.MonkeyPatch.context() as patch:
         for kind in (torch.optim.Optimizer, LRScheduler, SequentialLR, ChainedScheduler):
             patch.setattr(kind, "__init__", kind.__init__)
@@ -150,7 +153,7 @@ def test_a_short_cycled_stream_costs_a_long_one_no_record_after_a_restart(steps:
 
 @pytest.mark.parametrize("main", [0, 1])
 @pytest.mark.parametrize("is_old", [False, True])
-def test_steps_on_another_stream_lose_nothing_or_cause_a_warning(main: int, is_old: bool, capsys: Any) -> None:
+def test_steps_on_another_stream_cause_a_warning_and_no_lost_record(main: int, is_old: bool, capsys: Any) -> None:
     dealer, counts = Dealer(), []
     for base, epochs in ((0, 3), (30, 4)):
         learner = Learner(dealer, 0, DataLoader(Stream()), DataLoader(Stream()), base=base)
@@ -162,7 +165,7 @@ def test_steps_on_another_stream_lose_nothing_or_cause_a_warning(main: int, is_o
         saved = learner.script.engine.push_log.position
         dealer.position = DataPosition(saved.steps, saved.batches, saved.idle) if is_old else saved
     assert sum(counts) == 4 * len(OWN) - 3 * is_old
-    assert ("skips too many batches" in capsys.readouterr().err) == is_old
+    assert "only estimate its position" in capsys.readouterr().err
 
 
 def steps_with_two_streams(learner: Learner, interval: int, together: bool) -> Iterator[dict[int, Any]]:
@@ -390,3 +393,19 @@ def test_a_late_learner_begins_a_new_part_only_once(reads_ahead: bool) -> None:
     (dealer := Dealer()).position = DataPosition(0, (1.0,))
     late = Learner(dealer, 0, DataLoader(Counting()), base=30)
     assert sorted(counted_samples(late, reads_ahead=reads_ahead)) == list(range(0, 4 * SAMPLES, 2))
+
+
+def test_a_checkpoint_after_an_epoch_is_right_although_a_second_loader_stays_open() -> None:
+    first = Learner(Dealer(), 0, DataLoader(Stream()), DataLoader(Stream()))
+    next(held_out := again_and_again(first.loaders[1]))
+    assert list(trained(first)) == list(trained(first)) == OWN and next(held_out)
+    (late := at_own_step(47, streams=2)).optimizer.load_state_dict(first.optimizer.state_dict())
+    assert counted_samples(late, steps=13) == OWN[7:] and late.script.own_steps == 14
+
+
+def test_a_stream_with_a_phase_of_its_own_makes_no_other_stream_repeat() -> None:
+    def steps(learner: Learner) -> Iterator[dict[int, Any]]:
+        yield from ({1: batch} for batch in learner.loaders[1])
+        yield from steps_with_two_streams(learner, 4, together=True)
+
+    assert len(counted_in_lives([SAMPLES, 12], [70, None], steps)[0]) <= 4 * len(OWN)

@@ -563,3 +563,45 @@ def test_an_earlier_rate_holds_only_within_a_step() -> None:
     model.weight.sum().backward()
     optimizer.step()
     assert model.weight.item() == pytest.approx(before - 0.25) and optimizer.param_groups[0]["lr"] == 1.0
+
+
+class Container(Optimizer):
+    """Steps a list of optimizers, as torchtitan does. It also takes an argument, as Sophia does."""
+
+    def __init__(self, model: Any) -> None:
+        self.optimizers = [torch.optim.AdamW(model[index].parameters(), 0.01) for index in (0, 2)]
+        self.schedulers = [torch.optim.lr_scheduler.StepLR(x, 99) for x in self.optimizers]
+        super().__init__(model.parameters(), {"lr": 0.01})
+
+    def step(self, closure: Any = None, times: int = 1) -> None:
+        for optimizer in self.optimizers * times:
+            optimizer.step()
+
+
+def test_a_list_of_inner_optimizers_and_the_arguments_of_a_step_are_synchronized() -> None:
+    def twice(model: nn.Module, optimizer: Any, x: Tensor, y: Tensor, count: int) -> None:
+        optimizer.zero_grad()
+        loss_of(model, x, y).backward()
+        optimizer.step(times=2)
+
+    check(Container, twice)
+
+
+def test_the_users_hook_runs_once_in_a_step() -> None:
+    def halve(optimizer: Optimizer, *_: object) -> None:
+        for parameter in optimizer.param_groups[0]["params"]:
+            parameter.grad /= 2
+
+    def make(model: Any) -> Optimizer:
+        (optimizer := MAKERS["sgd"](model)).register_step_pre_hook(halve)
+        return optimizer
+
+    check(make, plain)
+
+
+def test_a_loaded_state_follows_a_later_change_of_the_memory_format() -> None:
+    def transposing(model: Any, *args: Any) -> None:
+        model[0].weight.data = model[0].weight.data.T.contiguous().T
+        plain(model, *args)
+
+    check(MAKERS["adamw, fused"], transposing)

@@ -21,9 +21,14 @@ def with_inner(optimizer: Optimizer) -> list[Optimizer]:
 
     Leave out a wrapper without a state of its own, such as that of Accelerate: its steps are those of the inner optimizer.
     """
-    inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
+    values = (value if _are_optimizers(value) else [value] for value in vars(optimizer).values())
+    inner = list({id(x): x for value in values for x in value if isinstance(x, Optimizer)}.values())
     own = [] if any(each.state is optimizer.state for each in inner) else [optimizer]
     return own + [found for each in inner for found in with_inner(each)]
+
+
+def _are_optimizers(value: object) -> bool:
+    return isinstance(value, list | tuple) and bool(value) and all(isinstance(x, Optimizer) for x in value)
 
 
 def hookable(optimizer: Optimizer) -> list[Optimizer]:
@@ -59,6 +64,7 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
     """
     idle = object.__new__(type(optimizer))
     idle.__dict__.update(optimizer.__dict__)
+    idle.__dict__.pop("step", None)  # a scheduler's wrapper, which would step the original
     state = defaultdict(dict, {k: copy.deepcopy(v) for k, v in optimizer.state.items() if not isinstance(k, Tensor)})
     groups = []
     for group in optimizer.param_groups:
@@ -74,6 +80,8 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
     for name, value in vars(optimizer).items():
         if isinstance(value, Optimizer):
             setattr(idle, name, stand_in(value))
+        elif _are_optimizers(value):
+            setattr(idle, name, [stand_in(x) for x in value])
         elif id(value) in replaced:
             setattr(idle, name, replaced[id(value)])
     idle.state, idle.param_groups = state, groups

@@ -6,6 +6,7 @@ Each push carries a DataPosition. The coordinator journals it, and returns it wh
 from __future__ import annotations
 
 from collections import Counter
+from itertools import zip_longest
 
 from plesio.processes import logs
 from plesio.records import MOST_BATCHES, MOST_LOADERS, DataPosition
@@ -31,6 +32,7 @@ class PositionTracker:
         self.joined = late * (mean_steps if saved.steps is None else saved.steps)  # how many steps it must pass over
         self.steps = self.joined
         self.checkpoint_steps = 0  # how many of them lie before a checkpoint that the script has loaded
+        self.ended: dict[int, int] = {}  # by number of a loader that is between training passes: `own_steps` at the end
         self.in_last_replay = False  # whether a trainer knows that the position lies in the epoch under way
         # A late learner's first steps are ignored. So it takes this many steps on batches that it has trained before.
         self.repeated = min(optimizers, 2) if self.is_own else 0
@@ -78,13 +80,14 @@ class PositionTracker:
     def saved_share(self, loader_number: int) -> float:
         """Return the share of the missed steps that used this loader. Return 0 if the loader has no position of its own.
 
-        Loaders that follow one another have none: each skips the steps that the earlier ones have left.
+        If any loader has a phase of its own, none has a position. Then each skips the steps that the earlier ones have left.
         """
         saved, index = self._saved, loader_number - 1
-        if not (self.is_own and self.joined and max(1, index) < len(saved.used)):
+        rows = list(zip_longest(saved.batches, saved.idle, saved.used, fillvalue=0))
+        has_phases = any(mean and not idle and used < self.joined for mean, idle, used in rows)
+        if has_phases or not (self.is_own and self.joined and max(1, index) < len(saved.used)):
             return 0.0
-        share = min(1.0, saved.used[index] / self.joined)
-        return share if any(saved.idle[index:loader_number]) or (share == 1 and not index) else 0.0
+        return min(1.0, saved.used[index] / self.joined) if rows[index][1] or not index else 0.0
 
     def saved_mean(self, loader_number: int) -> float:
         """Return how many batches of this loader a step took before the learner joined; 0 if that is unknown."""

@@ -16,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from plesio.errors import UserError
+from plesio.training.learner import step_calls
 from plesio.training.learner.clipping import Clipping, clip_mean
 from plesio.training.learner.loaded_settings import LoadedSettings
 from plesio.training.learner.optimizer_objects import class_names, hookable, same_random_numbers, stand_in, with_inner
@@ -39,10 +40,6 @@ from plesio.training.tensors.updates import Values, gradient_values
 
 SCALING = ("grad_scale", "found_inf")  # attributes that torch's GradScaler sets on an optimizer during its step
 MOST_GRADIENTS = 2  # an optimizer that calls its closure more often in one step searches for a minimum, as LBFGS does
-
-
-class StepArguments(dict[str, Any]):
-    """The keyword arguments of a step. Torch drops them after the step, so a weak reference tells whether it still runs."""
 
 
 class UserOptimizers:
@@ -71,13 +68,15 @@ class UserOptimizers:
         self.flush: Callable[[], None] = lambda: None  # pushes `recorded`, because one of its parameters steps again
         self.after_step: Callable[[Optimizer, Any], None] | None = None
         self.stepped = False  # whether any optimizer has stepped in the last `apply`
+        self.applied: list[Optimizer] = []  # which of the script's optimizers have stepped there
         self.edited = False  # see MeanStep
         self.searching = ""  # the class of an optimizer that has exceeded MOST_GRADIENTS in a local step
         self.recorded: Values | None = None  # the gradients of the last step, with zeros for unused parameters
         self._step = MeanStep(())
-        self._applying = False
+        self._applying = self._creates_state = False
         self._running: Callable[[], Any] = lambda: None  # returns the StepArguments of the step under way, or None
         self._loss: Any = None  # the result of the closure in the last step, if it had one
+        self._arguments: dict[int, dict[str, Any]] = {}  # by id of an optimizer; see `settings_in`
         self._before_changes = 0.0
         self._recorded_steps = 0
         self._trained = {id(p) for p in parameters}
@@ -104,6 +103,7 @@ class UserOptimizers:
                 self._check_parameters(found)
                 found.register_step_pre_hook(self._before)
                 found.register_step_post_hook(self._after)
+                step_calls.put_innermost(found, self._after, is_post_hook=True)
                 self.steppers.append(found)
             self._outer[id(found)] = optimizer
 
@@ -170,9 +170,13 @@ class UserOptimizers:
         """Runs before each step. If the model must not change, an optimizer without parameters steps instead."""
         if self._applying or self._running() is not None:  # a step inside a step, such as that of an inner optimizer
             return None
+        self._creates_state = not optimizer.state and step_calls.only_creates_state()
+        if self._creates_state:
+            return None
         size = sum(len(group["params"]) for o in self.steppers for group in o.param_groups)
         if size != self._checked:
             self._check_parameters(optimizer)
+            step_calls.match_formats(self.steppers)
             self._checked = size
         if not self.skipping:
             self.loaded.hide_rates(False)
@@ -188,11 +192,11 @@ class UserOptimizers:
         if closure is not None:
             closure = self._watch(optimizer, closure)
             args, kwargs = (args[0], closure, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
-        kwargs = StepArguments(kwargs)
+        kwargs, self._arguments[id(optimizer)] = step_calls.StepArguments(kwargs), step_calls.settings_in(kwargs)
         self._running = weakref.ref(kwargs)
         if not (self.paused or self.skipping):
             return args, kwargs
-        if self.paused and not self.skipping:
+        if self.paused and not self.skipping and not step_calls.has_overflow(optimizer):
             self._record(optimizer)
             self._recorded_steps += 1
         self._before_changes = self._changes()
@@ -246,15 +250,17 @@ class UserOptimizers:
     @torch._disable_dynamo  # type: ignore[attr-defined]
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Torch calls this after each step. If the step had to leave the model unchanged, check that it did."""
+        if self._creates_state:
+            self._creates_state = False
+            step_calls.reset_step_counts(optimizer)
         if self._applying or kwargs is not self._running():
             return
         self._running = lambda: None
         _set_rates(self._replaced)
         if (self.paused or self.skipping) and self._changes() != self._before_changes:
             raise UserError(self._refusal(optimizer, "changes parameters that are not in its `param_groups`"))
-        found_inf = getattr(optimizer, SCALING[1], None)
-        overflow = found_inf is not None and bool(found_inf)  # then GradScaler has skipped this step
-        if self.after_step is not None and not overflow:
+        step_calls.put_innermost(optimizer, self._before, is_post_hook=False)
+        if self.after_step is not None and not step_calls.has_overflow(optimizer):
             self.after_step(self._outer[id(optimizer)], self._loss)
 
     def record_nothing(self) -> None:
@@ -292,6 +298,8 @@ class UserOptimizers:
         """
         settings = read_step(step)
         self.stepped = any(wanted is not None for wanted in settings.groups)
+        self.applied = [self._outer[id(x)] for x, groups in zip(self.steppers, settings.groups, strict=False) if groups]
+        step_calls.match_formats([] if self._checked else self.steppers)
         if self._early.steps or any(group is not None for group in settings.groups[len(self.steppers) :]):
             self._early.add(mean, step, self._recorded_steps)
             return
@@ -328,8 +336,9 @@ class UserOptimizers:
             setattr(optimizer, key, None)
         self._applying = True
         try:
-            with same_random_numbers(optimizer, gradients):
-                type(optimizer).step(optimizer, *([] if loss is None else [self._closure_for(optimizer, loss)]))
+            with same_random_numbers(optimizer, gradients), step_calls.without_hooks(optimizer):
+                closure = [] if loss is None else [self._closure_for(optimizer, loss)]
+                type(optimizer).step(optimizer, *closure, **self._arguments.get(id(optimizer), {}))
         finally:
             self._applying = False
             for parameter, gradient in own_gradients:

@@ -26,6 +26,10 @@ CHANGED = (
     "this tensor is a moving average, keep it in a buffer, not in a new nn.Parameter. If you prune or extend the model, do "
     "so before `prepare`, in a new run each time"
 )
+EXTRA_STATE = (
+    "the result of `get_extra_state` in {} has changed, but a run keeps the one from run.prepare(...). So "
+    f"{NOT_IN_MODEL}, and a restart resets it. Keep this state in a buffer, with `register_buffer`"
+)
 COPIED = (
     "the script assigns new tensors to {}. plesio copies their values into the run's buffers, and averages them between the "
     "learners. If such a buffer holds samples, as a queue does, register it with `register_buffer(..., persistent=False)`"
@@ -63,6 +67,8 @@ class ModelChanges:
         self._named: set[tuple[int, str]] = set()  # the tensors that a warning has named
         self._told = False  # whether COPIED was printed
         self.due = True
+        modules = (x for model in models for x in model.modules())
+        self._extra = [(x, x.get_extra_state()) for x in modules if type(x).get_extra_state is not nn.Module.get_extra_state]
 
     def _slots(self) -> Iterator[Slot]:
         for prefix, module in (found for model in self._models for found in model.named_modules()):
@@ -113,6 +119,9 @@ class ModelChanges:
         if lost:
             self._named |= {x.place for x in lost}
             logs.warn(CHANGED.format(", ".join(repr(x.name) for x in lost)))
+        if names := {type(x).__name__ for x, old in self._extra if not _is_equal(x.get_extra_state(), old)}:
+            self._extra = []
+            logs.warn(EXTRA_STATE.format(", ".join(sorted(names))))
 
     def _is_lost(self, slot: Slot) -> bool:
         if (known := self._known.get(slot.place)) is None:
@@ -121,6 +130,10 @@ class ModelChanges:
         if new is old or type(old) not in (Tensor, nn.Parameter):  # FSDP exchanges its sharded parameters itself
             return False
         return type(new) is not type(old) or not torch.equal(new.to(old), old)
+
+
+def _is_equal(new: object, old: object) -> bool:
+    return new is old or not isinstance(old, Tensor) or (isinstance(new, Tensor) and torch.equal(new.to(old), old))
 
 
 def warn_of_queues(buffers: Mapping[str, Tensor], before: Mapping[str, Tensor]) -> None:

@@ -173,6 +173,11 @@ class Resumption:
         """Whether the script has loaded an optimizer's state from before this run."""
         return (self._early or self._state.ignored or self._of_run is not None) and not self.resumed
 
+    @property
+    def lacks_bookmark(self) -> bool:
+        """Whether a loaded state is of this run, because the run began without one. Some formats drop the bookmark."""
+        return self.is_foreign and self._of_run is None and True in notes.find("begun", self.run)
+
     def may_ignore(self, checkpoint: str | os.PathLike[str] | None) -> bool:
         """Return whether this learner is late, or the checkpoint was saved by this run, which is back at its start."""
         if self._script.late or checkpoint is None or not notes.find("begun", self.run):
@@ -185,7 +190,7 @@ class Resumption:
         """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
         if not self._begun:
             self._begun = True
-            notes.add("begun", self.run)
+            notes.add("begun", self.run, not (self._script.late or steps_taken(self._script.optimizers)))
         self._counters = place.loop_counters() if self._notes_due else []
         self._path = place.call_path() if self._counters else ""
         if self._counters and self._of_run is not False and not self._script.optimizer_steps:
@@ -233,7 +238,8 @@ class Resumption:
         script = self._script
         if not script.own_steps:  # the script may only want to know which entries it can load
             return None
-        return Bookmark(self.run, self._exact_epoch(), self._steps_before if script.passes else self._steps())
+        in_epoch = script.passes and script.own_steps not in script.position.ended.values()  # a cycled loader stays open
+        return Bookmark(self.run, self._exact_epoch(), self._steps_before if in_epoch else self._steps())
 
     def _on_bookmark(self, bookmark: Bookmark) -> None:
         if self._script.late or not self._script.own_steps:

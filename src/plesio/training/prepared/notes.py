@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,7 +15,7 @@ from plesio.processes.logs import LOG_VARIABLE
 
 def add(kind: str, key: Any, value: Any = None) -> None:
     """Add a note. `key` and `value` must be valid for JSON. A full disk is no error."""
-    if log := os.environ.get(LOG_VARIABLE):
+    if not sys.is_finalizing() and (log := os.environ.get(LOG_VARIABLE)):
         with suppress(OSError), open(f"{log}.{kind}", "a", encoding="ascii") as file:
             file.write(f"{json.dumps(key)}\t{json.dumps(value)}\n")
 

@@ -255,4 +255,5 @@ def load(loader: DataLoader[Any], samples: Any) -> DataLoader[Any]:
     own.__dict__.update({"sampler" if loader.batch_sampler is None else "batch_sampler": samples, "_iterator": None})
     if hasattr(own, "next_iter_state"):  # torchdata's StatefulDataLoader must not skip batches, because the run deals them
         own.__dict__.update(next_iter_state=None, _initial_iter_for_state_dict=False)
+        vars(loader).update(next_iter_state=None)  # its `state_dict` would load this into the shared data set
     return own

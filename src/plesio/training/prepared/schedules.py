@@ -124,9 +124,10 @@ class Following:
         if settled or (taken := getattr(counting, "last_epoch", 0)) <= 0:
             return
         resumption, (run, before) = self.script.resumption, getattr(scheduler, START, ("", 0))
+        resumed = resumption.resumed or resumption.lacks_bookmark
         if run == resumption.run:
             self.done, self.start = taken - before, None
-        elif (resumption.resumed and not self.origin.own_steps) or (self.loaded and not resumption.is_foreign):
+        elif (resumed and not self.origin.own_steps) or (self.loaded and not resumption.is_foreign):
             self.done, self.start = taken, None
         else:
             setattr(scheduler, START, (resumption.run, taken))

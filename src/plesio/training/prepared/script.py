@@ -218,11 +218,8 @@ class PreparedScript:
         """
         if not self.equal_parts and self.engine.participant.first.held and self.learners > 1:
             counters = "" if skips_missed else ". A restarted learner repeats steps that you count yourself; see `run.step`"
-            print(
-                f"plesio: the script {reason}, so all learners take equally many steps; a fast learner does not take over "
-                f"the steps of a slow or dead one{counters}",
-                file=sys.stderr,
-            )
+            effect = f"a fast learner does not take over the steps of a slow or dead one{counters}"
+            print(f"plesio: the script {reason}, so all learners take equally many steps; {effect}", file=sys.stderr)
         self.equal_parts = True
 
     def _check_sources(self) -> None:
@@ -385,6 +382,8 @@ class PreparedScript:
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True, early=early)
             for watch in (self._early, self._epoch_edits, self.first_inputs):
                 watch.compare()
+            if step_numbers.is_out_of_phase(self._stepped, self._hooked.applied):
+                self.engine.await_iteration()
         elif self.engine.replica.kind != "local" or (owed and not early):
             self.engine.step(0, None, ends_unit=False, weight=weight)
         if self.engine.arrivals.run_over:

@@ -38,9 +38,9 @@ OTHER_STREAM = (
     f"If the stream shuffles, {TRAINED_TWICE}, and others not at all. Each learner has its own random numbers, so "
     "shuffle with a generator such as `random.Random(epoch)`. Ignore this warning if the records themselves are random"
 )
-SKIPS_TOO_FAR = (
-    "this restarted learner skips a batch of a stream for each earlier step, but some steps used only another loader. So it "
-    f"skips too many batches, and its script may {TOO_EARLY}. To prevent that, use all streams in each step"
+ESTIMATED = (
+    "some steps use only another loader, so this restarted learner can only estimate its position in a stream. It may "
+    f"skip or repeat batches, and its script may {TOO_EARLY}. To prevent that, use all streams in each step"
 )
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
@@ -56,10 +56,11 @@ class SplitLoader(PreparedLoader):
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._told = self._told_of_reading = self._told_of_break = self._told_of_sharing = False
+        self._told = self._told_of_reading = self._told_of_break = self._told_of_sharing = self._told_of_gaps = False
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
+        self._is_cached = False  # whether `itertools.cycle` keeps the batches, so that none may be skipped or repeated
         self._checkpoint_steps = -1  # the value in PositionTracker when `_missed` was computed from it
         compares = isinstance(loader.dataset, IterableDataset) and script.learners > 1 and not script.own_steps
         self._checksum = torch.zeros((), dtype=torch.int64, device="cpu") if compares else None  # see EveryNth
@@ -88,8 +89,8 @@ class SplitLoader(PreparedLoader):
         if self._left and isinstance(self._loader.dataset, Sized):  # a trainer ends the epoch by counting
             self._compare_streams()
         self._began, self.has_one_batch = (before, self._missed), False
-        if self._missed > 0 and script.late and self.is_cycled():
-            self._missed = 0
+        if self._missed > 0 and (script.late or not self._loops) and self.is_cycled():
+            self._missed, self._is_cached = 0, True
         epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
@@ -131,9 +132,8 @@ class SplitLoader(PreparedLoader):
         if self._is_held_out():
             yield from part
             return
-        has_gaps = self._script.position.idle.get(self._number) and not (self._is_occasional() or self._own_share())
-        if has_gaps and self._missed > 0 and not self._measured.skipped:
-            logs.warn(SKIPS_TOO_FAR)
+        if self._missed > 0 and (self._script.resumed or self._loops > 1 or not self._own_share()):
+            self._warn_of_gaps()
         self._measured.skipped |= (missed := self._missed) > 0
         batch, skips_all, repeated = None, True, self._script.position.repeated * round(self._measured.earlier)
         for batch in self._without_loading(part, max(1, repeated)) if self._missed > max(1, repeated) else part:
@@ -141,7 +141,10 @@ class SplitLoader(PreparedLoader):
             if self._missed < (repeated if self._script.late else 0):
                 skips_all = False
                 yield batch
-        if skips_all and batch is not None and self._skips_passes():
+        if skips_all and batch is not None and self._is_occasional() and not self._own_share():
+            self._missed = 0
+            yield batch
+        elif skips_all and batch is not None and self._skips_passes():
             passes, self._missed = divmod(missed, missed - self._missed)
             self._loops += passes
             yield from self._after_missed(next(self._parts(self._loops - 1)))
@@ -158,7 +161,7 @@ class SplitLoader(PreparedLoader):
         for new in batches:
             waiting = [(new, self._missed < 0 and (position.is_own or not script.late))]
             while waiting:
-                if not (repeats and self._may_be_ignored()):
+                if self._is_cached or not (repeats and self._may_be_ignored()):
                     yield waiting.pop(0)[0]
                     continue
                 given.append(waiting.pop(0))
@@ -212,6 +215,12 @@ class SplitLoader(PreparedLoader):
             self._missed -= skipped
             return load(part, samples[skipped:] if isinstance(samples, list) else itertools.chain([last], rest))
         return part
+
+    def _warn_of_gaps(self) -> None:
+        is_minor = self._is_occasional() and self._script.passes > 1
+        if self._script.position.idle.get(self._number) and not (is_minor or self._told_of_gaps):
+            self._told_of_gaps = True
+            logs.warn(ESTIMATED)
 
     def _warn_of_sharing(self) -> None:
         if not self._told_of_sharing and isinstance(self._loader.dataset, IterableDataset):

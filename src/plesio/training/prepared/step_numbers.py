@@ -220,6 +220,14 @@ def _ends_later(state: dict[str, Any], learners: int) -> bool:
     return False  # the script's function has no value for that step
 
 
+def is_out_of_phase(stepped: list[Optimizer], applied: list[Optimizer]) -> bool:
+    """Return whether another learner is in the middle of its iteration, as after GradScaler has skipped a step.
+
+    `stepped`: the optimizers of this learner's complete iteration. `applied`: those of the newest synchronous round.
+    """
+    return stepped[-1] in applied and any(x in applied and x is not stepped[-1] for x in stepped)
+
+
 def estimate(merged: int, own: int, at_most: int, learners: int) -> int:
     """Estimate how many steps all learners have taken together.
 

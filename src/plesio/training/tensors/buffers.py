@@ -153,7 +153,7 @@ def marks(buffers: Mapping[str, Tensor]) -> dict[str, float]:
 
 def _raw(tensor: Tensor) -> Tensor:
     """Return the tensor's bytes."""
-    return tensor.detach().reshape(-1).view(torch.uint8)
+    return tensor.detach().resolve_conj().contiguous().reshape(-1).view(torch.uint8)
 
 
 def _check_finite(name: str, buffer: Tensor) -> None:
