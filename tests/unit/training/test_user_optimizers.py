@@ -605,3 +605,20 @@ def test_a_loaded_state_follows_a_later_change_of_the_memory_format() -> None:
         plain(model, *args)
 
     check(MAKERS["adamw, fused"], transposing)
+
+
+def test_a_hook_that_the_script_adds_later_changes_the_first_gradient() -> None:
+    learner = Learner(MAKERS["sgd"])
+    with learner.replica.optimizers.watch_others():
+        learner.optimizers[0].register_step_pre_hook(lambda *_: learner.model.zero_grad(set_to_none=False))
+        plain(learner.model, learner.optimizers[0], torch.ones(1, 4).double(), torch.ones(1, 3).double(), 0)
+    assert not learner.replica.take_gradient()[0].flat.any()
+
+
+def test_learners_stay_equal_if_the_arguments_of_their_steps_differ() -> None:
+    def by_batch(model: nn.Module, optimizer: Any, x: Tensor, y: Tensor, count: int) -> None:
+        loss_of(model, x, y).backward()
+        optimizer.step(times=1 + bool(x.sum() > 0))
+
+    (first, second), _ = train(Container, by_batch)
+    assert plain_state(first) == plain_state(second)

@@ -24,7 +24,7 @@ from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.map_results import cancel_abandoned
-from plesio.pool.client.notices import note_blocking, note_full_queue, note_stranded, note_unacked, say
+from plesio.pool.client.notices import note_blocking, note_full_queue, note_lost, note_stranded, note_unacked, say
 from plesio.pool.client.requests import ANSWER_S, COMMANDS, OpenRequests
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
@@ -124,10 +124,13 @@ class PoolConnection:
     def flush(self) -> None:
         """Send all submitted tasks that were not sent yet."""
         with self._sending:
-            messages = self.submitter.unsent()
-            self._flushed_s = time.perf_counter()
-            if messages:
-                self._send(messages)
+            try:
+                messages, self._flushed_s = self.submitter.unsent(), time.perf_counter()
+                if messages:
+                    self._send(messages)
+            except KeyboardInterrupt:  # messages may be lost; a new connection repeats them
+                self._broken = self._channel
+                raise
 
     def flush_soon(self) -> None:
         """Flush now, or a moment later if the last flush was less than BATCH_S ago, so that more tasks are sent together."""
@@ -147,8 +150,7 @@ class PoolConnection:
         self._send((message,))
 
     def _send(self, messages: Iterable[msgspec.Struct]) -> None:
-        channel = self._channel
-        if channel is not None:
+        if (channel := self._channel) is not None:
             with contextlib.suppress(WireError):  # ignored here: the thread that reads the socket reconnects
                 for message in messages:
                     channel.send(m.encode(message))
@@ -199,6 +201,9 @@ class PoolConnection:
                 if not condition():
                     self._read(timeout_s, may_connect)
                 self._read_s = time.perf_counter()
+            except KeyboardInterrupt:  # see `flush`
+                self._broken = self._channel
+                raise
             finally:
                 self._reading.release()
             return
@@ -248,8 +253,7 @@ class PoolConnection:
 
     def _read(self, timeout_s: float, may_connect: bool) -> None:
         """Read and handle the pool's messages. The caller must hold `_reading`. `may_connect`: reconnect if need be."""
-        channel = self._channel
-        if channel is None or self._closed:
+        if (channel := self._channel) is None or self._closed:
             time.sleep(min(timeout_s, 0.01))
             return
         try:
@@ -296,6 +300,8 @@ class PoolConnection:
         if answer is None:
             return
         channel, welcome, messages = answer
+        if self._closed:
+            return channel.close()
         self._term, self._seen = welcome.term, 0
         if welcome.rewound:
             say(f"warning: {REWOUND.format(self.address)}")
@@ -355,11 +361,7 @@ class PoolConnection:
                         said = True
                         note_full_queue(submissions.unconfirmed)
         finally:
-            why = self._error or "the pool did not accept them in time; to wait for longer, call flush() before close()"
-            if self.requests.unconfirmed():
-                say(f"{COMMANDS} may be lost: {why}")
-            if submissions.unconfirmed:
-                say(f"{submissions.unconfirmed} tasks or messages may be lost: {why}")
+            note_lost(COMMANDS if self.requests.unconfirmed() else "", submissions.unconfirmed, self._error)
 
     def close(self, keep_results: bool = False) -> None:
         """Release all locks, wait for the pool's confirmations, requeue unsettled messages, and disconnect."""

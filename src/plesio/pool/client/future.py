@@ -187,7 +187,8 @@ class Future(concurrent.futures.Future[Any]):
         return self.result()
 
     def __del__(self) -> None:
-        if self._state != "PENDING":  # the pool may delete a result early only if this client has received it
+        # The pool may delete a result early only if this client has received it. Ctrl-C can interrupt `__init__`.
+        if getattr(self, "_state", "PENDING") != "PENDING":
             self._owner.release(self.id, self.large)
 
     # -- called by the owner

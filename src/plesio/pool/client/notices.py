@@ -109,3 +109,12 @@ def note_unacked(count: int) -> None:
             f"the client closes with unacked messages ({count}), so the pool delivers them again; call message.ack(), or "
             "write `with queue.get() as value:`"
         )
+
+
+def note_lost(commands: str, tasks: int, error: Exception | None) -> None:
+    """Say what a closing client may lose. `commands`: a description of them, or '' if all are confirmed."""
+    why = error or "the pool did not accept them in time; to wait for longer, call flush() before close()"
+    if commands:
+        say(f"{commands} may be lost: {why}")
+    if tasks:
+        say(f"{tasks} tasks or messages may be lost: {why}")

@@ -303,9 +303,9 @@ class TaskSubmitter:
         with self._lock:
             if isinstance(message, e.SendResults):
                 for id, data in zip(message.ids, message.results, strict=True):
-                    future = self._futures.pop(id, None)
-                    if future is not None:
+                    if (future := self._futures.get(id)) is not None:
                         future.succeed(data)
+                        del self._futures[id]  # not earlier: after Ctrl-C, the client must ask for the result again
                         if future.callbacks:
                             ended.append(future)
             elif isinstance(message, e.SendFailure):

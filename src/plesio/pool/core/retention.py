@@ -2,6 +2,7 @@
 
 The pool keeps an ended task for at most a day, but always while an unfinished task needs its result. A dead letter
 keeps the results that it needs, too, but large dropped ones only up to DEAD_LETTER_BYTES.
+A value of `Client.put` stays for longer, while its client has the Future.
 Among the tasks whose clients have dropped the results, only the newest KEPT stay.
 
 Dropped results without a key also have a limit in bytes, and the oldest go first. The limit is NAMED_BYTES if a program has

@@ -26,7 +26,7 @@ def interrupt(error: BaseException, is_running: Callable[[], bool]) -> None:
 
     def on_event(frame: FrameType, event: str, _: object) -> None:
         can_raise = event == "return" and frame.f_code.co_name != "__del__" and not frame.f_code.co_flags & RESUMABLE
-        if can_raise and not _module(frame).startswith("asyncio.") and _is_safe(frame.f_back):
+        if can_raise and not is_in_asyncio(frame) and _is_safe(frame.f_back):
             sys.setprofile(None)
             if is_running():
                 raise error
@@ -34,6 +34,11 @@ def interrupt(error: BaseException, is_running: Callable[[], bool]) -> None:
     if _is_safe(sys._getframe()):
         raise error
     sys.setprofile(on_event)
+
+
+def is_in_asyncio(frame: FrameType | None) -> bool:
+    """Return whether asyncio's own code runs in this frame. An exception there can lose the wake-up of a coroutine."""
+    return frame is not None and _module(frame).startswith(("asyncio.", "_weakrefset"))
 
 
 def _is_safe(frame: FrameType | None) -> bool:

@@ -30,7 +30,7 @@ from plesio.pool.transfers.remote import RemoteShares
 from plesio.pool.transfers.repeated import RepeatedValues
 from plesio.pool.worker import command_line, context, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
-from plesio.pool.worker.interrupts import interrupt
+from plesio.pool.worker.interrupts import interrupt, is_in_asyncio
 from plesio.pool.worker.settings import ConcurrentCalls, QueuedTask, SlotSettings
 from plesio.pool.worker.status import STUCK_S, SlotStatus
 from plesio.processes.child import handle_sigterm
@@ -388,10 +388,10 @@ class WorkerSlot:
             self._stopped = self.current
             interrupt(Stopped(), lambda: self.current != 0)
 
-    def _on_alarm(self, *_: Any) -> None:
+    def _on_alarm(self, signum: int, frame: FrameType | None) -> None:
         id, deadline_s = self.status.running()
         # Without this check, a late signal from an earlier task's timer would stop the present task.
         if self.current == id != 0 and 0.0 < deadline_s <= time.monotonic() + EARLY_S:
             interrupt(OutOfTime(), lambda: self.current != 0)
-        elif self.concurrent is not None:
+        elif self.concurrent is not None and not is_in_asyncio(frame):  # this alarm repeats
             self.concurrent.on_alarm()

@@ -6,16 +6,17 @@ import itertools
 import sys
 import traceback
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
-from plesio.training.tensors.optimizers import FUSED_STATES
+from plesio.training.tensors.optimizers import FUSED_STATES, settings_of
 from plesio.training.tensors.shards import like, local
 
+ARGUMENT = "step:"
 HOOKS = "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
 
 
@@ -23,9 +24,16 @@ class StepArguments(dict[str, Any]):
     """The keyword arguments of a step. Torch drops them after the step, so a weak reference tells whether it still runs."""
 
 
-def settings_in(kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments that the step on the mean gradient needs, too, such as Sophia's `bs`."""
-    return {key: x for key, x in kwargs.items() if isinstance(x, int | float | str) and "loss" not in key}
+def as_settings(kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the numbers among a step's arguments, such as Sophia's `bs`. They travel with the groups' settings."""
+    return settings_of({ARGUMENT + key: x for key, x in kwargs.items() if isinstance(x, int | float)})
+
+
+def arguments_for(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the arguments that `as_settings` has put into these settings. Torch's own optimizers take none."""
+    if type(optimizer).__module__.startswith("torch.optim"):
+        return {}
+    return {key.removeprefix(ARGUMENT): x for group in groups for key, x in group.items() if key.startswith(ARGUMENT)}
 
 
 def has_overflow(optimizer: Optimizer) -> bool:
@@ -39,11 +47,12 @@ def only_creates_state() -> bool:
     return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in callers)
 
 
-def reset_step_counts(optimizer: Optimizer) -> None:
+def reset_state(optimizer: Optimizer) -> None:
     """Take back the step that has only created the state, because other learners may not have taken it."""
     for state in optimizer.state.values():
-        if isinstance(state, dict) and "step" in state:
-            state["step"] *= 0
+        for key in ("step", *FUSED_STATES) if isinstance(state, dict) else ():
+            if state.get(key) is not None:
+                state[key] *= 0
 
 
 def match_formats(optimizers: list[Optimizer]) -> None:

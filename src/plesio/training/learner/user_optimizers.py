@@ -76,7 +76,6 @@ class UserOptimizers:
         self._applying = self._creates_state = False
         self._running: Callable[[], Any] = lambda: None  # returns the StepArguments of the step under way, or None
         self._loss: Any = None  # the result of the closure in the last step, if it had one
-        self._arguments: dict[int, dict[str, Any]] = {}  # by id of an optimizer; see `settings_in`
         self._before_changes = 0.0
         self._recorded_steps = 0
         self._trained = {id(p) for p in parameters}
@@ -129,7 +128,9 @@ class UserOptimizers:
         """
         return register_optimizer_step_pre_hook(self._other_steps)
 
+    @torch._disable_dynamo  # type: ignore[attr-defined]
     def _other_steps(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        step_calls.put_innermost(optimizer, self._before, is_post_hook=False)
         prepared = all(id(found) in self._outer for found in with_inner(optimizer))
         if prepared or self._applying or self._running() is not None or self.adopt(optimizer):
             return
@@ -192,7 +193,7 @@ class UserOptimizers:
         if closure is not None:
             closure = self._watch(optimizer, closure)
             args, kwargs = (args[0], closure, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
-        kwargs, self._arguments[id(optimizer)] = step_calls.StepArguments(kwargs), step_calls.settings_in(kwargs)
+        kwargs = step_calls.StepArguments(kwargs)
         self._running = weakref.ref(kwargs)
         if not (self.paused or self.skipping):
             return args, kwargs
@@ -243,7 +244,8 @@ class UserOptimizers:
             values = values._replace(rows={**self.recorded.rows, **values.rows})
             unused = tuple(sorted(set(unused) & set(self._step.unused)))
         self.recorded = values
-        groups = [tuple(map(settings_of, o.param_groups)) if o is optimizer else None for o in self.steppers]
+        settings = tuple(settings_of(group) | step_calls.as_settings(self._running()) for group in optimizer.param_groups)
+        groups = [settings if o is optimizer else None for o in self.steppers]
         loss = self._loss.detach() if isinstance(self._loss, Tensor) else self._loss
         self._step = MeanStep(tuple(groups), unused, None if loss is None else float(loss), clips)
 
@@ -252,14 +254,13 @@ class UserOptimizers:
         """Torch calls this after each step. If the step had to leave the model unchanged, check that it did."""
         if self._creates_state:
             self._creates_state = False
-            step_calls.reset_step_counts(optimizer)
+            step_calls.reset_state(optimizer)
         if self._applying or kwargs is not self._running():
             return
         self._running = lambda: None
         _set_rates(self._replaced)
         if (self.paused or self.skipping) and self._changes() != self._before_changes:
             raise UserError(self._refusal(optimizer, "changes parameters that are not in its `param_groups`"))
-        step_calls.put_innermost(optimizer, self._before, is_post_hook=False)
         if self.after_step is not None and not step_calls.has_overflow(optimizer):
             self.after_step(self._outer[id(optimizer)], self._loss)
 
@@ -338,7 +339,7 @@ class UserOptimizers:
         try:
             with same_random_numbers(optimizer, gradients), step_calls.without_hooks(optimizer):
                 closure = [] if loss is None else [self._closure_for(optimizer, loss)]
-                type(optimizer).step(optimizer, *closure, **self._arguments.get(id(optimizer), {}))
+                type(optimizer).step(optimizer, *closure, **step_calls.arguments_for(optimizer, wanted))
         finally:
             self._applying = False
             for parameter, gradient in own_gradients:

@@ -174,7 +174,7 @@ class Resumption:
         return (self._early or self._state.ignored or self._of_run is not None) and not self.resumed
 
     @property
-    def lacks_bookmark(self) -> bool:
+    def resumed_without_bookmark(self) -> bool:
         """Whether a loaded state is of this run, because the run began without one. Some formats drop the bookmark."""
         return self.is_foreign and self._of_run is None and True in notes.find("begun", self.run)
 

@@ -124,7 +124,7 @@ class Following:
         if settled or (taken := getattr(counting, "last_epoch", 0)) <= 0:
             return
         resumption, (run, before) = self.script.resumption, getattr(scheduler, START, ("", 0))
-        resumed = resumption.resumed or resumption.lacks_bookmark
+        resumed = resumption.resumed or resumption.resumed_without_bookmark
         if run == resumption.run:
             self.done, self.start = taken - before, None
         elif (resumed and not self.origin.own_steps) or (self.loaded and not resumption.is_foreign):
