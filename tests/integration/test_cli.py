@@ -137,6 +137,7 @@ def test_a_full_disk_is_named_and_exits_with_1(tmp_path: Path) -> None:
     assert "journal.db" in done.stderr and "disk is full" in done.stderr and "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_a_run_resumes_after_the_disk_was_too_full_for_a_snapshot(tmp_path: Path) -> None:
     script = tmp_path / "wide.py"
     script.write_text(GOOD.read_text().replace("WIDTH = 8", "WIDTH = 50_000"))
@@ -153,6 +154,7 @@ def test_a_run_resumes_after_the_disk_was_too_full_for_a_snapshot(tmp_path: Path
     assert summary["units"]["applied"] == 4 * 32 and summary["units"]["lost"] == 0
 
 
+@pytest.mark.slow
 def test_a_run_continues_if_events_cannot_be_written_and_writes_them_later(tmp_path: Path) -> None:
     plesio("run", "--name", "r", "--epochs", "1", str(GOOD), cwd=tmp_path, code=0)
     folder, lacking = tmp_path / "runs" / "s", tmp_path / "away" / "events.jsonl"
@@ -177,6 +179,7 @@ def test_a_script_with_a_wrong_token_is_refused(tmp_path: Path) -> None:
     assert "PeerRefused" in (tmp_path / "runs" / "r" / "events.jsonl").read_text()
 
 
+@pytest.mark.slow
 def test_a_run_resumes_after_ctrl_c_but_not_with_another_model(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(GOOD.read_text())

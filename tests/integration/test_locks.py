@@ -459,6 +459,7 @@ def test_plesio_locks_lists_holders_and_waiting_requests(
     after.release()
 
 
+@pytest.mark.slow
 def test_under_kills_and_pauses_the_histories_are_linearizable(tmp_path: Path) -> None:
     report = locks.run(0, tmp_path, 1)
     assert report["troubles"] == [], report

@@ -258,5 +258,5 @@ def test_the_slot_for_runs_and_the_gateway_import_nothing_from_the_current_folde
         finally:
             pool.kill()
     gateway = "from plesio.pool.worker import modules; modules.become_gateway(); import numpy; print(modules.user_folders())"
-    assert str(tmp_path) in subprocess.check_output([sys.executable, "-P", "-c", gateway], cwd=tmp_path, text=True)
-    assert not (tmp_path / "ran").exists()
+    folders = subprocess.check_output([sys.executable, "-P", "-c", gateway], cwd=tmp_path, text=True, timeout=120)
+    assert str(tmp_path) in folders and not (tmp_path / "ran").exists()

@@ -112,6 +112,7 @@ def test_regions_compute_what_the_run_would_compute_alone(
         assert result["direct_bytes"] < result["regional_bytes"] / 3
 
 
+@pytest.mark.slow
 def test_a_run_loses_no_unit_when_regional_synchronizers_die_and_hang(stack: contextlib.ExitStack, tmp_path: Path) -> None:
     sites = Sites(stack, tmp_path, "--strategy 'localsgd(every=4)' --topology ring --region home", "units")
     eu, us = sites.add("eu"), sites.add("us")

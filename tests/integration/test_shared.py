@@ -39,6 +39,7 @@ def read_history(path: Path) -> list[Operation]:
     ]
 
 
+@pytest.mark.slow
 def test_a_strong_tensor_is_linearizable_while_learners_and_the_coordinator_are_killed(tmp_path: Path) -> None:
     kills = [("coordinator", 60), ("learner-1", 140), ("coordinator", 220), ("synchronizer", 300), ("coordinator", 380)]
     chaos = "; ".join(f"kill {name} at {tokens} tokens" for name, tokens in kills)

@@ -34,4 +34,5 @@ with plesio.connect(workers=1) as client:
     finally:
         os.kill(pid, signal.SIGCONT)
     queue.put("b" * 900_000).result(60)
-    print("intact:", set(queue.drain(1)) == {"a" * 900_000, "b" * 900_000})
+    before_last = set(iter(lambda: queue.get(timeout=60).value, "b" * 900_000))
+    print("intact:", before_last == {"a" * 900_000})
