@@ -52,7 +52,7 @@ class TaskSubmitter:
         self._by_task: dict[int, list[submitted.TaskSubmissions]] = {}  # by id of a task's unconfirmed submission
         self._recipes: dict[Recipe, Recipe] = {}
         self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
-        self.releases_now = False  # whether the next flush must send them, as for a large result
+        self.releases_now = False  # whether the next flush must send `_released`, as for a large result
         self.abandoned: set[tuple[Future, ...]] = set()  # see `cancel_abandoned`
         self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
         self.inherited: UserError | None = None  # set if this object belongs to the parent of this forked process
