@@ -139,7 +139,7 @@ def port_reachable(what: str, host: str, port: int, error: BaseException | None)
     if isinstance(error, TimeoutError) or code in (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH):
         mend = f"check the address, and open TCP port {port} in the firewall of the run's machine"
         return Check(name, "failed", f"{where} does not answer", mend)
-    return Check(name, "failed", f"{where}: {error or type(error).__name__}", "check the address of the run's machine")
+    return Check(name, "failed", f"{where}: {str(error) or repr(error)}", "check the address of the run's machine")
 
 
 def greeted(what: str, error: BaseException | None) -> list[Check]:

@@ -134,7 +134,7 @@ def store_of(folder: Path, sync: Literal["normal", "full"] = "normal") -> Store:
 
 
 class JournalWatch:
-    """Notices that a folder loses its journal, or the journal's URL. `store_of` would then begin an empty journal."""
+    """Detects that the journal, or the file with its URL, was deleted. Otherwise `store_of` would begin an empty one."""
 
     def __init__(self, folder: Path) -> None:
         self._paths = [folder / POINTER, folder / EMBEDDED]  # after a call has found one of them, only that one

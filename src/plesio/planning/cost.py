@@ -185,13 +185,19 @@ def energy_j(phases: Sequence[tuple[float, float]], size_bytes: float = 0.0, jou
 
 @_checked
 def response_time_s(work_s: float, work_per_s: float) -> float:
-    """Return T = L/W: 100 s of work, at 10 per second, take 10 s. Leaves out queues, stragglers and serial parts."""
+    """Return the time until the work is done, `work_s / work_per_s`. Leaves out queues, stragglers and serial parts.
+
+    Textbooks write T = L/W. For example, 10 workers do 100 s of work in 10 s.
+    """
     return work_s / work_per_s
 
 
 @_checked
 def concurrency(tasks: float, workers: float) -> float:
-    """Return P = N/W, the tasks of each worker. Leaves out that tasks differ in length, and that they cannot be split."""
+    """Return the number of tasks per worker. Leaves out that tasks differ in length, and that they cannot be split.
+
+    Textbooks write P = N/W.
+    """
     return tasks / workers
 
 
@@ -212,26 +218,36 @@ def resources(work_s: float, nodes: int, recovered_s: float = 0.0, overhead_s: f
 
 @_checked
 def transfer_s(count: float, size_bytes: float, bits_per_s: float) -> float:
-    """Return t1 = NM/B, the time of N values of M bytes through a single server. Leaves out the latency.
+    """Return the time to send `count` values of `size_bytes` through a single server. Leaves out the latency.
 
-    B is in bits and M in bytes: a million values of 4096 bytes take 0.328 s at 100 Gbit/s, not 0.041 s.
+    Textbooks write t1 = NM/B.
+    The bandwidth is in bits, not bytes: a million values of 4096 bytes take 0.328 s at 100 Gbit/s, not 0.041 s.
     """
     return 8 * count * size_bytes / bits_per_s
 
 
 @_checked
 def synchronous_s(steps: int, count: float, size_bytes: float, bits_per_s: float) -> float:
-    """Return t2 = S t1, the transfers of S synchronous steps. Leaves out computing and stragglers; t1 is a single server."""
+    """Return the time to transfer in synchronous steps, `steps * transfer_s(...)`. Leaves out computing and stragglers.
+
+    Textbooks write t2 = S t1.
+    """
     return steps * transfer_s(count, size_bytes, bits_per_s)
 
 
 @_checked
 def asynchronous_s(count: float, size_bytes: float, bits_per_s: float, factor: float) -> float:
-    """Return t3 = NM/(BA). A does not divide the bytes: asynchrony moves the same bytes, and hides them. See `exposed_s`."""
+    """Return `transfer_s(...) / factor`. Asynchrony moves the same bytes, and only hides their time; see `exposed_s`.
+
+    Textbooks write t3 = NM/(BA).
+    """
     return transfer_s(count, size_bytes, bits_per_s) / factor
 
 
 @_checked
 def efficiency(steps: int, factor: float) -> float:
-    """Return E = t3/t2, which is 1/(SA). A *lower* E is better. It compares one transfer with S, and ignores quality."""
+    """Return `asynchronous_s / synchronous_s`, which is `1 / (steps * factor)`. *Lower* is better. Leaves out quality.
+
+    Textbooks write E = t3/t2.
+    """
     return asynchronous_s(1, 1, 1, factor) / synchronous_s(steps, 1, 1, 1) if steps else math.inf

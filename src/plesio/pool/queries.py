@@ -99,7 +99,7 @@ def _dead(state: PoolState, text: str) -> dict[str, Any]:
 
 
 def _retriable(state: PoolState, argument: str) -> list[str]:
-    """Return the names of those dead letters that can be retried together. `argument`: a list of names as JSON."""
+    """Return the tasks in `argument`, a JSON list of names, that are dead letters and can be retried together."""
     tasks, ids = state.durable.tasks, map(id_of, json.decode(argument, type=list[str]))
     return list(map(name_of, revivable(tasks, [tasks.records[id] for id in ids if id in tasks.records])))
 

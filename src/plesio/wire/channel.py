@@ -333,7 +333,7 @@ async def connect(
         if isinstance(error, ssl.SSLError):
             fail(explain(server, error))
         else:
-            fail(WireError(f"{server} closed the connection: {error or 'no reason given'}"))
+            fail(WireError(f"{server} closed the connection: {str(error or '') or 'no reason given'}"))
 
     def fail(error: Exception) -> None:
         if not accepted.done():

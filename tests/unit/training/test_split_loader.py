@@ -409,3 +409,52 @@ def test_a_stream_with_a_phase_of_its_own_makes_no_other_stream_repeat() -> None
         yield from steps_with_two_streams(learner, 4, together=True)
 
     assert len(counted_in_lives([SAMPLES, 12], [70, None], steps)[0]) <= 4 * len(OWN)
+
+
+def with_checkpoints(learner: Learner, form: str, saved: dict[str, Any], steps: int | None) -> list[tuple[int, int]]:
+    """Continue with the saved epoch, and save after every fifth batch. Return (epoch, sample) for `steps` counted steps."""
+    found, second = [], again_and_again(learner.loaders[1])
+    if saved:
+        learner.optimizer.load_state_dict(saved["optimizer"])
+    if form == "early batch":
+        next(second)
+    for epoch in range(saved.get("epoch", 0), 4):
+        for number, batch in enumerate(learner.loaders[0], 1):
+            if form != "inner loop":
+                next(second)
+            found += [] if learner.script.ignores_steps else [(epoch, *values([batch]))]
+            learner.train()
+            if number % 5 == 0 and form == "inner loop":
+                list(trained(learner, 1))
+            if number % 5 == 0 and not learner.script.replaying:
+                saved.update(epoch=epoch, optimizer=learner.optimizer.state_dict())
+            if len(found) == steps:
+                return found
+    return found
+
+
+@pytest.mark.parametrize("form", ["cycled", "early batch"])
+@pytest.mark.parametrize("lives", [[7], [32], [43], [27, 24], [43, 9]])
+@pytest.mark.parametrize("length", [6, 10, 100])
+def test_a_checkpoint_within_an_epoch_is_right_beside_a_cycled_loader(form: str, lives: list[int], length: int) -> None:
+    dealer, saved, found = Dealer(), {}, []
+    for base, life in enumerate([*lives, None]):
+        learner = Learner(dealer, 0, DataLoader(Stream()), DataLoader(Stream(length)), base=base)
+        found += with_checkpoints(learner, form, saved, life)
+        dealer.position = learner.script.engine.push_log.position
+    assert found == list(itertools.product(range(4), OWN))
+
+
+def test_the_end_of_an_inner_loop_is_not_the_end_of_an_epoch() -> None:
+    with_checkpoints(Learner(Dealer(), 0, DataLoader(Stream()), DataLoader(Stream(6))), "inner loop", saved := {}, 32)
+    assert saved["optimizer"]["param_groups"][0]["plesio"].split()[-1] == str(len(OWN) + 4 * 3)
+
+
+@pytest.mark.parametrize("loads", [True, False], ids=["with a checkpoint", "without"])
+@pytest.mark.parametrize("steps", [7, 32, 43, 77])
+@pytest.mark.parametrize("length", [6, 100])
+def test_a_cycled_loader_costs_the_dealt_one_no_step_after_a_restart(loads: bool, steps: int, length: int) -> None:
+    dealer, saved, loaders = Dealer(), {}, (DataLoader(numbers()), DataLoader(numbers(length)))
+    with_checkpoints(Learner(dealer, 0, *loaders), "cycled", saved, steps)
+    rest = with_checkpoints(Learner(dealer, 0, *loaders, base=steps), "cycled", saved if loads else {}, None)
+    assert steps + len(rest) == 4 * len(OWN)

@@ -622,3 +622,27 @@ def test_learners_stay_equal_if_the_arguments_of_their_steps_differ() -> None:
 
     (first, second), _ = train(Container, by_batch)
     assert plain_state(first) == plain_state(second)
+
+
+class Counting(Optimizer):
+    """Counts its steps outside of its `state`."""
+
+    def __init__(self, model: Any) -> None:
+        super().__init__(model.parameters(), {"counts": torch.zeros(2)})
+        self.count, self.history = torch.zeros(()), []
+
+    def step(self, closure: Any = None) -> None:
+        self.count += 1
+        self.history.append(1)
+        self.param_groups[0]["counts"] += 1
+
+
+def test_an_optimizers_own_attributes_change_once_in_a_step() -> None:
+    (optimizer,) = train(Counting, plain)[0][0].optimizers
+    assert optimizer.count == len(optimizer.history) == optimizer.param_groups[0]["counts"][0] == STEPS
+
+
+def test_complex_parameters_are_refused() -> None:
+    model = nn.Linear(2, 2, dtype=torch.complex64)
+    with pytest.raises(UserError, match="view_as_real"):
+        Replica([model], [torch.optim.Adam(model.parameters())], None)

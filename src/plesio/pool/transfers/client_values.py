@@ -53,7 +53,7 @@ class ClientValues:
         return [ReleaseSegments(names)] if names else []
 
     def receive(self, message: Any) -> Any:
-        """Return a message of the pool without the results that must be fetched first. Begin to fetch those results."""
+        """Start to fetch the large results in `message`. Return the message with only the results that are ready."""
         if type(message) is not SendResults or not segments_of(message.results):
             return message
         self._used = True

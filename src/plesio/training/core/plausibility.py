@@ -67,7 +67,7 @@ def _awaits_comparison(tx: RunTransaction, name: str) -> bool:
 
 
 def _first_counts(tx: RunTransaction, name: str) -> list[tuple[int, int]]:
-    """Return the largest counts of all other learners, also of those that have pushed too rarely for `_of_others`."""
+    """Return (tokens per step, steps) for each other learner. Unlike `_of_others`, include learners with few pushes."""
     waiting = (pushes[0].contribution for _, pushes in tx.volatile.postponed.values())
     counts = tx.volatile.largest_pushes | {push.contributor: (_step_tokens(push), push.steps) for push in waiting}
     return [x for other, x in counts.items() if other != name]

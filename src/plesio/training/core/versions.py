@@ -173,7 +173,7 @@ class Versions:
         assert order.version.number == self.newest.number + 1, "I2: the round does not follow the newest version"
         self.ends = order.ends
         replicated = self.strategy_of(order.version.number).kind == "replicated"
-        assert replicated or self.state_of == self.newest, "I2: the parameters to change are not loaded"
+        assert replicated or self.state_of == self.newest, "I2: cannot merge, because the newest version is not loaded"
         return [self.held[push] for push in order.pushes]
 
     def finish_round(

@@ -42,7 +42,7 @@ async def check_new(url: str, spec: RunSpec, say: Say) -> None:
     async with _opened(url, spec, say) as store:
         if (await store.head()).epoch:
             advice = "choose another name after `journal=`, or remove `journal=` from the URL"
-            raise UserError(f"the journal that --store names is in use; {advice}")
+            raise UserError(f"the journal given by --store has been used before; {advice}")
 
 
 async def check_resume(url: str, spec: RunSpec, run_dir: Path, rewind: bool, say: Say) -> None:

@@ -87,7 +87,7 @@ class Ranks:
             await asyncio.wait_for(self._connect(listener, meeting), CONNECT_S)
         except (WireError, TimeoutError) as error:
             missing = ", ".join(str(other) for other in self.others if other not in self.links)
-            self._restart(f"cannot connect to rank {missing} ({error or 'no answer'}); firewalls must allow all ports")
+            self._restart(f"cannot connect to rank {missing} ({str(error) or 'no answer'}); firewalls must allow all ports")
         return meeting
 
     async def _connect(self, listener: socket.socket, meeting: m.Meeting) -> None:

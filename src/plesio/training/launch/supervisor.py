@@ -297,7 +297,7 @@ class Supervisor(ProcessGroup):
             await self.stop([self.children[name]], grace_s / 2)
 
     async def _announce_stop(self) -> None:
-        """Tell the coordinator that the run stops. If the last status shows no learner, wait for a new one."""
+        """Tell the coordinator that the run stops. If the last status shows no learner, wait for a newer status."""
         until_s = time.monotonic() + DRAIN_S
         self.send(stopping := m.Stopping(failed=self.error is not None))
         while self.children["coordinator"].id and any(c.started_s for c in self.learners) and time.monotonic() < until_s:

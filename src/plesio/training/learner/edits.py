@@ -12,6 +12,8 @@ from typing import Any
 
 from plesio.processes import logs
 from plesio.training.core.versions import VersionMade
+from plesio.training.learner.drift import DriftCheck
+from plesio.training.learner.optimizer_objects import state_versions
 from plesio.training.learner.replica import Replica
 from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.optimizers import read_step
@@ -39,7 +41,7 @@ class WeightEdits:
     """
 
     def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+        self._replica, self.drift = replica, DriftCheck(replica.layout, replica.parameters)
         self.seen = self.fills = False
         self.held: tuple[VersionMade, Any] | None = None
         self.deferred: list[Callable[[], None]] = []
@@ -61,11 +63,14 @@ class WeightEdits:
         marks = {name: mark for name, mark in buffers.marks(replica.buffers).items() if mark == mark}  # without NaN
         return {**buffers.checksums(own), **marks}
 
+    def _with_states(self) -> dict[str, float]:
+        return {**self.checksums(), **state_versions(self._replica.optimizers.steppers)}
+
     def _compare(self) -> list[str]:
-        """Return the parameters that the script has edited since plesio's last change."""
+        """Return the parameters and optimizer states that the script has edited since plesio's last change."""
         if self._sums is None:
             return []
-        names = [name for name, now in self.checksums().items() if now != self._sums.get(name, now)]
+        names = [name for name, now in self._with_states().items() if now != self._sums.get(name, now)]
         if names:
             layout, self._sums = self._replica.layout, None
             self._edited = next((x for x in names if x in layout.names and x not in layout.untrained), self._edited)
@@ -143,7 +148,8 @@ class WeightEdits:
         `goes_on`: whether the next round is synchronous, too, or the run ends. `leaving`: whether the script has ended.
         """
         replica, step = self._replica, read_step(made.step)
-        self._sums = self.checksums() if goes_on and not replica.optimizers.edited else None
+        self.drift.compare(step.sums, made.version.number - 1)
+        self._sums = self._with_states() if goes_on and not replica.optimizers.edited else None
         if not any(step.groups):
             return False
         lacks = (step.edited or replica.optimizers.edited) and (self._owed or (made.final and not self._in_step))

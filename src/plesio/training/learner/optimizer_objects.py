@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import copy
 import re
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 from zlib import crc32
 
 import torch
@@ -44,6 +45,13 @@ def class_names(optimizers: list[Optimizer]) -> str:
     return " and ".join(re.sub(r"\W", "_", type(optimizer).__name__) for optimizer in optimizers)[:80]
 
 
+def state_versions(optimizers: list[Optimizer]) -> dict[str, int]:
+    """Return for each tensor in the optimizers' states how often it was changed in place."""
+    states = (state for optimizer in optimizers for state in optimizer.state.values() if isinstance(state, dict))
+    tensors = (x for state in states for x in state.values() if isinstance(x, Tensor) and not x.is_inference())
+    return {f"state {id(x)}": x._version for x in tensors}
+
+
 @contextmanager
 def same_random_numbers(optimizer: Optimizer, gradients: Mapping[int, Tensor]) -> Iterator[None]:
     """Within this block, all learners draw the same random numbers. Torch's own optimizers do not need any."""
@@ -63,7 +71,7 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
     Most of torch's optimizers can step without parameters. Others get a parameter of zeros in each group.
     """
     idle = object.__new__(type(optimizer))
-    idle.__dict__.update(optimizer.__dict__)
+    idle.__dict__.update(_unshared(vars(optimizer)))
     idle.__dict__.pop("step", None)  # a scheduler's wrapper, which would step the original
     state = defaultdict(dict, {k: copy.deepcopy(v) for k, v in optimizer.state.items() if not isinstance(k, Tensor)})
     groups = []
@@ -75,7 +83,7 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
             parameters = [torch.zeros_like(smallest).requires_grad_()]
             parameters[0].grad = torch.zeros_like(smallest)
             state[parameters[0]] = copy.deepcopy(optimizer.state.get(smallest, {}))
-        groups.append({**group, "params": parameters})
+        groups.append({**_unshared(group), "params": parameters})
     replaced = {id(old["params"]): new["params"] for old, new in zip(optimizer.param_groups, groups, strict=True)}
     for name, value in vars(optimizer).items():
         if isinstance(value, Optimizer):
@@ -86,6 +94,12 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
             setattr(idle, name, replaced[id(value)])
     idle.state, idle.param_groups = state, groups
     return idle
+
+
+def _unshared(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return copies of the values that a step can change in place, such as a counter in a tensor, or a list of norms."""
+    found = {key: copy.copy(x) if type(x) in (list, dict, set, deque) else x for key, x in values.items()}
+    return found | {key: x.clone() for key, x in values.items() if type(x) is Tensor and not x.requires_grad}
 
 
 def _steps_without_parameters(optimizer: Optimizer) -> bool:

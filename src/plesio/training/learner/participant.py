@@ -101,6 +101,8 @@ class Participant:
         if self.push_log.seq < FIRST_PUSHES and any(phase.strategy.kind != "replicated" for phase in phases):
             self.replica.check_frozen()  # report now what would fail in a later phase, maybe hours later
         gradient, step = self.replica.take_gradient()
+        if self.push_log.base is not None and self.replica.kind == phases[-1].strategy.kind == "replicated":
+            step = self.edits.drift.add_sums(step, self.push_log.base.number)
         self._push(gradient, last=False, step=step, weight=weight)
 
     def push_delta(self, last: bool, ending: bool = False) -> None:
@@ -190,8 +192,7 @@ class Participant:
         is_idle = self.push_log.base is not None and not (self.push_log.in_flight or self.units.working or self.leaving)
         if is_idle and isinstance(message, m.VersionMade) and self.edits.holds(message, value):
             return
-        handler = self._HANDLERS.get(type(message))
-        if handler is None:
+        if (handler := self._HANDLERS.get(type(message))) is None:
             raise InternalError(f"a learner cannot handle the message {type(message).__name__}")
         handler(self, message, value)
         if isinstance(message, m.VersionMade):
@@ -223,8 +224,7 @@ class Participant:
         self.answers.add(message)
 
     def _state_wanted(self, message: e.DonateState, _: Any) -> None:
-        version = self.arrivals.version_to_upload(message)
-        if version is not None:
+        if (version := self.arrivals.version_to_upload(message)) is not None:
             self.edits.after_script(lambda: self._upload(version))
 
     def _push_refused(self, message: e.AnswerPush, _: Any) -> None:

@@ -32,7 +32,6 @@ class PositionTracker:
         self.joined = late * (mean_steps if saved.steps is None else saved.steps)  # how many steps it must pass over
         self.steps = self.joined
         self.checkpoint_steps = 0  # how many of them lie before a checkpoint that the script has loaded
-        self.ended: dict[int, int] = {}  # by number of a loader that is between training passes: `own_steps` at the end
         self.in_last_replay = False  # whether a trainer knows that the position lies in the epoch under way
         # A late learner's first steps are ignored. So it takes this many steps on batches that it has trained before.
         self.repeated = min(optimizers, 2) if self.is_own else 0

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import nn
@@ -135,6 +135,13 @@ def is_of_this_run(steps: int, steps_of_run: int) -> bool:
     return WARM_UP < steps <= 2 * steps_of_run
 
 
+class PassEnd(NamedTuple):
+    """The end of a pass for training, while another loader's pass stayed open."""
+
+    own_steps: int
+    counters: list[tuple[str, int]]
+
+
 class Resumption:
     """Where a restarted learner's script continues if it has loaded a checkpoint of its own. Owned by the main thread.
 
@@ -154,8 +161,11 @@ class Resumption:
         self._warned = self._begun = False
         base = script.engine.push_log.base  # after a roll-back to the first version, a restarted learner is not late
         self._unchecked = script.late or (base is not None and base.lineage > 1)  # whether NO_POSITION may still be due
-        self._counters: list[tuple[str, int]] = []  # the script's loop variables when the newest pass began
+        self._counters: list[tuple[str, int]] = []  # the script's loop variables when its newest epoch began
         self._path = ""  # the result of `place.call_path` at that time
+        self._first_step = 0  # the script's `own_steps` at that time
+        self._ended: dict[int, PassEnd] = {}  # in this epoch, by the loader's number
+        self._open: set[int] = set()  # the numbers of the loaders that are in a pass
         self._notes_due = True  # false while each pass has only one step, because notes would then take too long
         if script.late:
             self._state.watch(script.models, script.optimizers)
@@ -186,8 +196,34 @@ class Resumption:
             return os.path.getmtime(checkpoint) > float(self.run)
         return False
 
-    def begin_pass(self) -> None:
-        """Call this before each pass over the data. Warns once of a checkpoint that may be of this run or of another."""
+    def begin_pass(self, loader_number: int) -> None:
+        """Call this before each pass over the data."""
+        if not self._script.passes or self._is_new_epoch():
+            self._begin_epoch()
+        self._open.add(loader_number)
+
+    def _ends(self) -> list[PassEnd]:
+        """Return where the passes of this epoch have ended, without the loaders that have begun again."""
+        return [end for number, end in self._ended.items() if number not in self._open]
+
+    def _is_new_epoch(self) -> bool:
+        """Return whether a pass begins an epoch, although another loader's pass is open.
+
+        The script's loop variables change between two epochs. A cycled loader ends and begins with the same ones.
+        """
+        ends = [end.counters for end in self._ends() if end.own_steps == self._script.own_steps]
+        if not ends:  # before its loop, the script may have taken a batch from a cycled loader
+            return self._first_step == self._script.own_steps and not self._counters
+        counters = place.loop_counters()
+        return any(counters != earlier for earlier in ends) and not self._is_in_epoch(counters)
+
+    def _is_in_epoch(self, counters: list[tuple[str, int]]) -> bool:
+        """Return whether the script's outer loops have not advanced since the newest epoch began."""
+        return bool(self._counters) and counters[-len(self._counters) :] == self._counters
+
+    def _begin_epoch(self) -> None:
+        """Note where the script is. Warns once of a checkpoint that may be of this run or of another."""
+        self._first_step, self._ended = self._script.own_steps, {}
         if not self._begun:
             self._begun = True
             notes.add("begun", self.run, not (self._script.late or steps_taken(self._script.optimizers)))
@@ -203,8 +239,20 @@ class Resumption:
             self._warned = True
             logs.warn(NO_BOOKMARK)
 
-    def end_pass(self, steps: int) -> None:
-        """Call this after each pass, with its number of steps. The script may save now, and die before the next pass."""
+    def end_pass(self, loader_number: int, steps: int) -> None:
+        """Call this after each pass, with its number of steps."""
+        script = self._script
+        self._open.discard(loader_number)
+        is_from_start = script.own_steps - steps == self._first_step
+        if not script.passes or (steps and is_from_start):
+            self._end_epoch(steps)
+        if script.passes and (steps > 1 or (steps and is_from_start)) and not sys.is_finalizing():
+            counters = place.loop_counters()
+            if is_from_start or self._ends() or not self._is_in_epoch(counters):  # otherwise it was an inner loop
+                self._ended[loader_number] = PassEnd(script.own_steps, counters)
+
+    def _end_epoch(self, steps: int) -> None:
+        """Note where the next epoch begins, because the script may save now, and die before it."""
         if steps and self._unchecked:
             self._unchecked, path = False, loads.written_after(float(self.run))
             if path and self._of_run is None and not (self.resumed or self._warned):
@@ -238,7 +286,7 @@ class Resumption:
         script = self._script
         if not script.own_steps:  # the script may only want to know which entries it can load
             return None
-        in_epoch = script.passes and script.own_steps not in script.position.ended.values()  # a cycled loader stays open
+        in_epoch = script.passes and all(end.own_steps != script.own_steps for end in self._ends())
         return Bookmark(self.run, self._exact_epoch(), self._steps_before if in_epoch else self._steps())
 
     def _on_bookmark(self, bookmark: Bookmark) -> None:

@@ -67,7 +67,7 @@ class DealtLoader(PreparedLoader):
         self._activity: int | None = None  # the script's activity when the last pass began
         self._left_after = 0  # how many batches the last pass had when the script left it; 0: the pass was complete
         self._had_trial = False  # see TRIAL
-        self._counted = False  # whether the newest pass has had a batch that counts
+        self._counted = 0  # how many batches of the newest pass count
         self._holds = False  # whether the script has left the last pass with a batch that it may still train on
         self._replays = self._behind = False  # whether it has printed REPLAY_BEGINS but not REPLAY_ENDS; and BEHIND
         self.accumulation, self.rates = Accumulation(script), EpochRates(script, script.resumption.run)
@@ -81,7 +81,7 @@ class DealtLoader(PreparedLoader):
     def _has_share(self) -> bool:
         """Return whether a pass with equal parts is complete. A late learner's passes lack the batches that it missed."""
         missed = max(0, self._missed) if self._script.zips else 0
-        return self._script.equal_parts and self._got[0] >= self._share - missed
+        return self._script.equal_parts and (self._counted + missed if missed else self._got[0]) >= self._share
 
     def exact_epoch(self) -> int:
         """Return the run's epoch for the pass under way, or for the next one; -1 if the script leaves passes early."""
@@ -159,7 +159,7 @@ class DealtLoader(PreparedLoader):
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
-        activity, ahead, self._counted, end = self._script.activity, 0, False, watching_the_end(self._script, self._epoch)
+        activity, ahead, self._counted, end = self._script.activity, 0, 0, watching_the_end(self._script, self._epoch)
         with end, closing(self._pass()) as dealt, closing(self.accumulation.observe(dealt)) as batches:
             for batch in batches:
                 self._left_after += 1
@@ -277,7 +277,7 @@ class DealtLoader(PreparedLoader):
                 self._drawn.batches.popleft()
                 if self._is_due(drawn):
                     self._tell_replay(False)
-                    self._counted = True
+                    self._counted += 1
                     self.rates.past.on_batch(drawn.unit, self._epoch)
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))

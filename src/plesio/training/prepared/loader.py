@@ -213,10 +213,8 @@ class PreparedLoader(LoaderProxy):
     def _divided_pass(self) -> Generator[Any, None, None]:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
-        ended, first_steps = self._script.position.ended, self._script.own_steps
-        earlier_end = ended.pop(self._number, -1)
         may_skip = self._script.main is None or self._script.loaders > 1  # a single dealt loader never skips
-        with self._script.passing(), closing(self._part()) as part:
+        with self._script.passing(self._number), closing(self._part()) as part:
             self._update_missed(may_skip)  # not earlier, because `passing` can find out where a resumed script begins
             try:
                 for batch in part:
@@ -231,8 +229,6 @@ class PreparedLoader(LoaderProxy):
                         position.after_batch(self._number, steps, self._script.own_steps)
             finally:
                 self._script.sources.discard(self)
-                is_epoch = self._script.own_steps > first_steps + 1
-                ended[self._number] = self._script.own_steps if is_epoch else earlier_end
                 self._optimizers_made = self._script.new_optimizers.count
                 self._passing, self._ended_at, self._ended_steps = False, ScriptPlace(), self._script.optimizer_steps
                 if self._script.activity == before:

@@ -183,13 +183,14 @@ class PreparedScript:
         return self.engine.participant.rejoins
 
     @contextmanager
-    def passing(self) -> Iterator[None]:
+    def passing(self, loader_number: int) -> Iterator[None]:
         """Record that the script loops over its training data within this block."""
         while self.new_optimizers.waiting:  # add them now, because other learners may already have stepped theirs
             self._hooked.adopt(self.new_optimizers.waiting.pop(0))
         if not self.passes:
             self.samples, self._pass_began = 0, self.moment
-            self.resumption.begin_pass()
+        self.resumption.begin_pass(loader_number)
+        if not self.passes:
             self._epoch_edits.before_pass(self.optimizer_steps)
             self.replayed_edits.undo()
             if self.replaying and self.passed and not self.late:  # a replay's batches do not end iterations
@@ -202,10 +203,10 @@ class PreparedScript:
                 yield
         finally:
             self.passes -= 1
+            self.resumption.end_pass(loader_number, self.own_steps - steps)
             if not self.passes:
                 self.between_passes = True
                 self.engine.meter.phase = "between epochs"
-                self.resumption.end_pass(self.own_steps - steps)
                 if self.replaying and self.passed > passed and not self.equal_parts:
                     self.replayed_edits.after_pass()
                 elif self.own_steps > steps + 1 and not self.replaying:  # a pass for each step would make this too slow

@@ -62,7 +62,7 @@ class Layout:
     ) -> Layout:  # fmt: skip
         """Return the layout of these parameters. `buffers`: see `buffers.describe`. The others: see ModelTensors.
 
-        Raises UserError if there are no parameters, or if their dtypes differ.
+        Raises UserError if there are no parameters, or if their dtypes differ or are complex.
         """
         dtypes = {p.dtype: name for name, p in reversed(list(parameters.items()))}
         if not parameters:
@@ -71,6 +71,8 @@ class Layout:
             found = ", ".join(sorted(f"{name!r} has {dtype}" for dtype, name in dtypes.items()))
             mend = AS_REAL if any(dtype.is_complex for dtype in dtypes) else "convert them, e.g. model.float()"
             raise UserError(f"the model's parameters have several dtypes ({found}); {mend}")
+        if next(iter(dtypes)).is_complex:
+            raise UserError(f"the model's parameters are complex, but learners exchange only real ones; {AS_REAL}")
         shapes = [tuple(local(p).shape) for p in parameters.values()]
         return cls(list(parameters), shapes, next(iter(dtypes)), buffers, aliases, untrained, sparse, places)
 

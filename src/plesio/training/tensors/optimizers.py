@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import torch
@@ -25,6 +25,7 @@ Setting = bool | int | float | tuple[float, ...]
 SETTINGS = "optim.settings"  # names a tensor with the settings of all parameter groups, at the join and now
 NEEDS_STATE = "optim.needs_state"  # names a tensor that marks optimizers which have a state before their first step
 LARGEST_LIMIT, MOST_CLIPS = 1e30, 8  # the largest limit of a Clip, and how often a step may clip one parameter
+MOST_SUMS = 32  # in one MeanStep
 
 
 class Clip(msgspec.Struct, frozen=True, array_like=True):
@@ -48,6 +49,7 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
     `groups`: for each optimizer, the settings of its parameter groups; None: this optimizer does not step. `unused`: for
     each parameter that had no gradient, its index in the model. `loss`: the result of the closure, if the step has one.
     `clips`: how the mean gradient is clipped before the step. `edited`: whether the script also changes weights by itself.
+    `sums`: of one learner's weights before the step; see learner/drift.py.
     """
 
     groups: tuple[tuple[dict[str, Setting], ...] | None, ...]
@@ -55,6 +57,7 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
     loss: float | None = None
     clips: tuple[Clip, ...] = ()
     edited: bool = False
+    sums: Annotated[tuple[float, ...], msgspec.Meta(max_length=MOST_SUMS)] = ()
 
 
 def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) -> bytes:
@@ -75,7 +78,8 @@ def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) 
     losses = [(s.loss, weight) for s, weight in zip(decoded, weights, strict=True) if s.loss is not None and weight > 0]
     loss = sum(x * weight for x, weight in losses) / sum(weight for _, weight in losses) if losses else None
     clips = _merge_clips(next((s for s in deciding if s.clips), deciding[0]), decoded)
-    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips, any(s.edited for s in deciding)))
+    edited, sums = any(s.edited for s in deciding), next((s.sums for s in deciding if s.sums), ())
+    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips, edited, sums))
 
 
 def _merge_clips(first: MeanStep, steps: Sequence[MeanStep]) -> tuple[Clip, ...]:
