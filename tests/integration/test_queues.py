@@ -454,3 +454,12 @@ def test_dropping_a_map_cancels_its_tasks_without_a_lock(client: Client) -> None
         dropping.join(WAIT_S)
         assert not dropping.is_alive()
     assert isinstance(rest.exception(WAIT_S), TaskCancelled) and held.cancel()
+
+
+def test_ctrl_c_during_a_drain_loses_no_message(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    (queue := client.queue("interrupted")).put_many(range(1500))
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        take = queue.get_many
+        patch.setattr(queue, "get_many", lambda *args: take(*args) or signal.default_int_handler(signal.SIGINT, None))
+        queue.drain()
+    assert queue.drain() == list(range(1500)) and queue.drain() == []

@@ -6,8 +6,11 @@ import contextlib
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
+import torch
 import transformers
 
 from chaos.waiting import wait_for
@@ -16,6 +19,7 @@ from plesio.serving import loading
 from plesio.serving.messages import ReplicaSettings
 from plesio.training.followers.loading import end_tokens, match_configs
 from plesio.training.learner.configs import UploadedConfigs
+from plesio.training.synchronizer.state_checks import check_files
 from plesio.training.tensors.models import config_files
 from tests import background
 from tests.pages import WAIT_S
@@ -118,10 +122,25 @@ def test_the_end_tokens_of_both_configurations_count() -> None:
 
 
 def test_a_model_of_peft_says_that_the_run_lacks_its_problem_type(capsys: pytest.CaptureFixture[str]) -> None:
-    class Adapted:
+    class Adapted(torch.nn.Module):
         config, get_base_model = transformers.BertConfig(), None
 
     (configs := UploadedConfigs([Adapted()])).files()
     Adapted.config.problem_type = "regression"
     configs.check(uploads_again=True)
     assert "Pass problem_type='regression'" in capsys.readouterr().err
+
+
+def with_adapter(lora_alpha: int = 32, **settings: object) -> torch.nn.Module:
+    """Return a wrapper with the attribute that PEFT's models have."""
+    model = torch.nn.ModuleDict({"base_model": tiny.model(**settings)})
+    vars(model)["peft_config"] = {"default": SimpleNamespace(lora_alpha=lora_alpha, target_modules={"q_proj"})}
+    return model
+
+
+@pytest.mark.parametrize("change", [{"rope_theta": 77.0}, {"num_attention_heads": 8}, {"lora_alpha": 8}])
+def test_a_follower_also_compares_the_settings_inside_a_wrapper(change: dict[str, Any]) -> None:
+    check_files(trained := config_files([with_adapter()]))
+    assert match_configs([with_adapter(use_cache=False)], trained) == []
+    with pytest.raises(ModelMismatch, match=next(iter(change))):
+        match_configs([with_adapter(**change)], trained)

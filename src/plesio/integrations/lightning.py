@@ -26,11 +26,11 @@ from plesio.integrations.lightning_callbacks import (
 )
 from plesio.processes import logs
 from plesio.training.followers.shared import try_lock
-from plesio.training.prepared import seeds
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.order import first_batches
 from plesio.training.prepared.schedules import followers, set_scale
 from plesio.training.run import Run, join
+from plesio.training.tensors import seeds
 
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import SingleDeviceStrategy

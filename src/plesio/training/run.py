@@ -132,8 +132,8 @@ class Run(StateKeeper):
         from plesio.training.prepared.checkpoints import find_loaded, save_whole_files
         from plesio.training.prepared.objects import is_loader, prepare_loaders, sort
         from plesio.training.prepared.script import PreparedScript
-        from plesio.training.prepared.seeds import separate
         from plesio.training.prepared.step_numbers import StepsAlone
+        from plesio.training.tensors.seeds import separate
 
         models, optimizers, loaders = sort(objects, first=not self._prepared, alone=self.alone)
         if any(hasattr(loader, "base_dataloader") for loader in loaders):
@@ -275,7 +275,7 @@ class Run(StateKeeper):
         `evaluate`: returns a model's held-out loss. From time to time, one learner calls `evaluate` with the newest version.
         Raises UserError if the run trains another model.
         """
-        from plesio.training.prepared.seeds import separate, separate_unused
+        from plesio.training.tensors.seeds import separate, separate_unused
 
         if self._settings is None:
             return Learner(self, None)

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import random
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from plesio.errors import UserError
+from plesio.errors import ModelMismatch, UserError
+from plesio.training.followers import loading
 from plesio.training.learner import replica
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.user_optimizers import UserOptimizers
@@ -646,3 +649,53 @@ def test_complex_parameters_are_refused() -> None:
     model = nn.Linear(2, 2, dtype=torch.complex64)
     with pytest.raises(UserError, match="view_as_real"):
         Replica([model], [torch.optim.Adam(model.parameters())], None)
+
+
+class Drawing(Optimizer):
+    """Notes the random numbers of each step."""
+
+    def __init__(self, model: Any) -> None:
+        super().__init__(model.parameters(), {})
+
+    def step(self, closure: Any = None) -> None:
+        self.state.setdefault("drawn", []).extend([torch.rand(()).item(), random.random(), np.random.rand()])
+
+
+def test_each_step_has_new_random_numbers_even_if_the_gradient_stays_the_same() -> None:
+    def constant(model: nn.Module, optimizer: Any, *_: Any) -> None:
+        optimizer.zero_grad()
+        model[0].weight.sum().backward()
+        optimizer.step()
+
+    first, second = (learner.optimizers[0].state["drawn"] for learner in train(Drawing, constant)[0])
+    assert len(set(first)) == 3 * STEPS and first == second
+
+
+class Adapted(nn.Linear):
+    """Like a layer of loralib, it merges its adapter in `eval()`, and removes it in `train()`."""
+
+    def __init__(self) -> None:
+        super().__init__(8, 8)
+        self.lora_A, self.merged = nn.Parameter(torch.randn(8, 8)), False
+
+    def train(self, mode: bool = True) -> Any:
+        if self.merged == mode:
+            self.weight.data += -self.lora_A.data if mode else self.lora_A.data
+            self.merged = not mode
+        return super().train(mode)
+
+
+@pytest.mark.parametrize("kind", ["replicated", "served", "local"])
+def test_an_evaluation_leaves_no_adapter_merged(kind: Any) -> None:
+    model = nn.Sequential(layer := Adapted(), nn.BatchNorm1d(8).eval())
+    learner, before = Replica([model], [torch.optim.SGD(model.parameters())], lambda _: layer.merged), layer.weight.clone()
+    learner.keep_state()
+    learner.set_kind(kind)
+    assert learner.measure_loss() == 1 and not layer.merged and torch.equal(layer.weight, before)
+    assert [module.training for module in model.modules()] == [True, True, False]
+
+
+def test_a_follower_refuses_a_merged_adapter() -> None:
+    assert loading.match([model := Adapted()], model.state_dict())
+    with pytest.raises(ModelMismatch, match="unmerged"):
+        loading.match([model.eval()], model.state_dict())

@@ -33,6 +33,8 @@ from plesio.pool.core.queues import MAX_SUBSCRIPTIONS, MAX_TOPIC_NAME
 from plesio.pool.segments import segments_of
 from plesio.values import SegmentStore, decode, encode
 
+DRAINED = 1000  # how many messages `drain` takes or settles at once
+
 
 class ReceivedMessage:
     """A message that this program took from a queue. If the program ends without an ack or nack, the pool requeues it.
@@ -276,12 +278,24 @@ class MessageQueue:
         """Take and acknowledge all messages in the queue. Return their values.
 
         `timeout`: wait this many seconds for another message before the call returns; None: do not wait.
+        The acks come last. So if Ctrl-C or an error ends the wait, the messages return to the queue.
         """
-        values = []
-        while messages := self.get_many(1000, timeout or 0):
-            values += [message.value for message in messages]
-            self.ack_many(messages)
+        taken: dict[int, ReceivedMessage] = {}  # by id, because a message can arrive again after a reconnection
+        try:
+            while messages := self.get_many(DRAINED, timeout or 0):
+                taken |= {message.id: message for message in messages}
+            values = [message.value for message in taken.values()]
+        except BaseException:
+            with contextlib.suppress(PlesioError):  # the client may be closed
+                self._settle_drained(list(taken), ok=False)
+            raise
+        self._settle_drained(list(taken), ok=True)
         return values
+
+    def _settle_drained(self, ids: list[int], ok: bool) -> None:
+        self._unsettled.difference_update(ids)
+        for start in range(0, len(ids), DRAINED):
+            self._connection.consumer.settle(ids[start : start + DRAINED], ok, is_unread=not ok)
 
     def _settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
         self._connection.consumer.settle_for_other(id, ok, delay_s, timeout)

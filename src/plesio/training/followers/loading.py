@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -16,18 +15,26 @@ from torch import Tensor
 
 from plesio.errors import ModelMismatch, UserError
 from plesio.training.tensors import buffers
-from plesio.training.tensors.models import by_file, config_of, in_words, problem_type, tensors_of
+from plesio.training.tensors.models import (
+    COMPUTING,
+    by_file,
+    config_of,
+    in_words,
+    inner_config,
+    merging_adapters,
+    problem_type,
+    tensors_of,
+)
 
 SINGLE_LABEL = "single_label_classification"
 PROBLEM_TYPES = "regression", SINGLE_LABEL, "multi_label_classification"
-# The settings of transformers that change a model's results, but not the shapes of its weights.
-COMPUTING = re.compile(
-    r"(?!summary_)(.*_)?(heads?|act|activation|activation_function|eps|epsilon|sliding_window|softcapping|experts_per_tok)"
-    r"|rope_theta|rope_type|factor|partial_rotary_factor|use_parallel_residual|is_decoder|scale_attn_.*"
-)
 SYNONYMS = ({"silu", "swish"}, {"gelu_new", "gelu_fast", "gelu_pytorch_tanh"})
 SHOWN = 6  # how many differences an error names
 POLL_S = 0.002  # how often a coroutine looks whether an update has ended
+MERGED = (
+    "the layer {!r} has merged its adapter into its weights, so it would ignore the run's adapter. Keep adapters unmerged "
+    "while a model follows a run: call `unmerge_adapter()` with PEFT, or pass `merge_weights=False` with loralib"
+)
 STILL_PINNED = (
     "a new version waits until no `with weights.pinned()` block is under way. If such a block contains an `await`, the "
     "blocks of several coroutines can overlap without end; write `async with weights.pinned()` there"
@@ -39,6 +46,8 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
 
     `weights`: the run's tensors; the names of tied weights have the same object. The run may have further models.
     """
+    if merged := [name for model in models for name, layer in merging_adapters(model).items() if layer.merged]:
+        raise ModelMismatch(MERGED.format(merged[0]))
     found = tensors_of(models, ())
     own = found.trained | {name.removeprefix(buffers.FROZEN): tensor for name, tensor in found.kept.items()}
     named = own | {name: own[first] for name, first in found.aliases.items()}
@@ -72,6 +81,8 @@ def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[
     """
     found = []
     for number, model in enumerate(models):
+        if inner := config_of(tensors, number, "inner_config"):
+            _compare_settings(inner_config(model), inner)
         config = {} if problem_type(model) == "" else config_of(tensors, number)
         if config:
             _compare_settings(json.loads(model.config.to_json_string()), config)
@@ -93,7 +104,7 @@ def _compare_settings(own: dict[str, Any], trained: dict[str, Any]) -> None:
         elif own[key] != trained[key] and COMPUTING.fullmatch(key):
             raise ModelMismatch(
                 f"the model's configuration has {key}={own[key]!r}, but the run trains with {trained[key]!r:.60}; "
-                "use the run's value, for example in the model's config.json"
+                "use the run's value, in the model's config.json or where your code creates the model"
             )
 
 

@@ -20,7 +20,7 @@ from plesio.training.groups.activations import encode_tensors
 from plesio.training.groups.division import CHECKED_STEPS, OTHER_BATCHES, all_equal, batch_checksum
 from plesio.training.groups.ranks import Ranks
 from plesio.training.groups.stages import as_input, as_tuple
-from plesio.training.prepared.seeds import mix
+from plesio.training.tensors.seeds import mix
 
 
 def share_by_speed(seconds: Sequence[float], count: int) -> list[int]:

@@ -20,7 +20,7 @@ from plesio.training.groups import decoders
 from plesio.training.groups.division import TIED
 from plesio.training.groups.messages import COPIES
 from plesio.training.groups.ranks import Ranks
-from plesio.training.prepared.seeds import mix
+from plesio.training.tensors.seeds import mix
 
 Measure = Callable[[], tuple[list[float], list[int]]]  # returns each layer's seconds and bytes
 Layer = nn.Module | Callable[[], nn.Module]

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from plesio.processes import logs
 from plesio.training.protocol import WRONG_SCORES
-from plesio.training.tensors.models import config_files, problem_type
+from plesio.training.tensors.models import config_files, config_of, problem_type
 
 TOO_LATE = (
     "transformers has set the model's problem_type to {0!r} during the training, and the run cannot save it. Without it, "
@@ -34,5 +34,5 @@ class UploadedConfigs:
         models, self._undecided = self._undecided, []
         for model in models:
             matters = problem_type(model) in ("regression", "multi_label_classification")
-            if matters and not (uploads_again and config_files([model])):  # a model of PEFT has no config.json
+            if matters and not (uploads_again and config_of(config_files([model]), 0)):  # PEFT's model has no config.json
                 logs.warn(TOO_LATE.format(problem_type(model)))

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
+from plesio.training.tensors import seeds
 from plesio.training.tensors.models import can_have_gradient
 
 
@@ -52,15 +53,20 @@ def state_versions(optimizers: list[Optimizer]) -> dict[str, int]:
     return {f"state {id(x)}": x._version for x in tensors}
 
 
+def seed_for(optimizer: Optimizer, steps: int) -> int:
+    """Return a seed for this learner's step with this number. Torch's own optimizers draw no random numbers, and get 0."""
+    return 0 if type(optimizer).__module__.startswith("torch.optim") else seeds.mix(torch.initial_seed(), steps)
+
+
 @contextmanager
-def same_random_numbers(optimizer: Optimizer, gradients: Mapping[int, Tensor]) -> Iterator[None]:
-    """Within this block, all learners draw the same random numbers. Torch's own optimizers do not need any."""
+def same_random_numbers(optimizer: Optimizer, gradients: Mapping[int, Any], seed: int) -> Iterator[None]:
+    """Within this block, all learners draw the same random numbers. An older synchronizer always sends the `seed` 0."""
     if type(optimizer).__module__.startswith("torch.optim") or not gradients:
         yield
         return
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    seed = crc32(next(iter(gradients.values())).reshape(-1)[:64].double().numpy().tobytes())
-    with torch.random.fork_rng({p.device.index for p in parameters if p.device.type == "cuda"}):
+    seed = seed or crc32(next(iter(gradients.values())).reshape(-1)[:64].double().numpy().tobytes())
+    with seeds.shared(seed), torch.random.fork_rng({p.device.index for p in parameters if p.device.type == "cuda"}):
         torch.manual_seed(seed)
         yield
 
@@ -99,6 +105,7 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
 def _unshared(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return copies of the values that a step can change in place, such as a counter in a tensor, or a list of norms."""
     found = {key: copy.copy(x) if type(x) in (list, dict, set, deque) else x for key, x in values.items()}
+    found |= {key: copy.deepcopy(x) for key, x in values.items() if type(x) in seeds.GENERATORS}
     return found | {key: x.clone() for key, x in values.items() if type(x) is Tensor and not x.requires_grad}
 
 

@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from plesio.errors import UserError
-from plesio.training.learner import step_calls
+from plesio.training.learner import optimizer_objects, step_calls
 from plesio.training.learner.clipping import Clipping, clip_mean
 from plesio.training.learner.loaded_settings import LoadedSettings
 from plesio.training.learner.optimizer_objects import class_names, hookable, same_random_numbers, stand_in, with_inner
@@ -247,7 +247,8 @@ class UserOptimizers:
         settings = tuple(settings_of(group) | step_calls.as_settings(self._running()) for group in optimizer.param_groups)
         groups = [settings if o is optimizer else None for o in self.steppers]
         loss = self._loss.detach() if isinstance(self._loss, Tensor) else self._loss
-        self._step = MeanStep(tuple(groups), unused, None if loss is None else float(loss), clips)
+        seed = optimizer_objects.seed_for(optimizer, self._recorded_steps)
+        self._step = MeanStep(tuple(groups), unused, None if loss is None else float(loss), clips, seed=seed)
 
     @torch._disable_dynamo  # type: ignore[attr-defined]
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -317,7 +318,8 @@ class UserOptimizers:
                     f"{type(optimizer).__name__} has {len(optimizer.param_groups)} parameter groups here, but "
                     f"{len(wanted)} on another learner; give all learners the same groups, before run.prepare(...)"
                 )
-            self._apply(optimizer, wanted, gradients, settings.loss)
+            with same_random_numbers(optimizer, gradients, settings.seed):
+                self._apply(optimizer, wanted, gradients, settings.loss)
 
     def _apply(self, optimizer: Optimizer, wanted: Any, gradients: dict[int, Any], loss: float | None) -> None:
         """Step once on `gradients`, with the settings `wanted`. Then restore the script's own gradients and settings."""
@@ -337,7 +339,7 @@ class UserOptimizers:
             setattr(optimizer, key, None)
         self._applying = True
         try:
-            with same_random_numbers(optimizer, gradients), step_calls.without_hooks(optimizer):
+            with step_calls.without_hooks(optimizer):
                 closure = [] if loss is None else [self._closure_for(optimizer, loss)]
                 type(optimizer).step(optimizer, *closure, **step_calls.arguments_for(optimizer, wanted))
         finally:

@@ -20,7 +20,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.core.evaluations import RATES
 from plesio.training.learner.loop import LearnerEngine
-from plesio.training.prepared.seeds import mix, reseed, restored, shared
+from plesio.training.tensors.seeds import mix, reseed, restored, shared
 
 MANY_SAMPLES = 10_000_000
 COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch

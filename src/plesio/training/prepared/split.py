@@ -22,9 +22,9 @@ from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import describe, is_endless, load
 from plesio.training.prepared.place import loop_counters
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.prepared.seeds import has_generator, mix
 from plesio.training.prepared.step_numbers import LONGEST_ITERATION
 from plesio.training.protocol import TOO_EARLY, TOO_LONG, TRAINED_TWICE
+from plesio.training.tensors.seeds import has_generator, mix
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
 SHARES_PART = (

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -16,7 +17,13 @@ from plesio.training.tensors.buffers import FROZEN
 from plesio.training.tensors.tensor_files import Parts, to_parts
 
 FILE = "file."  # in a state file, a tensor with this prefix holds the bytes of another file, such as config.json
-CONFIG_FILE = re.compile(r"(generation_)?config(-[0-9]{1,4})?\.json")  # the only names that such a file may have
+CONFIG_FILE = re.compile(r"(generation_|inner_)?config(-[0-9]{1,4})?\.json")  # the only names that such a file may have
+# The settings of transformers and PEFT that change a model's results, but not the shapes of its weights.
+COMPUTING = re.compile(
+    r"(?!summary_)(.*_)?(heads?|act|activation|activation_function|eps|epsilon|sliding_window|softcapping|experts_per_tok)"
+    r"|rope_theta|rope_type|factor|partial_rotary_factor|use_parallel_residual|is_decoder|scale_attn_.*"
+    r"|lora_alpha|use_rslora"
+)
 COMPILED = "_orig_mod."  # torch.compile puts this into the names of a model's tensors
 _STATISTIC = re.compile(r"(running|moving)_(mean|var|variance)$")
 _OF_MODEL = re.compile(r"@([0-9]{1,4}):(.*)", re.DOTALL)
@@ -98,13 +105,53 @@ def _statistics_of(model: torch.nn.Module) -> set[int]:
     return {id(p) for p in found if not p.requires_grad and p.element_size() > 1}  # single bytes are quantized weights
 
 
+@contextmanager
+def in_eval_mode(models: Sequence[torch.nn.Module]) -> Iterator[None]:
+    """Call `eval()` before this block. Afterwards, restore each module's mode with `train`, which a module may override."""
+    modes = [(module, module.training) for model in models for module in model.modules()]
+    for model in models:
+        model.eval()
+    yield
+    for module, training in modes:
+        if module.training != training:
+            module.train(training)
+    for module, training in modes:  # a module can have several parents
+        module.training = training
+
+
+def merging_adapters(model: torch.nn.Module) -> dict[str, Any]:
+    """Return the layers that can add an adapter to their own weights, by name. `merged` says whether one has."""
+    layers = ((name, x) for name, x in model.named_modules() if not {"merged", "merged_adapters"}.isdisjoint(vars(x)))
+    return {name: x for name, x in layers if hasattr(x, "lora_A") or hasattr(x, "merged_adapters")}
+
+
+def inner_config(model: torch.nn.Module) -> dict[str, Any]:
+    """Return the COMPUTING settings of PEFT's adapters, and of the models of transformers inside this one, by name."""
+    found = {}
+    for name, module in getattr(model, "_orig_mod", model).named_modules():
+        if hasattr(type(module), "base_model_prefix") and hasattr(getattr(module, "config", None), "to_json_string"):
+            found[name.replace(COMPILED, "")] = _computing(json.loads(module.config.to_json_string()))
+        if isinstance(adapters := vars(module).get("peft_config"), dict):
+            found |= {f"{name}:{key}": _computing(getattr(x, "__dict__", {})) for key, x in adapters.items()}
+    is_plain = "" in found and not any(":" in name for name in found)  # then config.json has all of this
+    return {} if is_plain else found
+
+
+def _computing(settings: Mapping[str, Any]) -> dict[str, Any]:
+    found = {key: x for key, x in settings.items() if isinstance(x, str | int | float) and COMPUTING.fullmatch(str(key))}
+    return found | {key: inner for key, x in settings.items() if isinstance(x, dict) and (inner := _computing(x))}
+
+
 def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
     """Return the configurations of models from the library transformers, as the bytes of files, named 'file.<file name>'.
 
-    A model that only contains such a model gets none. Its tensors have other names, so `from_pretrained` would load none.
+    A model that only contains such a model gets no config.json, because `from_pretrained` would load none of its tensors.
+    Followers compare its `inner_config` instead.
     """
     found = {}
     for number, model in enumerate(models):
+        if inner := inner_config(model):
+            found[_file_key("inner_config", number)] = _as_file(inner)
         if not hasattr(own_class := type(getattr(model, "_orig_mod", model)), "base_model_prefix"):
             continue
         for kind in ("config", "generation_config"):
@@ -114,9 +161,13 @@ def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
             content = json.loads(to_json())
             if kind == "config":  # as `save_pretrained` does; a model with a new head still names its checkpoint's class
                 content["architectures"] = [_architecture(own_class)]
-            text = json.dumps(content, indent=2, sort_keys=True) + "\n"
-            found[_file_key(kind, number)] = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
+            found[_file_key(kind, number)] = _as_file(content)
     return found
+
+
+def _as_file(content: Mapping[str, Any]) -> Tensor:
+    text = json.dumps(content, indent=2, sort_keys=True) + "\n"
+    return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
 
 
 def _file_key(kind: str, number: int) -> str:

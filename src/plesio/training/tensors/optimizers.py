@@ -49,7 +49,7 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
     `groups`: for each optimizer, the settings of its parameter groups; None: this optimizer does not step. `unused`: for
     each parameter that had no gradient, its index in the model. `loss`: the result of the closure, if the step has one.
     `clips`: how the mean gradient is clipped before the step. `edited`: whether the script also changes weights by itself.
-    `sums`: of one learner's weights before the step; see learner/drift.py.
+    `sums`: of one learner's weights before the step; see learner/drift.py. `seed`: for the step's random numbers.
     """
 
     groups: tuple[tuple[dict[str, Setting], ...] | None, ...]
@@ -58,6 +58,7 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
     clips: tuple[Clip, ...] = ()
     edited: bool = False
     sums: Annotated[tuple[float, ...], msgspec.Meta(max_length=MOST_SUMS)] = ()
+    seed: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)] = 0
 
 
 def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) -> bytes:
@@ -79,7 +80,8 @@ def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) 
     loss = sum(x * weight for x, weight in losses) / sum(weight for _, weight in losses) if losses else None
     clips = _merge_clips(next((s for s in deciding if s.clips), deciding[0]), decoded)
     edited, sums = any(s.edited for s in deciding), next((s.sums for s in deciding if s.sums), ())
-    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips, edited, sums))
+    seed = next((s.seed for s in decoded if s.seed), 0)
+    return msgspec.msgpack.encode(MeanStep(groups, tuple(sorted(unused)), loss, clips, edited, sums, seed))
 
 
 def _merge_clips(first: MeanStep, steps: Sequence[MeanStep]) -> tuple[Clip, ...]:

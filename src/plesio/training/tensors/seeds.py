@@ -13,6 +13,8 @@ import torch
 
 from plesio.processes.launcher import SEED_VARIABLE
 
+GENERATORS = torch.Generator, random.Random, np.random.Generator, np.random.RandomState
+
 
 def mix(*numbers: int) -> int:
     """Return a seed below 2**32 that depends on all the numbers."""
@@ -50,7 +52,7 @@ def separate_unused() -> None:
 def has_generator(owner: Any) -> bool:
     """Return whether an attribute of this object, or of its class, is a random-number generator."""
     values = *getattr(owner, "__dict__", {}).values(), *vars(type(owner)).values()
-    return any(isinstance(x, (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)) for x in values)
+    return any(isinstance(x, GENERATORS) for x in values)
 
 
 def reseed(owners: Iterable[Any], seed: int) -> None:
