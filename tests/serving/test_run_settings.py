@@ -87,6 +87,8 @@ def test_a_follower_may_rename_the_labels_but_not_reorder_them() -> None:
     assert match_configs([trained, renamed], config_files([trained, trained])) == []
     with pytest.raises(ModelMismatch, match="another order"):
         match_configs([reordered], config_files([trained]))
+    with pytest.raises(ModelMismatch, match="another order"):
+        match_configs([torch.nn.Sequential(reordered)], config_files([torch.nn.Sequential(trained)]))
 
 
 @pytest.mark.parametrize("change", [{"rope_theta": 77.0}, {"hidden_act": "relu"}, {"num_attention_heads": 8}])

@@ -175,7 +175,7 @@ def _progress_text(progress: Progress) -> str:
     if progress.lacks:
         return f"waiting for a worker with {progress.lacks}; start one with `plesio worker --tag`"
     if not progress.rate:
-        return "waiting for the first results"
+        return "waiting for the first results; anything that the function prints is in the workers' logs"
     words = [f"{progress.records:,} records", f"{progress.rate:,.0f} per second"]
     if progress.dead:
         words.append(f"{progress.dead:,} failed")

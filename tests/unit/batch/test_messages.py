@@ -13,7 +13,10 @@ from plesio.cli.map import _progress_lines, _progress_text, _summary_text
 @pytest.mark.parametrize(
     ("progress", "text"),
     [
-        (Progress(0, 0, 0.0, 0.0, None), "waiting for the first results"),
+        (
+            Progress(0, 0, 0.0, 0.0, None),
+            "waiting for the first results; anything that the function prints is in the workers' logs",
+        ),
         (Progress(0, 0, 0.0, 0.0, None, "gpu=1 x=2"), "waiting for a worker with gpu=1 x=2; start one with "
          "`plesio worker --tag`"),
         (Progress(1200, 0, 0.25, 400.0, 9.4), "1,200 records, 400 per second, 25% done, about 9 s left"),

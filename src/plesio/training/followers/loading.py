@@ -86,10 +86,6 @@ def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[
         config = {} if problem_type(model) == "" else config_of(tensors, number)
         if config:
             _compare_settings(json.loads(model.config.to_json_string()), config)
-        if isinstance(labels := config.get("id2label"), dict):
-            own, theirs = ({(str(n), str(x).lower()) for n, x in y.items()} for y in (model.config.id2label or {}, labels))
-            if {label for _, label in own - theirs} & {label for _, label in theirs - own}:
-                raise ModelMismatch("the model has the run's labels in another order; give it the script's `id2label`")
         if problem_type(model) in (None, SINGLE_LABEL) and config.get("problem_type") in PROBLEM_TYPES:
             found.append((model.config, config["problem_type"]))
     return found
@@ -98,7 +94,7 @@ def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[
 def _compare_settings(own: dict[str, Any], trained: dict[str, Any]) -> None:
     for key in sorted(own.keys() & trained.keys()):
         if isinstance(own[key], dict) and isinstance(trained[key], dict) and key != "label2id":
-            _compare_settings(own[key], trained[key])
+            (_compare_labels if key == "id2label" else _compare_settings)(own[key], trained[key])
         elif trained[key] == "default" or any({str(own[key]), str(trained[key])} <= names for names in SYNONYMS):
             continue  # a server may scale the default RoPE, for longer texts
         elif own[key] != trained[key] and COMPUTING.fullmatch(key):
@@ -106,6 +102,12 @@ def _compare_settings(own: dict[str, Any], trained: dict[str, Any]) -> None:
                 f"the model's configuration has {key}={own[key]!r}, but the run trains with {trained[key]!r:.60}; "
                 "use the run's value, in the model's config.json or where your code creates the model"
             )
+
+
+def _compare_labels(own: dict[str, Any], trained: dict[str, Any]) -> None:
+    mine, theirs = ({(number, str(label).lower()) for number, label in labels.items()} for labels in (own, trained))
+    if {label for _, label in mine - theirs} & {label for _, label in theirs - mine}:
+        raise ModelMismatch("the model has the run's labels in another order; give it the script's `id2label`")
 
 
 def end_tokens(tensors: Mapping[str, Tensor]) -> set[int]:

@@ -126,7 +126,7 @@ def merging_adapters(model: torch.nn.Module) -> dict[str, Any]:
 
 
 def inner_config(model: torch.nn.Module) -> dict[str, Any]:
-    """Return the COMPUTING settings of PEFT's adapters, and of the models of transformers inside this one, by name."""
+    """Return the labels and COMPUTING settings of the models of transformers and the adapters inside this one, by name."""
     found = {}
     for name, module in getattr(model, "_orig_mod", model).named_modules():
         if hasattr(type(module), "base_model_prefix") and hasattr(getattr(module, "config", None), "to_json_string"):
@@ -139,7 +139,8 @@ def inner_config(model: torch.nn.Module) -> dict[str, Any]:
 
 def _computing(settings: Mapping[str, Any]) -> dict[str, Any]:
     found = {key: x for key, x in settings.items() if isinstance(x, str | int | float) and COMPUTING.fullmatch(str(key))}
-    return found | {key: inner for key, x in settings.items() if isinstance(x, dict) and (inner := _computing(x))}
+    inner = {key: x if key == "id2label" else _computing(x) for key, x in settings.items() if isinstance(x, dict)}
+    return found | {key: x for key, x in inner.items() if x}
 
 
 def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
