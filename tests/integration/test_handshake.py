@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,7 @@ import pytest
 
 from plesio.cli import cert
 from plesio.errors import PlesioError, TlsRefused, TokenRefused, WireError
-from plesio.wire import blocking, channel, handshake
+from plesio.wire import addresses, blocking, channel, handshake
 from plesio.wire.frames import HEADER, header
 from plesio.wire.handshake import Ticket
 from plesio.wire.server import serve
@@ -207,3 +209,41 @@ def test_a_relayed_search_for_the_leader_opens_no_connection() -> None:
         await server.close()
 
     asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_with_tls_a_peer_leaves_a_relay_for_the_leader_itself(kind: str, tmp_path: Path) -> None:
+    cert.make(tmp_path, ["a"], [], 1)
+    tls = load(f"{tmp_path}/a.pem,{tmp_path}/a-key.pem,{tmp_path}/ca.pem", serves=True)
+    hidden, direct = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
+    addresses.stop_listening(direct)
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError), contextlib.closing(writer):
+            while data := await reader.read(65536):
+                writer.write(data)
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection(*hidden.getsockname())
+        await asyncio.gather(forward(reader, far_writer), forward(far_reader, writer))
+
+    async def scenario() -> None:
+        lead = functools.partial(serve, token=TOKEN, on_channel=ignore, on_message=ignore, on_close=ignore, tls=tls, epoch=2)
+        servers, stranger = [await lead(hidden)], await asyncio.start_server(relay, "127.0.0.1", 0)
+        arguments = f"127.0.0.1:{stranger.sockets[0].getsockname()[1]},127.0.0.1", direct.getsockname()[1], TOKEN, "client"
+        if kind == "blocking":
+            with contextlib.closing(await asyncio.to_thread(blocking.connect, *arguments, tls)) as link:
+                servers.append(await lead(direct))
+                assert await asyncio.to_thread(link.ready, 60)
+                with pytest.raises(WireError):
+                    link.receive()
+        else:
+            relayed = await channel.connect(*arguments, "control", ignore, ignore, tls)
+            servers.append(await lead(direct))
+            await asyncio.wait_for(relayed.wait_closed(), 60)
+        with contextlib.closing(await asyncio.to_thread(blocking.connect, *arguments, tls)) as link:
+            assert link.sock.getpeername() == direct.getsockname()
+        stranger.close()
+        for server in servers:
+            await server.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), WAIT_S))

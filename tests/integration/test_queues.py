@@ -463,3 +463,22 @@ def test_ctrl_c_during_a_drain_loses_no_message(client: Client, monkeypatch: pyt
         patch.setattr(queue, "get_many", lambda *args: take(*args) or signal.default_int_handler(signal.SIGINT, None))
         queue.drain()
     assert queue.drain() == list(range(1500)) and queue.drain() == []
+
+
+@pytest.mark.parametrize("what", ["message", "lock"])
+def test_a_wait_is_cancelled_although_its_answer_has_just_arrived(client: Client, what: str, monkeypatch: Any) -> None:
+    (queue := client.queue(f"cancelled {what}")).put(1).result(WAIT_S)
+
+    async def scenario() -> None:
+        task = asyncio.create_task(queue.get_async(WAIT_S) if what == "message" else client.lock(what).acquire_async(WAIT_S))
+
+        def set_and_cancel(event: asyncio.Event, set: Any = asyncio.Event.set) -> None:
+            set(event)
+            task.cancel()
+
+        monkeypatch.setattr(asyncio.Event, "set", set_and_cancel)
+        await task
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(scenario())
+    assert queue.drain() == [1]

@@ -92,7 +92,8 @@ def _code_file(digest: str) -> Path:
 
 async def add(record: dict[str, Any], spec: bytes) -> None:
     """Create the folder of a new run. `spec`: the content of run.json. Raises UserError if the name is taken."""
-    new = msgspec.convert(record, Record)
+    new = msgspec.json.decode(msgspec.json.encode(record), type=Record)  # refuses what `read` would refuse, such as NaN
+    new.state = "submitted"
     folder = folder_of(new.run)
     if (folder / RECORD).exists():
         raise UserError(f"this pool already has a run {new.run!r}; choose another --name")

@@ -2,6 +2,7 @@
 
 A list is split at its last colon, like one address. So each (host, port) can hold a list, here ("A:7710,B", 7710).
 A peer leaves a coordinator when another one answers with a higher epoch. So it never leaves one that is only slow.
+With TLS, a direct connection counts as half an epoch more than a relayed one; see `ClientHandshake.preference`.
 The host "@/PATH" stands for the leader that a LeaderFile names.
 """
 
@@ -29,7 +30,7 @@ THREAD_NAME = "plesio-leader-search"
 HostPort = tuple[str, int]
 
 # The epoch of each address whose last probe succeeded. It outlives a connection, so all searches of a process share it.
-_epochs: dict[HostPort, int] = {}
+_epochs: dict[HostPort, float] = {}
 _exiting = threading.Event()
 
 
@@ -137,7 +138,7 @@ def _port_taken(address: HostPort) -> PortInUse:
 class LeaderSearch:
     """Finds the leader for one connection. `probe`: authenticates at an address and returns the server's epoch."""
 
-    def __init__(self, addresses: list[HostPort], probe: Callable[[HostPort], int]) -> None:
+    def __init__(self, addresses: list[HostPort], probe: Callable[[HostPort], float]) -> None:
         self._addresses = list(dict.fromkeys(addresses))
         self._probe = probe
 
@@ -147,7 +148,7 @@ class LeaderSearch:
         A former leader can still answer, and sooner than its busy successor. So the first answer wins only if no
         outstanding address had a higher epoch the last time.
         """
-        answers: queue.SimpleQueue[tuple[HostPort, int | Exception]] = queue.SimpleQueue()
+        answers: queue.SimpleQueue[tuple[HostPort, float | Exception]] = queue.SimpleQueue()
         outstanding = {address: _epochs.get(address, 0) for address in self._addresses}
         done = threading.Event()
 
@@ -161,7 +162,7 @@ class LeaderSearch:
 
         _in_threads(ask, self._addresses)
         errors: dict[HostPort, Exception] = {}
-        found: dict[HostPort, int] = {}
+        found: dict[HostPort, float] = {}
         try:
             while outstanding:
                 address, answer = answers.get()
@@ -179,7 +180,7 @@ class LeaderSearch:
             raise refusals[0]
         raise WireError(f"no leading coordinator answers: {reasons}")
 
-    def watch(self, leader: HostPort, epoch: int, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
+    def watch(self, leader: HostPort, epoch: float, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
         """Call `leave` from another thread when a successor of this leader answers. Stop when `closed()` is true."""
 
         def ask(address: HostPort) -> None:
@@ -190,12 +191,12 @@ class LeaderSearch:
                     if (found := self._epoch_at(address)) > epoch and not closed():
                         leave()
                         return
-                    if found == epoch:  # the leader under another name; each attempt costs it a handshake
+                    if int(found) == int(epoch):  # the leader under another name; each attempt costs it a handshake
                         pauses = ALIAS_PAUSES
 
         _in_threads(ask, [address for address in self._addresses if address != leader])
 
-    def _epoch_at(self, address: HostPort) -> int:
+    def _epoch_at(self, address: HostPort) -> float:
         try:
             epoch = _epochs[address] = self._probe(address)
         except (OSError, ValueError, PlesioError):
@@ -228,7 +229,7 @@ class LeaderFile:
             raise WireError("no coordinator leads yet")
         return address
 
-    def watch(self, leader: HostPort, epoch: int, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
+    def watch(self, leader: HostPort, epoch: float, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
         """See `LeaderSearch.watch`."""
 
         def successor(_: HostPort) -> int:

@@ -46,6 +46,7 @@ class BlockingChannel:
         self.sock = sock
         self.limits = limits
         self.epoch, self.journal_id = 0, ""  # of the server
+        self.preference = 0.0  # see ClientHandshake
         self.recv_times_out = False  # does the system end a `recv` after RECEIVE_S?
         self._polls = False  # true after a short message: `wait` then polls first, because another may follow
         self._poller = AdaptivePoller()
@@ -212,7 +213,7 @@ def connect(
         channel = connect(*leader, token, role, tls, answer_s, kind)
         search = leader_search(host, port, token, role, tls, answer_s, channel.journal_id)
         link = weakref.ref(channel.sock)  # the owner may drop a channel without closing it
-        search.watch(leader, channel.epoch, lambda: (s := link()) is None or s.fileno() < 0, lambda: _interrupt(link()))
+        search.watch(leader, channel.preference, lambda: (s := link()) is None or s.fileno() < 0, lambda: _interrupt(link()))
         return channel
     local = host.startswith("/")
     where = host if local else f"{host}:{port}"
@@ -222,6 +223,7 @@ def connect(
             sock.settimeout(CONNECT_S)
             sock.connect(host)
         set_options(sock)
+        peer_name = sock.getpeername()
         if tls is not None and not local:
             sock = _wrapped(sock, tls, where)
         sock.settimeout(answer_s)
@@ -232,6 +234,7 @@ def connect(
             channel.send(frame)
             frame = handshake.answer(_next_message(channel, where, answer_s))
         channel.limits, channel.epoch, channel.journal_id = LIMITS, handshake.epoch, handshake.journal_id
+        channel.preference = handshake.preference(peer_name)
         sock.settimeout(SEND_S)
         is_native = isinstance(sock, _socket.socket)  # gevent's sockets ignore the system's timeouts
         if kind == "control" and (tls is None or local) and is_native:
@@ -251,9 +254,9 @@ def leader_search(
 ) -> LeaderSearch | LeaderFile:  # fmt: skip
     """Return a search for the leader in a list of addresses. The arguments are those of `connect`."""
 
-    def probe(address: HostPort) -> int:
+    def probe(address: HostPort) -> float:
         with contextlib.closing(connect(*address, token, role, tls, answer_s, PROBE, journal_id)) as channel:
-            return channel.epoch
+            return channel.preference
 
     return LeaderFile(Path(host[1:])) if host.startswith("@/") else LeaderSearch(split(host, port), probe)
 

@@ -60,6 +60,8 @@ class Channel(IncomingConnection):
         self.opening = None
         self.version = PROTOCOL_VERSION  # the protocol version that both sides agreed on
         self.epoch, self.journal_id = 0, ""  # of the server
+        self.preference = 0.0  # see ClientHandshake
+        self.ends: tuple[Any, Any] = None, None  # the socket's own address, and its peer's
         self.role = ""
         self.kind = ""
         self.peer = ""
@@ -91,6 +93,7 @@ class Channel(IncomingConnection):
             if not self.binding and hasattr(os, "writev"):
                 self._direct_fd = sock.fileno()
         address = transport.get_extra_info("peername")
+        self.ends = transport.get_extra_info("sockname"), address
         self.peer = str(address[0] if address else "this machine")  # no port: it changes with each connection
         # asyncio must call `pause_writing` when it holds unsent data. Over TLS this needs high=1: 0 would always pause.
         transport.set_write_buffer_limits(high=1 if self.binding else 0, low=0)
@@ -324,6 +327,7 @@ async def connect(
             channel.abort()
             return
         channel.version, channel.epoch, channel.journal_id = handshake.version, handshake.epoch, handshake.journal_id
+        channel.preference = handshake.preference(channel.ends[1])
         channel.on_message, channel.on_close = on_message, on_close
         channel.accept_frames(Limits())
         if not accepted.done():
@@ -360,7 +364,7 @@ def leave_for_successor(
     """Close the channel when an address of this list answers with a higher epoch. `leader`: the channel's own address."""
     loop = asyncio.get_running_loop()
     leader_search(host, port, token, channel.role, tls, journal_id=channel.journal_id).watch(
-        leader, channel.epoch, lambda: channel._closed.is_set() or loop.is_closed(),
+        leader, channel.preference, lambda: channel._closed.is_set() or loop.is_closed(),
         lambda: loop.call_soon_threadsafe(channel.abort),
     )  # fmt: skip
 

@@ -98,6 +98,7 @@ class GreetingReply(msgspec.Struct, frozen=True):
     proof: bytes = b""
     epoch: int = 0  # the epoch of a coordinator, see addresses.py
     journal_id: str = ""  # of the coordinator's journal; epochs of different journals cannot be compared
+    address: str = ""  # the server's end of this connection; only with TLS, because no proof covers it
 
 
 def binding_of(tls_connection: Any) -> bytes:
@@ -127,7 +128,7 @@ class ClientHandshake:
         greeting = Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind, OLDEST_VERSION, self._ticket, journal_id)
         self.greeting = msgspec.msgpack.encode(greeting)
         self.version = PROTOCOL_VERSION
-        self.epoch, self.journal_id = 0, ""
+        self.epoch, self.journal_id, self._address = 0, "", ""
         self._server = server
         self._binding = binding
         self._challenge: bytes | None = None
@@ -146,7 +147,20 @@ class ClientHandshake:
                 f"{self._server} does not have the token, so it is not your run or pool; check the address"
             )
         self.version, self.epoch, self.journal_id = reply.v, reply.epoch, reply.journal_id
+        self._address = reply.address if self._binding else ""
         return None
+
+    def preference(self, peer_name: Any) -> float:
+        """Return the server's epoch, plus one half if no relay lies before the server. `peer_name`: of the socket.
+
+        A stranger on a dead leader's port can relay a TLS connection to the new leader, and later drop its bytes.
+        """
+        return self.epoch + 0.5 * bool(self._address and self._address == address_text(peer_name))
+
+
+def address_text(name: Any) -> str:
+    """Return HOST:PORT for one end of a TCP socket; '' for other sockets."""
+    return f"{name[0]}:{name[1]}" if isinstance(name, tuple) else ""
 
 
 def _read_reply(body: bytes, server: str) -> GreetingReply:

@@ -1,6 +1,7 @@
-# Ctrl-C arrives while the client handles a result. A notebook goes on, and must still get that result.
-# prints: interrupted
-# prints: the result came
+# Ctrl-C arrives while the client handles an answer of the pool. A notebook goes on, and must still get that answer.
+# prints: result: interrupted, then NoneType
+# prints: failure: interrupted, then ...
+# prints: message: interrupted, then NoneType
 import threading
 import time
 
@@ -8,19 +9,23 @@ import plesio
 from plesio.pool.client.future import Future
 
 
-def interrupted_once(self, data, succeed=Future.succeed):
+def interrupted_once(self, finish=Future._finish):
     if threading.current_thread() is threading.main_thread():
-        Future.succeed = succeed
+        Future._finish = finish
         raise KeyboardInterrupt
-    succeed(self, data)
+    finish(self)
 
 
 with plesio.connect(workers=1) as client:
-    Future.succeed = interrupted_once
-    try:
-        for _ in range(500):  # the client's own thread may get a result first
-            (future := client.submit(time.sleep, 0.1)).result(60)
-    except KeyboardInterrupt:
-        print("interrupted")
-    future.result(60)
-    print("the result came")
+    calls = {
+        "result": lambda: client.submit(time.sleep, 0.1),
+        "failure": lambda: client.submit(time.sleep, -1, retries=0, delay_s=0.1),
+        "message": lambda: client.queue("mail").put(1),
+    }
+    for name, call in calls.items():
+        Future._finish, until_s = interrupted_once, time.monotonic() + 60
+        try:
+            while time.monotonic() < until_s:  # the client's own thread may get an answer first
+                (future := call()).exception(60)
+        except KeyboardInterrupt:
+            print(f"{name}: interrupted, then", type(future.exception(60)).__name__)

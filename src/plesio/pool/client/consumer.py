@@ -72,7 +72,8 @@ class MessageConsumer:
                 await asyncio.to_thread(self._link.ask, "waiting", queue)
             else:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(arrived.wait(), timeout)
+                    async with asyncio.timeout(timeout):  # Python 3.11's `wait_for` can swallow a cancellation
+                        await arrived.wait()
                 if not arrived.is_set() and self._is_due(timeout):
                     await asyncio.to_thread(self._wait_for_pool, queue)
             self._link.check()

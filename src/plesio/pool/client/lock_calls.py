@@ -160,7 +160,8 @@ class LockRequests:
         try:
             self._link.send(request)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(arrived.wait(), timeout)
+                async with asyncio.timeout(timeout):  # Python 3.11's `wait_for` can swallow a cancellation
+                    await arrived.wait()
             self._link.check()
             if self._left_barrier(request):
                 await self.call_async(lambda requests: requests.release(request.number))

@@ -309,10 +309,9 @@ class TaskSubmitter:
                         if future.callbacks:
                             ended.append(future)
             elif isinstance(message, e.SendFailure):
-                future = self._futures.pop(message.id, None)
-                if future is not None:
+                if (future := self._futures.get(message.id)) is not None:
                     future.fail(message.kind, message.message, message.exception)
-                    ended.append(future)
+                    ended.append(self._futures.pop(message.id))
             elif isinstance(message, e.AcceptTasks):
                 ended, durable = self._confirmed(message)
             elif isinstance(message, e.DeclineTasks):
@@ -336,21 +335,22 @@ class TaskSubmitter:
 
         The futures of messages and of refused tasks end now. The future of an accepted task waits for the task's result.
         """
-        group = self.submissions.confirm(message.first, message.count)
-        if group is None:
+        if (group := self.submissions.answered(message.first, message.count)) is None:
             return [], []
-        self._large.release(group.args)
         if isinstance(message, e.AcceptTasks) and message.differs_from:
             notices.note_other_arguments(group, message.differs_from)
         ends = isinstance(message, e.DeclineTasks) or is_message(group)
         needed = ends or self._on_durable or self._by_task
         ids = self.submissions.task_ids(group.first, len(group.args)) if needed else []
-        futures = [self._futures.pop(id) for id in ids if id in self._futures] if ends else []
+        futures = [self._futures[id] for id in ids if id in self._futures] if ends else []
         for future in futures:
             if isinstance(message, e.AcceptTasks):
                 future.succeed(NONE)
             else:
                 self._end_refused(future, group, message)
+            del self._futures[future.id]
+        self.submissions.confirm(message.first, message.count)  # not earlier: after Ctrl-C, the client must ask again
+        self._large.release(group.args)
         if self._by_task:
             problem = message.reason if isinstance(message, e.DeclineTasks) and not message.retry_s else ""
             self._count_answered(ids, problem if is_message(group) else "")  # a task may handle the refusal of its child

@@ -83,6 +83,13 @@ class ClientSubmissions:
             self.unconfirmed += len(group.args)
         return groups
 
+    def answered(self, first: int, count: int) -> Group | None:
+        """Return what `confirm` would return, but remove nothing."""
+        group = self._sent.get(first)
+        if group is None or len(group.args) <= count:
+            return group
+        return msgspec.structs.replace(group, args=group.args[:count])
+
     def confirm(self, first: int, count: int) -> Group | None:
         """Remove and return `count` answered tasks, from number `first` on. Returns None if no sent group begins there."""
         group = self._sent.pop(first, None)

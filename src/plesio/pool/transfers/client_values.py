@@ -87,11 +87,13 @@ class ClientValues:
         more = True
         while more and not self._closed:
             with self._lock:
+                if not self._wanted:  # Ctrl-C has interrupted `receive`
+                    return
                 id, result = next(iter(self._wanted.items()))
             if self._remote.fetch(result.results[0]):
                 self.received.add(id)
             with self._lock:
-                del self._wanted[id]
+                self._wanted.pop(id, None)
                 more = bool(self._wanted)
             self._on_fetched(result)
             self._remote.forget()

@@ -177,7 +177,8 @@ class Regions:
         """Choose the topology, and report it, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), MEASURE_S)
+                async with asyncio.timeout(MEASURE_S):
+                    await self._changed.wait()
             self._changed.clear()
             if (spec := self.versions.spec) is None or (layout := self.layout()) is None:
                 continue

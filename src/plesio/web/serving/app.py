@@ -168,8 +168,11 @@ async def _next_output(outputs: asyncio.Queue[RequestOutput], deadline_s: float 
     try:
         if deadline_s is None:
             output = await outputs.get()
+        elif deadline_s <= asyncio.get_running_loop().time():
+            raise TimeoutError
         else:
-            output = await asyncio.wait_for(outputs.get(), deadline_s - asyncio.get_running_loop().time())
+            async with asyncio.timeout_at(deadline_s):  # Python 3.11's `wait_for` can swallow a cancellation
+                output = await outputs.get()
     except TimeoutError:
         raise Refusal(504, "timeout", "the request did not finish within its X-Timeout-S, and was cancelled") from None
     if output.end in ERRORS:
