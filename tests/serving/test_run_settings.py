@@ -136,6 +136,7 @@ def test_a_model_of_peft_says_that_the_run_lacks_its_problem_type(capsys: pytest
 def with_adapter(lora_alpha: int = 32, **settings: object) -> torch.nn.Module:
     """Return a wrapper with the attribute that PEFT's models have."""
     model = torch.nn.ModuleDict({"base_model": tiny.model(**settings)})
+    model["base_model"].config.class_weights = torch.ones(2)  # not valid in JSON
     vars(model)["peft_config"] = {"default": SimpleNamespace(lora_alpha=lora_alpha, target_modules={"q_proj"})}
     return model
 

@@ -113,7 +113,7 @@ class Run(StateKeeper):
 
     @property
     def replaying(self) -> bool:
-        """True while a learner that has joined late goes through the epochs that the run has finished.
+        """True while a late learner goes through the epochs that the run has finished, until its first step that counts.
 
         Its model does not change meanwhile. So put early stopping under `if not run.replaying:`, but not a scheduler's step.
         """

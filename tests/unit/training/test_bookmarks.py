@@ -417,3 +417,11 @@ def test_only_a_loader_that_is_in_order_is_cut_to_its_first_batches() -> None:
     for given in (DataLoader(numbers(), 2), DataLoader(numbers(), batch_sampler=ordered)):
         assert [batch.tolist() for (batch,) in first_batches(given, 2)] == [[0, 1], [2, 3]]
     assert first_batches(given := DataLoader(numbers(), batch_sampler=chosen), 2) is given
+
+
+def test_a_kept_iterator_does_not_hide_where_a_script_continues(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "learner-0.log"))
+    with_for(Learner(dealer := Dealer(), 0, loader()), dealer, 0, 4)
+    kept = iter((late := Learner(dealer, 0, loader(), base=2 * BATCHES)).loaders[0])
+    next(kept)
+    assert with_for(late, dealer, 2, 6) == [set(), set(), {4}, {5}]

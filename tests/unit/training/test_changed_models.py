@@ -99,11 +99,11 @@ def test_a_buffer_that_changes_its_shape_is_refused_with_the_mend() -> None:
         changes.check()
 
 
-def test_a_model_that_only_contains_one_of_transformers_gets_no_configuration_file() -> None:
+def test_a_model_that_only_contains_one_of_transformers_gets_no_config_json() -> None:
     inner = BertModel(BertConfig(vocab_size=4, hidden_size=2, num_hidden_layers=0, num_attention_heads=1))
     outer: Any = nn.Sequential(inner)
     outer.config = inner.config  # as in sentence-transformers; `from_pretrained` would find none of the weights
-    assert (list(config_files([inner])), list(config_files([outer]))) == (["file.config.json"], [])
+    assert (list(config_files([inner])), list(config_files([outer]))) == (["file.config.json"], ["file.inner_config.json"])
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")

@@ -85,7 +85,7 @@ def test_loaders_that_keep_one_endless_iterator_are_divided_in_each_epoch() -> N
 @pytest.mark.parametrize("batch_size", [BATCH, None])
 def test_a_loader_that_keeps_one_endless_iterator_is_evaluated_in_parts(batch_size: int | None) -> None:
     parts, seen = iter([1, 0, *range(2, 8), None]), []
-    engine: Any = SimpleNamespace(ask_part=lambda *_: SimpleNamespace(part=next(parts), weight=1.0, sums=(0.0,)))
+    engine: Any = SimpleNamespace(ask_part=lambda *_, **__: SimpleNamespace(part=next(parts), weight=1.0, sums=(0.0,)))
     evaluate(engine, Infinite(numbers(), batch_size), lambda batch: seen.extend(batch[0].view(-1).tolist()) or 0, "a", 1)
     assert sorted(seen) == list(range(SAMPLES))
 

@@ -608,7 +608,7 @@ def test_an_evaluation_weighs_a_batch_by_its_samples(collate: Any, shared: bool)
     values = [0.0] * 8 + [1.0] * 2
     asked: list[tuple[float, float]] = []
 
-    def ask_part(name: str, parts: int, done: int = -1, weight: float = 0.0, sums: Any = (0.0,)) -> Any:
+    def ask_part(name: str, parts: int, done: int = -1, weight: float = 0.0, sums: Any = (0.0,), **_: Any) -> Any:
         asked.append((weight, sums[0]))
         weight, total = map(sum, zip(*asked, strict=True))
         return SimpleNamespace(part=done + 1 if done + 1 < parts else None, weight=weight, sums=(total,))
@@ -629,7 +629,9 @@ def test_learners_measure_each_sample_of_a_shuffled_evaluation_once() -> None:
     for index in range(2):
         torch.manual_seed(index)
         answers = iter([*range(index, 10, 2), None])
-        engine: Any = SimpleNamespace(ask_part=lambda *_, own=answers: SimpleNamespace(part=next(own), weight=1, sums=(0,)))
+        engine: Any = SimpleNamespace(
+            ask_part=lambda *_, own=answers, **__: SimpleNamespace(part=next(own), weight=1, sums=(0,))
+        )
         evaluate(engine, DataLoader(numbers(), BATCH, shuffle=True), lambda x: seen.extend(x[0].tolist()) or 0, "1", 2)
     assert sorted(seen) == list(range(SAMPLES))
 

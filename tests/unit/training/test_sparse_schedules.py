@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ class Script:
     """One of two learners in a loop without a loader. It joins when `run.step` is `joined`, and ignores its first step."""
 
     learners, loads, between_passes = 2, False, False
+    dealt, resumption = None, SimpleNamespace(is_after_epoch=False)
 
     def __init__(self, joined: int, follows_steps: bool, scale: int = 2) -> None:
         self.stepped_schedules: dict[type, object] = {}

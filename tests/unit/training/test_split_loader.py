@@ -416,11 +416,11 @@ def with_checkpoints(learner: Learner, form: str, saved: dict[str, Any], steps: 
     found, second = [], again_and_again(learner.loaders[1])
     if saved:
         learner.optimizer.load_state_dict(saved["optimizer"])
-    if form == "early batch":
+    if form in ("early batch", "only a look"):
         next(second)
     for epoch in range(saved.get("epoch", 0), 4):
         for number, batch in enumerate(learner.loaders[0], 1):
-            if form != "inner loop":
+            if form in ("cycled", "early batch"):
                 next(second)
             found += [] if learner.script.ignores_steps else [(epoch, *values([batch]))]
             learner.train()
@@ -433,7 +433,7 @@ def with_checkpoints(learner: Learner, form: str, saved: dict[str, Any], steps: 
     return found
 
 
-@pytest.mark.parametrize("form", ["cycled", "early batch"])
+@pytest.mark.parametrize("form", ["cycled", "early batch", "only a look"])
 @pytest.mark.parametrize("lives", [[7], [32], [43], [27, 24], [43, 9]])
 @pytest.mark.parametrize("length", [6, 10, 100])
 def test_a_checkpoint_within_an_epoch_is_right_beside_a_cycled_loader(form: str, lives: list[int], length: int) -> None:
@@ -458,3 +458,14 @@ def test_a_cycled_loader_costs_the_dealt_one_no_step_after_a_restart(loads: bool
     with_checkpoints(Learner(dealer, 0, *loaders), "cycled", saved, steps)
     rest = with_checkpoints(Learner(dealer, 0, *loaders, base=steps), "cycled", saved if loads else {}, None)
     assert steps + len(rest) == 4 * len(OWN)
+
+
+def test_a_for_statement_shows_the_epochs_of_a_loop_without_a_counter() -> None:
+    learner, saved = Learner(Dealer(), 0, DataLoader(Stream()), DataLoader(Stream(6))), []
+    second = again_and_again(learner.loaders[1])
+    while len(saved) < 3 * len(OWN):
+        for _ in learner.loaders[0]:
+            next(second)
+            learner.train()
+            saved.append(int(learner.optimizer.state_dict()["param_groups"][0]["plesio"].split()[-1]))
+    assert saved == [epoch * len(OWN) for epoch in range(3) for _ in OWN]

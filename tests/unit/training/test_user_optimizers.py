@@ -7,6 +7,7 @@ import inspect
 import random
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from plesio.training.followers import loading
 from plesio.training.learner import replica
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.user_optimizers import UserOptimizers
+from plesio.training.prepared.early_edits import ReplayedEdits
 from plesio.training.tensors.flat import unpack_state
 from plesio.training.tensors.optimizers import merge_steps
 from plesio.training.tensors.updates import Values
@@ -676,10 +678,11 @@ class Adapted(nn.Linear):
 
     def __init__(self) -> None:
         super().__init__(8, 8)
-        self.lora_A, self.merged = nn.Parameter(torch.randn(8, 8)), False
+        self.lora_A, self.merged, self.merge_weights = nn.Parameter(torch.randn(8, 8)), False, True
 
     def train(self, mode: bool = True) -> Any:
-        if self.merged == mode:
+        self.mode = mode
+        if self.merge_weights and self.merged == mode:
             self.weight.data += -self.lora_A.data if mode else self.lora_A.data
             self.merged = not mode
         return super().train(mode)
@@ -688,10 +691,11 @@ class Adapted(nn.Linear):
 @pytest.mark.parametrize("kind", ["replicated", "served", "local"])
 def test_an_evaluation_leaves_no_adapter_merged(kind: Any) -> None:
     model = nn.Sequential(layer := Adapted(), nn.BatchNorm1d(8).eval())
-    learner, before = Replica([model], [torch.optim.SGD(model.parameters())], lambda _: layer.merged), layer.weight.clone()
+    learner, before = Replica([model], [torch.optim.SGD(model.parameters())], lambda _: layer.mode), layer.weight.clone()
     learner.keep_state()
     learner.set_kind(kind)
-    assert learner.measure_loss() == 1 and not layer.merged and torch.equal(layer.weight, before)
+    assert learner.measure_loss() == 0 and layer.mode and layer.merge_weights
+    assert not layer.merged and torch.equal(layer.weight, before)
     assert [module.training for module in model.modules()] == [True, True, False]
 
 
@@ -699,3 +703,46 @@ def test_a_follower_refuses_a_merged_adapter() -> None:
     assert loading.match([model := Adapted()], model.state_dict())
     with pytest.raises(ModelMismatch, match="unmerged"):
         loading.match([model.eval()], model.state_dict())
+
+
+class WithTensors(Optimizer):
+    """Keeps tensors in its groups, as optimi's optimizers and Prodigy do. It creates one of them in its first step."""
+
+    def __init__(self, model: Any) -> None:
+        super().__init__(model.parameters(), {"step": torch.tensor(0, dtype=torch.int32)})
+
+    def step(self, closure: Any = None) -> None:
+        for group in self.param_groups:
+            rate = group.setdefault("sum", torch.zeros(1)).add_(0.01)[0] / group["step"].add_(2)
+            for parameter in group["params"]:
+                parameter.data -= rate * parameter.grad
+
+
+class WithProperty(Optimizer):
+    """Shows the groups of its inner optimizer, as the Lookahead of pytorch_optimizer does."""
+
+    param_groups = property(lambda self: self.optimizer.param_groups)
+
+    def __init__(self, model: Any) -> None:
+        self.optimizer, self.state, self.defaults = MAKERS["sgd"](model), defaultdict(dict), {}
+        self._optimizer_step_pre_hooks, self._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
+
+    def step(self, closure: Any = None) -> None:
+        self.optimizer.step()
+
+
+@pytest.mark.parametrize("make", [WithTensors, WithProperty])
+def test_groups_may_have_tensors_or_be_a_property(make: Any) -> None:
+    check(make, plain)
+
+
+@pytest.mark.parametrize("due", [False, True])
+def test_a_replay_does_not_reset_the_optimizer_again(due: bool) -> None:
+    (first, late), _ = train(MAKERS["adamw, fused"], plain)
+    (edits := ReplayedEdits(SimpleNamespace(replica=late.replica))).after_pass()
+    for learner in (late, first) if due else (late,):
+        for state in learner.optimizers[0].state.values():
+            state["exp_avg"].zero_()
+    edits.undo()
+    edits.settle(due=due)
+    assert plain_state(late) == plain_state(first)

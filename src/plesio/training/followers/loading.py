@@ -21,7 +21,7 @@ from plesio.training.tensors.models import (
     config_of,
     in_words,
     inner_config,
-    merging_adapters,
+    merged_adapters,
     problem_type,
     tensors_of,
 )
@@ -46,7 +46,7 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
 
     `weights`: the run's tensors; the names of tied weights have the same object. The run may have further models.
     """
-    if merged := [name for model in models for name, layer in merging_adapters(model).items() if layer.merged]:
+    if merged := [name for model in models for name in merged_adapters(model)]:
         raise ModelMismatch(MERGED.format(merged[0]))
     found = tensors_of(models, ())
     own = found.trained | {name.removeprefix(buffers.FROZEN): tensor for name, tensor in found.kept.items()}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -15,6 +14,7 @@ from plesio import codecs
 from plesio.errors import CodecError
 from plesio.records import Contribution, Version
 from plesio.training import protocol as m
+from plesio.training.inbox import Inbox
 from plesio.training.learner.background import EventLoopThread
 from plesio.training.learner.connection import LearnerConnection
 from plesio.training.learner.feedback import UpdateEncoder
@@ -56,7 +56,7 @@ class CodecThread:
     While this event waits, newer parameters replace those in it, so that versions do not pile up.
     """
 
-    def __init__(self, connection: LearnerConnection, events: queue.SimpleQueue[tuple[Any, Any]], layout: Layout) -> None:
+    def __init__(self, connection: LearnerConnection, events: Inbox, layout: Layout) -> None:
         self.layout = layout
         self.connection = connection
         self.events = events

@@ -19,6 +19,7 @@ from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.optimizers import read_step
 
 TABLE_STEPS = 20  # sparse tables can be huge, so they are only compared in this many first steps
+STATE_STEPS = 3  # likewise, optimizers' states: only a change in each step needs fillers, not one between epochs
 MISSED = "it has applied a step without the script's change of the weights"
 UNEQUAL = (
     "the script changes weights outside of its optimizer, for example with clamp_ or a moving average, and this learner has "
@@ -64,7 +65,8 @@ class WeightEdits:
         return {**buffers.checksums(own), **marks}
 
     def _with_states(self) -> dict[str, float]:
-        return {**self.checksums(), **state_versions(self._replica.optimizers.steppers)}
+        optimizers = self._replica.optimizers.steppers
+        return {**self.checksums(), **state_versions(optimizers if self._steps <= STATE_STEPS * len(optimizers) else [])}
 
     def _compare(self) -> list[str]:
         """Return the parameters and optimizer states that the script has edited since plesio's last change."""

@@ -2,15 +2,37 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from plesio.training.tensors.optimizers import IMPLEMENTATION, settings_of
 
 SCHEDULED = ("lr", "momentum", "betas", "initial_lr")  # settings that learning-rate schedulers change
+FORM = "form of "  # for a setting that is a tensor, the entry with this prefix has its number of dimensions and its dtype
+DTYPES = torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64
+
+
+def exported(group: dict[str, Any]) -> dict[str, Any]:
+    """Return a group's settings for `LoadedSettings.load`. An optimizer may create a tensor there in its first step."""
+    found = settings_of(group)
+    tensors = {key: x for key in found if isinstance(x := group[key], Tensor) and x.dtype in DTYPES}
+    return found | {FORM + key: (float(x.ndim), float(DTYPES.index(x.dtype))) for key, x in tensors.items()}
+
+
+def in_own_form(group: dict[str, Any], key: str, value: Any, form: Any = None) -> Any:
+    """Return a setting's new value as a tensor, if the group has a tensor for it, or if `form` describes one."""
+    if isinstance(value, int | float) and isinstance(group.get(key), Tensor):
+        return torch.full_like(group[key], value)
+    if isinstance(value, int | float) and form in list(itertools.product((0, 1), range(len(DTYPES)))):
+        device = group["params"][0].device if form[0] and group["params"] else "cpu"  # a scalar works with all devices
+        return torch.full((1,) * int(form[0]), value, dtype=DTYPES[int(form[1])], device=device)
+    return value
 
 
 class LoadedSettings:
@@ -37,6 +59,7 @@ class LoadedSettings:
                 own = settings_of(group)
                 fixed = ("params", *IMPLEMENTATION, *(SCHEDULED if "initial_lr" in new or "initial_lr" in own else ()))
                 changed = {k: v for k, v in new.items() if k not in fixed and own.get(k) == old.get(k) and v != old.get(k)}
+                changed = {k: in_own_form(group, k, v, new.get(FORM + k)) for k, v in changed.items() if FORM not in k}
                 if "lr" in changed and isinstance(group.get("lr"), int | float):
                     self.rates.append((optimizer, index, group["lr"], changed["lr"]))
                 group.update(changed)

@@ -190,24 +190,24 @@ class LearnerEngine:
         return units.over is not None and base >= units.over
 
     def ask_part(
-        self, evaluation: str, parts: int, done: int | None = None, weight: float = 0.0, sums: tuple[float, ...] = ()
-    ) -> e.EvaluatePart | None:
+        self, evaluation: str, parts: int, done: int | None = None, weight: float = 0.0, sums: tuple[float, ...] = (),
+        *, keeps_model: bool = False,
+    ) -> e.EvaluatePart | None:  # fmt: skip
         """Report a measured part of an evaluation, and return the next part or the result; see AskPart.
 
-        Returns None if the run is over, because the coordinator then answers no more.
+        Returns None if the coordinator answers no more. `keeps_model`: new versions wait until after the call.
         """
         participant, name = self.participant, self.settings.name
         self.meter.enter()
-        participant.answers.last = None
-        asked_s = -math.inf
+        participant.answers.last, asked_s = None, -math.inf
         while (answer := participant.answers.last) is None or answer.evaluation != evaluation:
-            if self.arrivals.run_over:
+            if self.arrivals.run_over or (keeps_model and participant.events.gets_no_answers):
                 return None
             if time.monotonic() - asked_s >= ASK_AGAIN_S:
                 asked_s = time.monotonic()
                 request = s.AskPart(name, self.push_log.generation, evaluation, parts, done, weight, sums)
                 participant.connection.send(request)
-            participant.handle_next(ASK_AGAIN_S)
+            participant.handle_next(ASK_AGAIN_S, only_answers=keeps_model)
         self.meter.leave()
         return answer
 

@@ -98,7 +98,7 @@ def stand_in(optimizer: Optimizer) -> Optimizer:
             setattr(idle, name, [stand_in(x) for x in value])
         elif id(value) in replaced:
             setattr(idle, name, replaced[id(value)])
-    idle.state, idle.param_groups = state, groups
+    vars(idle).update(state=state, param_groups=groups)  # a wrapper's property returns those of the inner stand-in
     return idle
 
 

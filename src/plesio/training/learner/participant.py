@@ -22,6 +22,7 @@ from plesio.training.core.arrivals import Advance, Arrivals, DropPushes, LoadVer
 from plesio.training.core.evaluations import PartAnswers
 from plesio.training.core.push_log import PushLog
 from plesio.training.core.versions import Offer
+from plesio.training.inbox import Inbox
 from plesio.training.learner import held_out
 from plesio.training.learner.codec_thread import CodecThread, NewestParameters
 from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
@@ -49,7 +50,7 @@ class Participant:
         self.settings, self.replica, self.layout = settings, replica, replica.layout
         self.meter = Meter()
         self.spans = SpanRecorder(joining=True)  # timed spans of the main thread
-        self.events: queue.SimpleQueue[tuple[Any, Any]] = events or queue.SimpleQueue()
+        self.events = Inbox(events or queue.SimpleQueue())
         self.push_log = PushLog(run="", name=settings.name)
         self.arrivals = Arrivals(self.push_log)
         self.units, self.edits, self.answers = LeasedUnits(), WeightEdits(replica), PartAnswers()
@@ -168,15 +169,15 @@ class Participant:
                 return
             self.handle_next(None if left_s == math.inf else max(0.0, left_s))
 
-    def handle_next(self, timeout_s: float | None = None) -> None:
+    def handle_next(self, timeout_s: float | None = None, only_answers: bool = False) -> None:
         """Handle the next message. Wait for it up to `timeout_s` seconds; None: no limit. Raises errors of other threads."""
-        if (held := self.edits.held) is not None:
+        if (held := self.edits.held) is not None and not only_answers:
             self.edits.held = None
             return self._version_arrived(*held)
         began_s = time.monotonic()
         self.meter.pauses.end()
         try:
-            message, value = self.events.get(timeout=timeout_s)
+            message, value = self.events.get(timeout_s, only_answers)
         except queue.Empty:
             return
         finally:
@@ -228,8 +229,7 @@ class Participant:
             self.edits.after_script(lambda: self._upload(version))
 
     def _push_refused(self, message: e.AnswerPush, _: Any) -> None:
-        action = self.arrivals.on_push_refused(message)
-        if isinstance(action, RejoinRun):
+        if isinstance(action := self.arrivals.on_push_refused(message), RejoinRun):
             self._rejoin(action.reason)
         elif isinstance(action, DropPushes) and not action.units.isdisjoint(self.units.stepped):
             self._rejoin("the run has refused some of this learner's current batches")

@@ -93,6 +93,11 @@ class PositionTracker:
         index = min(loader_number, MOST_LOADERS) - 1
         return self._saved.batches[index] if index < len(self._saved.batches) else 0.0
 
+    def was_only_read(self, loader_number: int) -> bool:
+        """Return whether the script has got batches from this loader, but at most its first step has used them."""
+        used = self._saved.used if self.is_own else ()
+        return loader_number <= len(used) and used[loader_number - 1] <= 1 < max(used) and not self.saved_mean(loader_number)
+
     def set_mean(self, loader_number: int, mean: float) -> None:
         """Record how many batches of this loader a step takes; 0 means that this is not known yet."""
         count = min(loader_number, MOST_LOADERS)

@@ -24,7 +24,7 @@ from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
-from plesio.training.tensors.models import in_eval_mode, merging_adapters, tensors_of
+from plesio.training.tensors.models import in_eval_mode, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
@@ -354,8 +354,8 @@ class Replica:
     def measure_loss(self) -> float:
         """Return the held-out loss of the newest merged version, as the user's function measures it."""
         assert self.evaluate is not None
-        local = self._gathered() if self.kind == "local" or any(map(merging_adapters, self.models)) else None
-        if self.kind == "local":
+        local = self._gathered() if self.kind == "local" else None
+        if local is not None:
             self._write(self.base)
         with in_eval_mode(self.models), torch.no_grad():
             loss = float(self.evaluate(*self.models))

@@ -18,7 +18,7 @@ from torch.utils.hooks import RemovableHandle
 from plesio.errors import UserError
 from plesio.training.learner import optimizer_objects, step_calls
 from plesio.training.learner.clipping import Clipping, clip_mean
-from plesio.training.learner.loaded_settings import LoadedSettings
+from plesio.training.learner.loaded_settings import LoadedSettings, exported, in_own_form
 from plesio.training.learner.optimizer_objects import class_names, hookable, same_random_numbers, stand_in, with_inner
 from plesio.training.learner.postponed import PostponedSteps
 from plesio.training.tensors.flat import Layout
@@ -332,7 +332,7 @@ class UserOptimizers:
             own = settings_of(group)
             for key, value in settings.items():
                 if key in own and own[key] != value:
-                    changed.append((group, key, group[key], value))
+                    changed.append((group, key, group[key], value := in_own_form(group, key, value)))
                     group[key] = value
         scaling = {key: getattr(optimizer, key) for key in SCALING if hasattr(optimizer, key)}
         for key in scaling:
@@ -383,7 +383,7 @@ class UserOptimizers:
             self.loaded.load(self.steppers, *from_tensor(tensors[SETTINGS]))
 
     def _settings(self) -> list[list[dict[str, Any]]]:
-        return [[settings_of(group) for group in optimizer.param_groups] for optimizer in self.steppers]
+        return [[exported(group) for group in optimizer.param_groups] for optimizer in self.steppers]
 
     def rule(self) -> bytes:
         """Return the settings with which the synchronizer runs the optimizer. Raises UserError if it cannot run it."""

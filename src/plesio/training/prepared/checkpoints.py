@@ -165,7 +165,7 @@ class Resumption:
         self._path = ""  # the result of `place.call_path` at that time
         self._first_step = 0  # the script's `own_steps` at that time
         self._ended: dict[int, PassEnd] = {}  # in this epoch, by the loader's number
-        self._open: set[int] = set()  # the numbers of the loaders that are in a pass
+        self._open: dict[int, bool] = {}  # by the number of a loader that is in a pass: whether a `for` statement reads it
         self._notes_due = True  # false while each pass has only one step, because notes would then take too long
         if script.late:
             self._state.watch(script.models, script.optimizers)
@@ -188,6 +188,11 @@ class Resumption:
         """Whether a loaded state is of this run, because the run began without one. Some formats drop the bookmark."""
         return self.is_foreign and self._of_run is None and True in notes.find("begun", self.run)
 
+    @property
+    def is_after_epoch(self) -> bool:
+        """Whether an epoch has ended since the last step, although another loader's pass is open."""
+        return any(end.own_steps == self._script.own_steps for end in self._ends())
+
     def may_ignore(self, checkpoint: str | os.PathLike[str] | None) -> bool:
         """Return whether this learner is late, or the checkpoint was saved by this run, which is back at its start."""
         if self._script.late or checkpoint is None or not notes.find("begun", self.run):
@@ -198,9 +203,16 @@ class Resumption:
 
     def begin_pass(self, loader_number: int) -> None:
         """Call this before each pass over the data."""
-        if not self._script.passes or self._is_new_epoch():
+        in_for, end = place.is_for_loop(), self._ended.get(loader_number)
+        loops_again = in_for and end is not None and end.own_steps == self._script.own_steps and not any(self._open.values())
+        if not self._script.passes or loops_again or self._is_new_epoch():
             self._begin_epoch()
-        self._open.add(loader_number)
+        self._open[loader_number] = in_for
+
+    def begin_second_pass(self) -> None:
+        """Call this if the script loops over a loader that is in a pass. It may have kept an old iterator."""
+        if not self._script.optimizer_steps:
+            self._begin_epoch()
 
     def _ends(self) -> list[PassEnd]:
         """Return where the passes of this epoch have ended, without the loaders that have begun again."""
@@ -242,7 +254,7 @@ class Resumption:
     def end_pass(self, loader_number: int, steps: int) -> None:
         """Call this after each pass, with its number of steps."""
         script = self._script
-        self._open.discard(loader_number)
+        self._open.pop(loader_number, None)
         is_from_start = script.own_steps - steps == self._first_step
         if not script.passes or (steps and is_from_start):
             self._end_epoch(steps)
@@ -283,10 +295,9 @@ class Resumption:
         return self._joined_steps - max(0, script.missed) + script.own_steps
 
     def _bookmark(self) -> Bookmark | None:
-        script = self._script
-        if not script.own_steps:  # the script may only want to know which entries it can load
+        if not self._script.own_steps:  # the script may only want to know which entries it can load
             return None
-        in_epoch = script.passes and all(end.own_steps != script.own_steps for end in self._ends())
+        in_epoch = self._script.passes and not self.is_after_epoch
         return Bookmark(self.run, self._exact_epoch(), self._steps_before if in_epoch else self._steps())
 
     def _on_bookmark(self, bookmark: Bookmark) -> None:

@@ -235,8 +235,8 @@ class DealtLoader(PreparedLoader):
     def _deal(self, seen: set[int], unused: Callable[[], bool]) -> Iterator[Any]:
         """Yield the epoch's batches for this learner. End early if the script does not train with them."""
         script, engine, dataset = self._script, self._script.engine, self._dataset()
-        if (script.late or not script.own_steps) and script.resumed:  # begin with the checkpoint's epoch, if known
-            saved = script.resumption.epoch
+        saved = script.resumption.epoch  # begin with the checkpoint's epoch, if it is known
+        if (script.late or not script.own_steps or (script.replaying and saved >= 0)) and script.resumed:
             self._epoch = max(self._epoch, saved) if saved >= 0 else current_epoch(engine, dataset, self._epoch)
         self.rates.begin(self._epoch)
         unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle

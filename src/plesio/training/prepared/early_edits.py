@@ -13,6 +13,7 @@ from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.protocol import MODELS_DIFFER
 from plesio.training.tensors import buffers
+from plesio.training.tensors.optimizers import export_state, load_state
 
 DIFFERENT = (
     "the script has changed {!r} between run.prepare(...) and its first step, and not alike in all learners. So "
@@ -143,6 +144,7 @@ def _eps(tensor: torch.Tensor) -> float:
 class ReplayedEdits:
     """Undoes changes of the weights between the epochs of a replay, such as a reset. The run's model has had them already.
 
+    In synchronous rounds, this includes the optimizers' states.
     Only a change before an epoch that no learner has trained on is still due.
     """
 
@@ -150,17 +152,25 @@ class ReplayedEdits:
         self._replica = engine.replica
         self._kept: dict[str, torch.Tensor] = {}  # the model at the end of the last pass; empty if plesio has written since
         self._undone: dict[str, torch.Tensor] = {}  # the model with the script's changes
+        self._optimizers: list[torch.optim.Optimizer] = []  # whose states these two contain
 
     def _tensors(self) -> dict[str, torch.Tensor]:
         return {**dict(zip(self._replica.layout.names, self._replica.parameters, strict=False)), **self._replica.buffers}
 
     def _copy(self) -> dict[str, torch.Tensor]:
         frozen = buffers.frozen(self._replica.buffers)
-        return {name: x.detach().to("cpu", copy=True) for name, x in self._tensors().items() if name not in frozen}
+        found = self._tensors() | export_state(self._optimizers, self._replica.parameters)
+        return {name: x.detach().to("cpu", copy=True) for name, x in found.items() if name not in frozen}
+
+    def _write(self, copy: dict[str, torch.Tensor]) -> None:
+        model = self._tensors()
+        buffers.write({name: x for name, x in copy.items() if name in model}, model)
+        load_state({name: x for name, x in copy.items() if name not in model}, self._optimizers, self._replica.parameters)
 
     def after_pass(self) -> None:
         """Call this after each pass of a replay."""
         if not self._replica.layout.places:  # the ranks of a learner could disagree
+            self._optimizers = list(self._replica.optimizers.steppers) if self._replica.kind == "replicated" else []
             self._kept = self._copy()
             self._replica.on_written = self._kept.clear
 
@@ -168,11 +178,11 @@ class ReplayedEdits:
         """Call this before each pass, before the learner handles any message."""
         if self._kept:
             self._undone = self._copy()
-            buffers.write(self._kept, self._tensors())
+            self._write(self._kept)
             self._kept.clear()
 
     def settle(self, *, due: bool) -> None:
         """Call this when a pass knows its epoch. `due`: whether the changes that `undo` has undone must be made again."""
         undone, self._undone = self._undone, {}
-        if due:
-            buffers.write(undone, self._tensors())
+        if due and undone:
+            self._write(undone)

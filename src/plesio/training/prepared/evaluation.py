@@ -74,17 +74,17 @@ def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Mea
 
 
 def _share(engine: LearnerEngine, loader: DataLoader[Any], measure: Measure, name: str, learners: int) -> Any:
-    """Measure parts of the data until all learners together have measured all. Returns None if the run ends before."""
+    """Measure parts of the data until all learners together have measured all. Returns None if no answer can come."""
     loader = without_repeats(loader)
     batches = BatchOrder(loader).batches(crc32(name.encode()), 0)  # all learners must shuffle alike
     parts = max(1, min(len(batches), PARTS * learners))
     own = Sums(measure)
-    answer = engine.ask_part(name, parts)
+    answer = engine.ask_part(name, parts, keeps_model=True)  # the script may have swapped in other weights, as for an EMA
     while answer is not None and answer.part is not None:
         own = Sums(measure)
         for size, batch in _with_sizes(load(loader, batches[answer.part :: parts])):
             own.add(size, batch)
-        answer = engine.ask_part(name, parts, answer.part, own.weight, tuple(own.values))
+        answer = engine.ask_part(name, parts, answer.part, own.weight, tuple(own.values), keeps_model=True)
     if answer is None:
         return None
     if not own.weight and batches:  # this learner measured no part; measure a batch to get the values' names

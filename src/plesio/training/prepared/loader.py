@@ -101,6 +101,7 @@ class PreparedLoader(LoaderProxy):
         self._early: set[object] = set()  # the lines that have read it in the newest batch, before any backward pass
         self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop ended
         self._open: Generator[Any, None, None] | None = None  # the newest pass
+        self.pass_number = 0  # of that pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
         self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
         self._order = BatchOrder(loader)
@@ -196,6 +197,7 @@ class PreparedLoader(LoaderProxy):
             yield from self._loader
             return None
         if self._passing and self._open is not None:  # a loop within the loop, e.g. to show some samples
+            self._script.resumption.begin_second_pass()
             got, activity = self._got, self._script.activity
             for batch in self._loader:
                 yield batch
@@ -206,7 +208,7 @@ class PreparedLoader(LoaderProxy):
             self._open.close()
             if self._began[0] == activity:  # the script has only read the old pass, so the new pass must skip again
                 self._began = self._script.activity, self._began[1]
-        self._open = self._divided_pass()
+        self._open, self.pass_number = self._divided_pass(), self.pass_number + 1
         yield from self._open
         return ENDED
 

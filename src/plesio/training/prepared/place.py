@@ -45,6 +45,15 @@ def is_library(frame: FrameType) -> bool:
     return "-packages" in frame.f_code.co_filename or package == "plesio" or frame.f_code.co_filename.startswith(_PYTHON)
 
 
+def is_for_loop() -> bool:
+    """Return whether a `for` statement asks for a batch now. A generator's loop does not count, because it may cycle."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in ("plesio", "contextlib", "tqdm"):
+            is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR
+            return not is_generator and frame.f_code.co_code[frame.f_lasti] == dis.opmap["FOR_ITER"]
+    return False
+
+
 def loop_counters() -> list[tuple[str, int]]:
     """Return (name, value) for the integer variables of the user's `for` loops that run now, innermost first.
 

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPl
 from plesio.processes import logs
 from plesio.training.learner.last_rate import LastRate
 from plesio.training.prepared.checkpoints import Resumption
+from plesio.training.prepared.rhythm import Rhythm, position
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
@@ -24,7 +25,8 @@ ESTIMATED = (
 JUMPS = (
     "the script calls `step()` of its {} only every {} steps of this learner. So the learning rate changes in larger jumps "
     "than without plesio, and differs between the learners. Call the scheduler after each step of the optimizer, and give "
-    "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`"
+    "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`. If the schedule counts "
+    "epochs, it ends too early; then make the scheduler after run.prepare(...)"
 )
 
 
@@ -46,6 +48,7 @@ class RunProgress(Protocol):
     replaying: bool
     loads: bool
     passes: int
+    dealt: Any
     stepped_schedules: dict[object, tuple[dict[str, Any], int]]
     activity: int
     resumption: Resumption
@@ -65,35 +68,6 @@ class RunProgress(Protocol):
     def is_ahead(self) -> bool: ...
 
 
-def position(steps: int, own_steps: int, calls: int, early: int) -> int:
-    """Return how often a schedule must have been stepped when the run has taken `steps` optimizer steps.
-
-    `own_steps`: the number of this learner's optimizer steps.
-    `calls`: how often its script has called `scheduler.step()` in this time.
-    `early`: 1 if the script calls `scheduler.step()` before `optimizer.step()` in its loop; else 0.
-    """
-    if own_steps == 0:
-        return calls
-    return steps * (calls - early) // own_steps + early
-
-
-class Rhythm:
-    """The steps, outside of a replay, in which a script has called `scheduler.step()`. They need not be all steps."""
-
-    def __init__(self, own_steps: int) -> None:
-        self.count = self.gap = 0  # `gap`: the learner's steps between the last two calls, or before the first one
-        self.first = self.last = own_steps, 0  # (the learner's steps, the run's steps) at a call
-
-    def add(self, own_steps: int, steps: int) -> None:
-        self.count, self.gap, self.last = self.count + 1, own_steps - self.last[0], (own_steps, steps)
-        self.first = self.last if self.count == 1 else self.first
-
-    @property
-    def is_sparse(self) -> bool:
-        """Whether the script lets steps pass between its calls, as with `if step % 200 == 0`."""
-        return self.gap > 1 and self.last[0] - self.first[0] >= 2 * (self.count - 1)
-
-
 class Following:
     """Keeps one scheduler at the run's progress. `scale`: how many steps of the run make one step of the scheduler."""
 
@@ -110,7 +84,7 @@ class Following:
         self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
         self.late, self.rhythm = script.replaying, Rhythm(script.own_steps)
         self.start: Any = None  # in a late learner: the scheduler's state and the optimizer's settings before any step
-        self._told = self._jumped = False
+        self._told = self._jumped = self._by_length = False  # see `_check_length`
         self.settled = self.loaded = False  # see `settle`; `loaded`: whether a late learner has loaded the scheduler's state
         self.forwards = False  # see `is_forwarded`
         self.epoch_now: Callable[[], object] | None = None  # see `set_scale`; None once an epoch has had two calls
@@ -143,7 +117,7 @@ class Following:
 
     def called(self) -> int:
         """Count a call of `scheduler.step()` in the script. Returns how often the scheduler must step now."""
-        if self.script.between_passes:
+        if self.script.between_passes or self.script.resumption.is_after_epoch:
             return 1  # the script steps its schedule once an epoch
         if self._is_older and self.for_share and self.script.passes and self.calls <= self.early:
             self.scale, self.for_share = 1, False  # the script has prepared its training data in a later call
@@ -159,9 +133,17 @@ class Following:
             self._epoch, self.done = epoch, self.done + 1
             return 1
         self.epoch_now = None
+        self._check_length()
         times = self.due()
         self._jumped = times > 1 and self.rhythm.count > 1 and self.rhythm.gap > SLACK
         return times
+
+    def _check_length(self) -> None:
+        """Count one learner's steps while each call comes after `len(loader)` steps. A counter then ends the epochs."""
+        script = self.script
+        if self._by_length or (self.calls == self.scale == 1 < script.own_steps and script.dealt is not None):
+            self._by_length = script.own_steps == self.calls * script.dealt.planned
+            self.scale = script.learners if self._by_length else 1
 
     def check_rhythm(self, scheduler: Any) -> None:
         """Before each step: warn once if the script steps the scheduler so rarely that this learner's rate can be wrong."""
@@ -367,10 +349,12 @@ def _class_of(kind: type) -> type:
 
     def step(self: Any, *args: Any, **kwargs: Any) -> None:
         inner = _stepping or self not in _following  # another scheduler steps this one
-        if not inner and not (following := _following[self]).script.between_passes:
+        script = None if inner else _following[self].script
+        if script is not None and not (script.between_passes or script.resumption.is_after_epoch):
+            following = _following[self]
             learners = following.scale if following.for_share and not (args or kwargs) else 1
             key = kind, *map(id, self.optimizer.param_groups[0]["params"][:1])
-            following.script.stepped_schedules[key] = vars(self), learners  # the script may drop the scheduler
+            script.stepped_schedules[key] = vars(self), learners  # the script may drop the scheduler
         if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
             return
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position

@@ -39,6 +39,7 @@ class BatchSource(Protocol):
 
 class DealtSource(BatchSource, Protocol):
     rates: EpochRates
+    pass_number: int
 
     def check_step(self) -> None: ...
     def limit_steps(self, steps: int) -> int: ...
@@ -371,10 +372,10 @@ class PreparedScript:
         self._rate_check.after_step(optimizer, self.steps, -1 if self.dealt is None else self.dealt.exact_epoch())
         if counts:  # not earlier: the next optimizer's backward pass may need the old values
             self._changes.check()
-            if self.own_steps == 1 and self.learners > 1:
-                warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)
             if not self.resumed:
                 self._copies.check(self.kept.addresses)
+        if self.own_steps == int(counts) and self.learners > 1 and (counts or self.engine.replica.kind == "replicated"):
+            warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)  # before the first merge
         early = self._further.may_follow(self._stepped, self.passes > 0) and not self._hooked.searching
         owed, self._further.owes = self._further.owes, early and (counts or self._further.owes)
         if counts:

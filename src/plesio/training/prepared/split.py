@@ -20,7 +20,7 @@ from plesio.processes import logs
 from plesio.records import NO_PART
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import describe, is_endless, load
-from plesio.training.prepared.place import loop_counters
+from plesio.training.prepared.place import is_for_loop, loop_counters
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.step_numbers import LONGEST_ITERATION
 from plesio.training.protocol import TOO_EARLY, TOO_LONG, TRAINED_TWICE
@@ -61,8 +61,8 @@ class SplitLoader(PreparedLoader):
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
-        self._counters: list[tuple[str, int]] = []  # the script's loop variables after the last pass that was skipped
-        self._is_repeated = False  # whether the script has begun the next pass with the same ones, beside the dealt loader
+        self._skipped_at: object = None  # the result of `_iteration` after the last pass that was skipped
+        self._is_repeated = False  # whether the script has begun the next pass in the same iteration
         self._is_cached = False  # whether `itertools.cycle` keeps the batches, so that none may be skipped or repeated
         self._checkpoint_steps = -1  # the value in PositionTracker when `_missed` was computed from it
         compares = isinstance(loader.dataset, IterableDataset) and script.learners > 1 and not script.own_steps
@@ -91,8 +91,8 @@ class SplitLoader(PreparedLoader):
             logs.warn(BREAKS)
         if self._left and isinstance(self._loader.dataset, Sized):  # a trainer ends the epoch by counting
             self._compare_streams()
-        if self._counters and script.zips and script.passes > 1:
-            self._is_repeated, self._counters = self._counters == loop_counters(), []
+        if self._skipped_at is not None and script.zips:
+            self._is_repeated, self._skipped_at = self._skipped_at == self._iteration() and not is_for_loop(), None
         self._began, self.has_one_batch = (before, self._missed), False
         if self._missed > 0 and (script.late or not self._loops) and self.is_cycled():
             self._missed, self._is_cached = 0, True
@@ -157,7 +157,12 @@ class SplitLoader(PreparedLoader):
             self.has_one_batch = self.trains
             with self._script.ignoring_steps():
                 yield batch
-            self._counters = loop_counters() if self._script.passes > 1 else []
+            self._skipped_at = self._iteration()
+
+    def _iteration(self) -> object:
+        """Return a value that changes with the script's loop variables and the dealt pass; None without that pass."""
+        dealt = self._script.dealt
+        return None if dealt is None or self._script.passes == 1 else (dealt.pass_number, loop_counters())
 
     def _until_counted(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield the batches. Repeat an untrained one if its step was ignored, as it is while another loader replays."""
@@ -193,6 +198,8 @@ class SplitLoader(PreparedLoader):
     def _is_held_out(self) -> bool:
         """Return whether this pass probably reads validation data. Eval mode does not prove it: some scripts train in it."""
         script, position = self._script, self._script.position
+        if not (self.trains or script.own_steps) and position.was_only_read(self._number):
+            return True
         if self.trains or script.loaders == 1 or any(model.training for model in script.models):
             return False
         interrupts_training = self._number > 1 and script.passes > 1 and position.eval_batch_steps != script.own_steps

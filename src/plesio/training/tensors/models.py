@@ -109,38 +109,53 @@ def _statistics_of(model: torch.nn.Module) -> set[int]:
 def in_eval_mode(models: Sequence[torch.nn.Module]) -> Iterator[None]:
     """Call `eval()` before this block. Afterwards, restore each module's mode with `train`, which a module may override."""
     modes = [(module, module.training) for model in models for module in model.modules()]
+    merging = [x for x, _ in modes if vars(x).get("merge_weights") is True and vars(x).get("merged") is False]
+    for layer in merging:  # loralib's layers would add their adapters to their weights, which leaves rounding errors
+        vars(layer)["merge_weights"] = False
     for model in models:
         model.eval()
     yield
     for module, training in modes:
         if module.training != training:
-            module.train(training)
+            module.train() if training else module.eval()
     for module, training in modes:  # a module can have several parents
         module.training = training
+    for layer in merging:
+        vars(layer)["merge_weights"] = True
 
 
-def merging_adapters(model: torch.nn.Module) -> dict[str, Any]:
-    """Return the layers that can add an adapter to their own weights, by name. `merged` says whether one has."""
-    layers = ((name, x) for name, x in model.named_modules() if not {"merged", "merged_adapters"}.isdisjoint(vars(x)))
-    return {name: x for name, x in layers if hasattr(x, "lora_A") or hasattr(x, "merged_adapters")}
+def merged_adapters(model: torch.nn.Module) -> list[str]:
+    """Return the names of the layers of PEFT or loralib that have added an adapter to their own weights."""
+    return [
+        name for name, x in model.named_modules()
+        if vars(x).get("merged_adapters") or (vars(x).get("merged") is True and hasattr(x, "lora_A"))
+    ]  # fmt: skip
 
 
 def inner_config(model: torch.nn.Module) -> dict[str, Any]:
     """Return the labels and COMPUTING settings of the models of transformers and the adapters inside this one, by name."""
     found = {}
-    for name, module in getattr(model, "_orig_mod", model).named_modules():
-        if hasattr(type(module), "base_model_prefix") and hasattr(getattr(module, "config", None), "to_json_string"):
-            found[name.replace(COMPILED, "")] = _computing(json.loads(module.config.to_json_string()))
+    for path, module in model.named_modules():
+        name = f"{path}.".replace(COMPILED, "").removesuffix(".")
+        if hasattr(type(module), "base_model_prefix"):
+            found[name] = _computing(getattr(module, "config", None))
         if isinstance(adapters := vars(module).get("peft_config"), dict):
-            found |= {f"{name}:{key}": _computing(getattr(x, "__dict__", {})) for key, x in adapters.items()}
+            found |= {f"{name}:{key}": _computing(x) for key, x in adapters.items()}
     is_plain = "" in found and not any(":" in name for name in found)  # then config.json has all of this
     return {} if is_plain else found
 
 
-def _computing(settings: Mapping[str, Any]) -> dict[str, Any]:
-    found = {key: x for key, x in settings.items() if isinstance(x, str | int | float) and COMPUTING.fullmatch(str(key))}
-    inner = {key: x if key == "id2label" else _computing(x) for key, x in settings.items() if isinstance(x, dict)}
-    return found | {key: x for key, x in inner.items() if x}
+def _computing(config: Any) -> dict[str, Any]:
+    """Return only plain values, because a script can put any object into a configuration that it never saves."""
+    found: dict[str, Any] = {}
+    for key, value in (config if isinstance(config, dict) else getattr(config, "__dict__", {})).items():
+        if key == "id2label" and isinstance(value, dict):
+            found[key] = {str(number): str(label) for number, label in value.items()}
+        elif isinstance(value, str | int | float) and COMPUTING.fullmatch(str(key)):
+            found[str(key)] = value
+        elif (isinstance(value, dict) or hasattr(type(value), "to_json_string")) and (inner := _computing(value)):
+            found[str(key)] = inner
+    return found
 
 
 def config_files(models: Iterable[Any]) -> dict[str, Tensor]:

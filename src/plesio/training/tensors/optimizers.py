@@ -115,7 +115,7 @@ def settings_of(group: dict[str, Any]) -> dict[str, Setting]:
             and all(isinstance(v, (int, float, Tensor)) for v in value)
         )
         if key not in ("params", *IMPLEMENTATION) and (number or pair):
-            found[key] = value if isinstance(value, int) else plain_setting(value)
+            found[key] = int(value) if isinstance(value, int) and type(value) is not bool else plain_setting(value)
     return found
 
 
