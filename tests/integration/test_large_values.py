@@ -16,6 +16,7 @@ import pytest
 import plesio
 from chaos.pool_processes import PoolProcesses
 from chaos.processes import children
+from chaos.tcp_relay import Relay
 from chaos.waiting import wait_for
 from plesio.errors import CannotSend, TaskFailed, TokenRefused, UserError, WireError
 from plesio.pool import protocol
@@ -220,3 +221,20 @@ def test_what_does_not_fit_into_a_frame_is_refused(tmp_path: Path, monkeypatch: 
         with pytest.raises(UserError, match="ask for less"):
             client.queue("mail").peek()
         assert client.submit(SAME, 1).result(WAIT_S) == 1
+
+
+def test_a_task_leaves_a_worker_that_can_open_no_new_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with (
+        PoolProcesses(tmp_path) as pool,
+        pool.client() as client,
+        contextlib.closing(Relay(("127.0.0.1", pool.port))) as relay,
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(pool, "port", int(relay.address.partition(":")[2]))
+            pool.start_node("blocked")
+        client.submit("builtins:exec", "import plesio.pool.worker.large_values as x; x.UNREACHABLE_S = 1").result(WAIT_S)
+        relay.to = "127.0.0.1", 1
+        future = client.submit("builtins:len", DATA, retries=0)
+        wait_for(lambda: not client.ask("workers"), "the blocked slot has left", WAIT_S)
+        pool.start_node("healthy")
+        assert future.result(WAIT_S) == len(DATA)

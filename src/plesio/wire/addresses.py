@@ -232,8 +232,10 @@ class LeaderFile:
     def watch(self, leader: HostPort, epoch: float, closed: Callable[[], bool], leave: Callable[[], object]) -> None:
         """See `LeaderSearch.watch`."""
 
-        def successor(_: HostPort) -> int:
-            return found if (found := self._read()[0]) > epoch else -1
+        def successor(_: HostPort) -> float:
+            found, address = self._read()
+            is_relayed = found == int(epoch) and address != leader  # a stranger may have the former leader's port
+            return epoch + 1 if found > epoch or is_relayed else -1
 
         LeaderSearch([(str(self._path), 0)], successor).watch(leader, epoch, closed, leave)
 

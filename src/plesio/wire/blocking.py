@@ -62,6 +62,13 @@ class BlockingChannel:
         """Has this side closed the channel?"""
         return self.sock.fileno() < 0
 
+    def is_connected(self) -> bool:
+        """Return whether neither side has ended the connection. This reads no data."""
+        if self.closed:
+            return False
+        (ended := select.poll()).register(self.sock, getattr(select, "POLLRDHUP", 0))  # `poll` always reports errors
+        return not ended.poll(0)
+
     def is_receiving(self, tag: str) -> bool:
         """Return whether a message with this tag has partly arrived, and its bytes keep coming."""
         head = self._buffer[HEADER.size : HEADER.size + len(tag) + 8]  # the tag follows two short headers of msgpack

@@ -1,7 +1,8 @@
 # run: for loop in for counter; do plesio run --learners 2 --name $loop --strategy sync FILE $loop || exit 1; done
 # prints: for: the schedule's epochs: [1, 2, 3, 4]
-# prints: counter: the schedule's epochs: [1, 2, 3, 4]
+# prints: ...warning: ...If the schedule counts epochs, it can end too early...
 # A loader's pass stays open between the epochs. The scheduler must still take one step for each epoch.
+# If a counter ends the epochs, plesio cannot see them, and the summary must warn.
 import sys
 
 import torch

@@ -313,3 +313,9 @@ def test_the_threads_that_watch_standbys_end_before_the_interpreter_does() -> No
         "LeaderSearch([('b', 1)], lambda _: 0).watch(('a', 1), 1, lambda: False, print)"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+def test_a_hosts_own_worker_leaves_an_old_address_that_leads_to_the_new_leader(tmp_path: Path) -> None:
+    (file := addresses.LeaderFile(tmp_path / "leader")).write(2, "new:1")
+    file.watch(("old", 1), 2, (left := threading.Event()).is_set, left.set)
+    assert left.wait(60)

@@ -425,3 +425,13 @@ def test_a_kept_iterator_does_not_hide_where_a_script_continues(tmp_path: Path, 
     kept = iter((late := Learner(dealer, 0, loader(), base=2 * BATCHES)).loaders[0])
     next(kept)
     assert with_for(late, dealer, 2, 6) == [set(), set(), {4}, {5}]
+
+
+def test_a_replay_does_not_lower_a_rate_again_that_is_a_tensor() -> None:
+    late = Learner(Dealer(), 1, base=BATCHES)
+    (group := late.optimizer.param_groups[0])["lr"] = torch.tensor(0.5)
+    (loaded := late.script.engine.replica.optimizers.loaded).load([late.optimizer], [[{"lr": 0.5}]], [[{"lr": 0.25}]])
+    loaded.hide_rates(True)
+    group["lr"] *= 0.5
+    loaded.hide_rates(False)
+    assert group["lr"].item() == 0.25

@@ -16,7 +16,7 @@ class Script:
     """One of two learners in a loop without a loader. It joins when `run.step` is `joined`, and ignores its first step."""
 
     learners, loads, between_passes = 2, False, False
-    dealt, resumption = None, SimpleNamespace(is_after_epoch=False)
+    resumption = SimpleNamespace(is_after_epoch=False)
 
     def __init__(self, joined: int, follows_steps: bool, scale: int = 2) -> None:
         self.stepped_schedules: dict[type, object] = {}

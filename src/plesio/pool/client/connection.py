@@ -196,17 +196,17 @@ class PoolConnection:
     def _read_or_wait(self, condition: Callable[[], bool], timeout_s: float, may_connect: bool) -> None:
         """Read the socket once, or wait while another thread reads it. Return at once if `condition()` is already true."""
         self._read_s = time.perf_counter() if self._broken is None else 0.0  # 0: let the background thread reconnect
-        if (may_connect or self._broken is None) and self._reading.acquire(blocking=False):
-            try:
+        try:  # Ctrl-C can come right after `acquire`
+            if (may_connect or self._broken is None) and self._reading.acquire(blocking=False):
                 if not condition():
                     self._read(timeout_s, may_connect)
                 self._read_s = time.perf_counter()
-            except KeyboardInterrupt:  # see `flush`
-                self._broken = self._channel
-                raise
-            finally:
+                return self._reading.release()
+        except BaseException as error:
+            if self._reading._is_owned():  # type: ignore[attr-defined]
+                self._broken = self._channel if isinstance(error, KeyboardInterrupt) else self._broken  # see `flush`
                 self._reading.release()
-            return
+            raise
         with self._received:
             self._waiting += 1
             if not condition():

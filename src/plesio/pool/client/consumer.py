@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from plesio.errors import LeaseLost
-from plesio.pool.client.future import in_loop
+from plesio.pool.client.future import in_loop, wait_for_event
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
@@ -71,10 +71,8 @@ class MessageConsumer:
             if timeout == 0:
                 await asyncio.to_thread(self._link.ask, "waiting", queue)
             else:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(timeout):  # Python 3.11's `wait_for` can swallow a cancellation
-                        await arrived.wait()
-                if not arrived.is_set() and self._is_due(timeout):
+                await wait_for_event(arrived, timeout)
+                if not self.messages.arrived(request.number) and self._is_due(timeout):
                     await asyncio.to_thread(self._wait_for_pool, queue)
             self._link.check()
         except BaseException:

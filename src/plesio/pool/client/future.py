@@ -279,6 +279,19 @@ def in_loop(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args:
         loop.call_soon_threadsafe(call, *args)
 
 
+async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
+    """Wait until the event is set. Set it after `timeout` seconds.
+
+    Python 3.11's `wait_for` can swallow a cancellation. Before 3.11.3, `asyncio.timeout` fails in a cancelled task.
+    """
+    timer = None if timeout is None else asyncio.get_running_loop().call_later(timeout, event.set)
+    try:
+        await event.wait()
+    finally:
+        if timer is not None:
+            timer.cancel()
+
+
 def _wraps(added: object, callback: object) -> bool:
     return isinstance(added, functools.partial) and added.func is in_loop and added.args[1] is callback
 

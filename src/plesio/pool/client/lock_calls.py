@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary, ref
 import msgspec
 
 from plesio.errors import LeaseLost, UserError, WouldDeadlock
-from plesio.pool.client.future import Future, in_loop
+from plesio.pool.client.future import Future, in_loop, wait_for_event
 from plesio.pool.client.link import Link
 from plesio.pool.client.notices import say
 from plesio.pool.core import effects as e
@@ -159,9 +159,7 @@ class LockRequests:
             self._wake[request.number] = lambda: in_loop(loop, arrived.set)
         try:
             self._link.send(request)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout):  # Python 3.11's `wait_for` can swallow a cancellation
-                    await arrived.wait()
+            await wait_for_event(arrived, timeout)
             self._link.check()
             if self._left_barrier(request):
                 await self.call_async(lambda requests: requests.release(request.number))

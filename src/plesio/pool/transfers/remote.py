@@ -42,9 +42,14 @@ class RemoteShares:
 
     While the pool is down, a transfer waits for it, until `ending()` is true. Then it raises TransferFailed.
     A slot also waits while the pool refuses it, e.g. because a certificate has expired: that is no fault of the task.
+    `on_unreachable`: called after each attempt to connect that got no answer, with the time of the first attempt.
     """
 
-    def __init__(self, pool: PoolPort, role: str, tls: Tls | None, ending: Callable[[], bool]) -> None:
+    def __init__(
+        self, pool: PoolPort, role: str, tls: Tls | None, ending: Callable[[], bool],
+        on_unreachable: Callable[[float], None] = lambda since_s: None,
+    ) -> None:  # fmt: skip
+        self._on_unreachable = on_unreachable
         self._pool = pool
         self._role = role
         self._tls = tls
@@ -131,12 +136,15 @@ class RemoteShares:
         with contextlib.suppress(IndexError):
             return self._idle.pop()
         pool, pauses, say_s = self._pool, ReconnectPauses(), time.monotonic() + SAY_S
+        began_s = time.monotonic()
         while True:
             try:
                 return connect(pool.host, pool.port, pool.token, self._role, self._tls, kind="bulk")
             except (OSError, WireError, AccessRefused) as error:  # the pool has accepted this peer; see reconnect.py
                 what = "cannot be used" if isinstance(error, AccessRefused) else "does not answer"
                 problem = f"the pool at {describe(pool.host, pool.port)} {what} ({error})"
+                if not isinstance(error, AccessRefused):
+                    self._on_unreachable(began_s)
                 if self._ending():
                     raise TransferFailed(f"a large value was not transferred: {problem}") from error
             if time.monotonic() > say_s:

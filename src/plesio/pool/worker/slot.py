@@ -25,10 +25,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import RESERVED
-from plesio.pool.segments import shares_in
-from plesio.pool.transfers.remote import RemoteShares
-from plesio.pool.transfers.repeated import RepeatedValues
-from plesio.pool.worker import command_line, context, leftovers, modules, submitted
+from plesio.pool.worker import command_line, context, large_values, leftovers, modules, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.interrupts import interrupt, is_in_asyncio
 from plesio.pool.worker.settings import ConcurrentCalls, QueuedTask, SlotSettings
@@ -74,8 +71,7 @@ class WorkerSlot:
         self._progress: dict[int, bytes] = {}  # task id -> the newest progress, if it is not sent yet
         self.leaving = False
         self.current = 0  # id of the running task; 0: none
-        remote = RepeatedValues(RemoteShares(settings, "slot", tls, lambda: self.leaving))
-        self.shares: SegmentStore = shares_in(settings.pool) if settings.pool else remote
+        self.shares: SegmentStore = large_values.shares_of(self)
         self.concurrent: ConcurrentCalls | None = None
         self._make_concurrent = make_concurrent
         self._is_concurrent: dict[str, bool] = {}  # by function name: can many calls of it run in parallel?

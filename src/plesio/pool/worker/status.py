@@ -41,6 +41,10 @@ class SlotStatus:
         """Record which task occupies the slot, and since when; 0: none. This includes its import and its result."""
         _TAKEN.pack_into(self._memory, _TAKEN_OFFSET, id, at_s)
 
+    def taken_s(self) -> float:
+        """Return since when a task occupies the slot, on the monotonic clock; 0.0: none does."""
+        return float(_TAKEN.unpack_from(self._memory, _TAKEN_OFFSET)[1])
+
     def slow_task(self) -> int:
         """Return the task that has occupied the slot for more than STUCK_S; 0: none."""
         now_s = time.monotonic()  # first, because the task may end before the next line

@@ -60,8 +60,8 @@ class LoadedSettings:
                 fixed = ("params", *IMPLEMENTATION, *(SCHEDULED if "initial_lr" in new or "initial_lr" in own else ()))
                 changed = {k: v for k, v in new.items() if k not in fixed and own.get(k) == old.get(k) and v != old.get(k)}
                 changed = {k: in_own_form(group, k, v, new.get(FORM + k)) for k, v in changed.items() if FORM not in k}
-                if "lr" in changed and isinstance(group.get("lr"), int | float):
-                    self.rates.append((optimizer, index, group["lr"], changed["lr"]))
+                if "lr" in changed and isinstance(own.get("lr"), int | float):
+                    self.rates.append((optimizer, index, own["lr"], new["lr"]))
                 group.update(changed)
         self.hide_rates(hidden)
 
@@ -73,7 +73,7 @@ class LoadedSettings:
         for optimizer, index, own, loaded in found:
             before, after = (loaded, own) if hidden else (own, loaded)
             if index < len(optimizer.param_groups) and optimizer.param_groups[index]["lr"] == before:
-                optimizer.param_groups[index]["lr"] = after
+                optimizer.param_groups[index]["lr"] = in_own_form(optimizer.param_groups[index], "lr", after)
                 self.rates.append((optimizer, index, own, loaded))
 
     @contextmanager
@@ -91,4 +91,5 @@ class LoadedSettings:
         """Restore the loaded rates after a replayed loop, because they contain what the script has done in that loop."""
         for place, (optimizer, index, _, loaded) in enumerate(self.rates):
             if index < len(groups := optimizer.param_groups) and groups[index]["lr"] != loaded:
-                self.rates[place], groups[index]["lr"] = (optimizer, index, groups[index]["lr"], loaded), loaded
+                self.rates[place] = optimizer, index, float(groups[index]["lr"]), loaded
+                groups[index]["lr"] = in_own_form(groups[index], "lr", loaded)

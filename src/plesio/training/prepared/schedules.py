@@ -14,6 +14,7 @@ from plesio.processes import logs
 from plesio.training.learner.last_rate import LastRate
 from plesio.training.prepared.checkpoints import Resumption
 from plesio.training.prepared.rhythm import Rhythm, position
+from plesio.training.protocol import TOO_EARLY
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
@@ -26,7 +27,7 @@ JUMPS = (
     "the script calls `step()` of its {} only every {} steps of this learner. So the learning rate changes in larger jumps "
     "than without plesio, and differs between the learners. Call the scheduler after each step of the optimizer, and give "
     "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`. If the schedule counts "
-    "epochs, it ends too early; then make the scheduler after run.prepare(...)"
+    f"epochs, it can {TOO_EARLY}; then make the scheduler after run.prepare(...)"
 )
 
 
@@ -48,7 +49,6 @@ class RunProgress(Protocol):
     replaying: bool
     loads: bool
     passes: int
-    dealt: Any
     stepped_schedules: dict[object, tuple[dict[str, Any], int]]
     activity: int
     resumption: Resumption
@@ -84,7 +84,7 @@ class Following:
         self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
         self.late, self.rhythm = script.replaying, Rhythm(script.own_steps)
         self.start: Any = None  # in a late learner: the scheduler's state and the optimizer's settings before any step
-        self._told = self._jumped = self._by_length = False  # see `_check_length`
+        self._told = self._jumped = False
         self.settled = self.loaded = False  # see `settle`; `loaded`: whether a late learner has loaded the scheduler's state
         self.forwards = False  # see `is_forwarded`
         self.epoch_now: Callable[[], object] | None = None  # see `set_scale`; None once an epoch has had two calls
@@ -133,17 +133,9 @@ class Following:
             self._epoch, self.done = epoch, self.done + 1
             return 1
         self.epoch_now = None
-        self._check_length()
         times = self.due()
         self._jumped = times > 1 and self.rhythm.count > 1 and self.rhythm.gap > SLACK
         return times
-
-    def _check_length(self) -> None:
-        """Count one learner's steps while each call comes after `len(loader)` steps. A counter then ends the epochs."""
-        script = self.script
-        if self._by_length or (self.calls == self.scale == 1 < script.own_steps and script.dealt is not None):
-            self._by_length = script.own_steps == self.calls * script.dealt.planned
-            self.scale = script.learners if self._by_length else 1
 
     def check_rhythm(self, scheduler: Any) -> None:
         """Before each step: warn once if the script steps the scheduler so rarely that this learner's rate can be wrong."""

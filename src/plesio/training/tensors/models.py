@@ -20,7 +20,8 @@ FILE = "file."  # in a state file, a tensor with this prefix holds the bytes of 
 CONFIG_FILE = re.compile(r"(generation_|inner_)?config(-[0-9]{1,4})?\.json")  # the only names that such a file may have
 # The settings of transformers and PEFT that change a model's results, but not the shapes of its weights.
 COMPUTING = re.compile(
-    r"(?!summary_)(.*_)?(heads?|act|activation|activation_function|eps|epsilon|sliding_window|softcapping|experts_per_tok)"
+    r"(?!summary_|adam_)"
+    r"(.*_)?(heads?|act|activation|activation_function|eps|epsilon|sliding_window|softcapping|experts_per_tok)"
     r"|rope_theta|rope_type|factor|partial_rotary_factor|use_parallel_residual|is_decoder|scale_attn_.*"
     r"|lora_alpha|use_rslora"
 )
@@ -153,7 +154,7 @@ def _computing(config: Any) -> dict[str, Any]:
             found[key] = {str(number): str(label) for number, label in value.items()}
         elif isinstance(value, str | int | float) and COMPUTING.fullmatch(str(key)):
             found[str(key)] = value
-        elif (isinstance(value, dict) or hasattr(type(value), "to_json_string")) and (inner := _computing(value)):
+        elif (isinstance(value, dict) or hasattr(type(value), "model_type")) and (inner := _computing(value)):
             found[str(key)] = inner
     return found
 
