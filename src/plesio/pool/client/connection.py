@@ -28,6 +28,7 @@ from plesio.pool.client.notices import note_blocking, note_full_queue, note_lost
 from plesio.pool.client.requests import ANSWER_S, COMMANDS, OpenRequests
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
+from plesio.pool.client.wakeup import Wakeup
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.transfers.client_values import ClientValues
@@ -52,8 +53,7 @@ class PoolConnection:
     def __init__(self, address: Address, shares: Shares | None = None, resubmit: bool = True) -> None:
         self.address = address
         self._shares, self._resubmit = shares, resubmit
-        self.locks = LockRequests(self)
-        self.requirements = RequirementWatch()
+        self.locks, self.requirements = LockRequests(self), RequirementWatch()
         self._closed = False
         self.is_inherited = self._must_open = False  # see `_leave_to_parent`
         self._begin_session()
@@ -78,7 +78,7 @@ class PoolConnection:
         self._flushed_s = 0.0
         self._term = self._seen = 0  # see ClientUp
         self._heard_s = 0.0  # when the pool last sent a message, or had no task to confirm
-        self._wake = threading.Event()
+        self._wake = Wakeup()
         self._thread = threading.Thread(target=self._run, name="plesio-client", daemon=True)
 
     def open(self) -> None:

@@ -19,7 +19,7 @@ from plesio.training.tensors import buffers, shards
 from plesio.training.tensors.optimizers import read_step
 
 TABLE_STEPS = 20  # sparse tables can be huge, so they are only compared in this many first steps
-STATE_STEPS = 3  # likewise, optimizers' states: only a change in each step needs fillers, not one between epochs
+STATE_STEPS = 3  # optimizers' states are compared in this many first steps; a change between epochs needs no fillers
 MISSED = "it has applied a step without the script's change of the weights"
 UNEQUAL = (
     "the script changes weights outside of its optimizer, for example with clamp_ or a moving average, and this learner has "
