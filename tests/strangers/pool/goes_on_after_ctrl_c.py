@@ -1,7 +1,7 @@
 # Ctrl-C arrives while the client handles an answer of the pool. A notebook goes on, and must still get that answer.
-# prints: result: interrupted, then NoneType
-# prints: failure: interrupted, then ...
-# prints: message: interrupted, then NoneType
+# prints: result: interrupted, then succeeded
+# prints: failure: interrupted, then failed
+# prints: message: interrupted, then succeeded
 import threading
 import time
 
@@ -28,4 +28,4 @@ with plesio.connect(workers=1) as client:
             while time.monotonic() < until_s:  # the client's own thread may get an answer first
                 (future := call()).exception(60)
         except KeyboardInterrupt:
-            print(f"{name}: interrupted, then", type(future.exception(60)).__name__)
+            print(f"{name}: interrupted, then", "succeeded" if future.exception(60) is None else "failed")

@@ -92,14 +92,12 @@ class ClientSubmissions:
 
     def confirm(self, first: int, count: int) -> Group | None:
         """Remove and return `count` answered tasks, from number `first` on. Returns None if no sent group begins there."""
-        group = self._sent.pop(first, None)
-        if group is None:
+        if (group := self.answered(first, count)) is None:
             return None
-        args, rest = group.args[:count], group.args[count:]
-        if rest:
+        if rest := self._sent.pop(first).args[count:]:
             self._sent[first + count] = msgspec.structs.replace(group, first=first + count, args=rest)
-        self.unconfirmed -= len(args)
-        return msgspec.structs.replace(group, args=args) if rest else group
+        self.unconfirmed -= len(group.args)
+        return group
 
     def postpone(self, first: int, until_s: float, is_full: bool = True) -> None:
         """Note that the group whose first task is `first` must be sent again at `until_s`.

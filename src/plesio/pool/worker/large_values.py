@@ -31,7 +31,8 @@ def shares_of(slot: TransferringSlot) -> SegmentStore:
     """Return the slot's store for large values.
 
     A firewall can block new connections, and leave the slot's own one open. The pool would then wait for the task for ever.
-    So the slot leaves, and its tasks run elsewhere. That loses the task's result, so it waits as long as the task has taken.
+    So the slot leaves, and its tasks run elsewhere. Leaving loses the task's result.
+    So the slot first keeps trying for as long as the task has run, and for at least UNREACHABLE_S.
     """
 
     def on_unreachable(since_s: float) -> None:

@@ -54,7 +54,7 @@ def state_versions(optimizers: list[Optimizer]) -> dict[str, int]:
 
 
 def seed_for(optimizer: Optimizer, steps: int) -> int:
-    """Return a seed for this learner's step with this number. Torch's own optimizers draw no random numbers, and get 0."""
+    """Return the seed for the step after `steps` steps. Torch's own optimizers draw no random numbers, and get 0."""
     return 0 if type(optimizer).__module__.startswith("torch.optim") else seeds.mix(torch.initial_seed(), steps)
 
 
