@@ -50,12 +50,16 @@ class DataPosition(msgspec.Struct, frozen=True, array_like=True):
     `batches`: for each of the script's loaders, the mean number of batches in a step; 0: unknown.
     `idle`: for each loader, the share of the steps in its passes that took only other loaders' batches.
     `used`: for each loader, how many of the steps took its batches; empty if that is unknown.
+    `equal_steps`: replaces `steps` if the coordinator deals a loader, but all learners take equally many steps.
+    `slack`: by how many steps the complete parts of a stream can differ so far. None: `run.step` may end the script.
     """
 
     steps: StepCount | None = None
     batches: Annotated[tuple[BatchCount, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
     idle: Annotated[tuple[Annotated[float, msgspec.Meta(ge=0, le=1)], ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
     used: Annotated[tuple[StepCount, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
+    equal_steps: StepCount | None = None
+    slack: StepCount | None = None
 
 
 class Contribution(msgspec.Struct, frozen=True, array_like=True):

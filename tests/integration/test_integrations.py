@@ -10,14 +10,16 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
+from transformers import AutoModelForCausalLM, Trainer, TrainerControl, TrainerState, TrainingArguments
+from transformers.optimization import GreedyLR
 
 from plesio.errors import UserError
-from plesio.integrations.transformers import attach
+from plesio.integrations.transformers import RunFlow, attach
 from plesio.training.run import Run
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -266,3 +268,21 @@ def test_a_restarted_learner_ignores_lightnings_checkpoint_but_a_new_run_refuses
     (tmp_path / "saved/last.ckpt").touch()  # as if the script had downloaded it
     again = subprocess.run([*command[:3], "resume", "runs/second"], cwd=tmp_path, capture_output=True, timeout=300)
     assert again.returncode == 2 and b"a new run cannot resume" in again.stderr, again
+
+
+def test_a_slow_trainer_that_takes_over_does_not_save_under_an_existing_name(tmp_path: Path) -> None:
+    (tmp_path / "checkpoint-60").mkdir()
+    TrainerState(global_step=60, best_metric=1.0).save_to_json(str(tmp_path / "checkpoint-60/trainer_state.json"))
+    run, trainer = Mock(first=True, finished=False), Mock(_globalstep_last_logged=40)
+    run.script.ignores_steps, run.script.engine.arrivals.spec.started_unix_s = False, 0
+    arguments = TrainingArguments(str(tmp_path), report_to="none")
+    state, control = TrainerState(epoch=0, global_step=50, save_steps=10, num_train_epochs=3), TrainerControl()
+    RunFlow(run, trainer).on_step_end(arguments, state, control)
+    assert (state.global_step, state.best_metric, control.should_save) == (61, 1.0, False)
+    assert state.global_step - trainer._globalstep_last_logged == 10
+
+
+def test_each_trainer_evaluates_for_a_greedy_schedule() -> None:
+    flow = RunFlow(Mock(first=False), Mock(callback_handler=Mock(callbacks=[])))
+    flow.on_train_begin(Mock(), None, None, lr_scheduler=GreedyLR(torch.optim.SGD([torch.zeros(1)], 0.1)))
+    assert flow.evaluates

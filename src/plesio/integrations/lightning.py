@@ -73,7 +73,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.run._refuse_group("Lightning")
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._loaders: list[EpochLoader] = []
-        self._missed_steps = 0  # how many steps each learner had taken when this one joined
+        self._missed_steps = 0  # how many steps lie before the position at which this learner has joined
         self._added = 0  # see `_add_batch`
         self._ignoring = ExitStack()
         self._preparing = ExitStack()  # open during `prepare_data`
@@ -143,7 +143,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             raise UserError("trainer.fit() was called twice, but a learner can train only once in a run")
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
-        self._missed_steps = self.run.script.missed if self.run.script.position.is_own else self.run.step
+        self._missed_steps = self.run.script.missed if self.run.script.position.has_own_steps else self.run.step
         ignore_checkpoint(trainer._checkpoint_connector, self.run.script.resumption.may_ignore)
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -42,7 +43,7 @@ def attach(trainer: Trainer, run: Run | None = None) -> Run:
     trainer.accelerator.dataloader_config.dispatch_batches = False
     trainer.__class__ = type(type(trainer).__name__, (AttachedTrainer, type(trainer)), {"run": run})
     trainer.remove_callback(DefaultFlowCallback)
-    trainer.add_callback(RunFlow(run, trainer.callback_handler.callbacks))
+    trainer.add_callback(RunFlow(run, trainer))
     return run
 
 
@@ -59,10 +60,17 @@ def _check(trainer: Trainer) -> None:
         )
 
 
+def _may_act_on_results(callback: Any) -> bool:
+    """Return whether this callback may stop or change the training after an evaluation."""
+    package = str(getattr(callback.on_evaluate, "__module__", "")).partition(".")[0]
+    return isinstance(callback, EarlyStoppingCallback) or package not in ("transformers", "plesio")
+
+
 class AttachedTrainer(Trainer):
     """Overrides methods that transformers documents for subclasses. `attach` adds this class to the trainer's bases."""
 
     run: Run
+    _trains = False  # whether the script has called `train`
     _checkpoint: Any = None  # the checkpoint from which the script wants to resume
     _batches_in_epoch: int | None = None  # how many batches an epoch has for all learners together
     _loss: Any = None  # the loss of the optimizer step under way
@@ -71,11 +79,13 @@ class AttachedTrainer(Trainer):
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         if self.run.script is not None:
             raise UserError("trainer.train() was called twice, but a learner can train only once in a run")
-        self._checkpoint = resume_from_checkpoint
+        self._checkpoint, self._trains = resume_from_checkpoint, True
         return super().train(None, *args, **kwargs)
 
     def get_train_dataloader(self) -> Any:
         loader = super().get_train_dataloader()
+        if not self._trains or self.run.script:  # the script looks at its data
+            return loader
         self._batches_in_epoch = len(loader) if hasattr(loader.dataset, "__len__") else None
         _, _, loader = self.run.prepare(self.model, self.create_optimizer(), loader)
         loader.divided.trains = True  # else the loader could assume that the script only reads its data
@@ -119,6 +129,7 @@ class AttachedTrainer(Trainer):
         batches, *others = super().get_batch_samples(self._until_last(epoch_iterator), *args, **kwargs)
         if not batches:
             self.control.should_epoch_stop = True
+            self.state.epoch = float(math.ceil(self.state.epoch or 0))  # a slow learner gets fewer batches than expected
         return batches, *others
 
     def _until_last(self, batches: Iterable[Any]) -> Iterator[Any]:
@@ -143,9 +154,8 @@ class RunFlow(DefaultFlowCallback):
     the steps, although a fast learner must take more steps than a slow one.
     """
 
-    def __init__(self, run: Run, callbacks: list[Any]) -> None:
-        self.run = run
-        self.callbacks = callbacks  # all callbacks of the Trainer
+    def __init__(self, run: Run, trainer: Trainer) -> None:
+        self.run, self.trainer = run, trainer
         self.epochs = 0  # how many epochs have begun
         self.stepped = False  # whether the model was trained in this epoch
         self.needs_result = False  # whether every learner needs the results of evaluations, e.g. to stop early
@@ -158,10 +168,9 @@ class RunFlow(DefaultFlowCallback):
         return self.needs_result or self.run.first
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if isinstance(kwargs["lr_scheduler"], ReduceLROnPlateau) or any(
-            isinstance(callback, EarlyStoppingCallback) for callback in self.callbacks
-        ):
-            self.needs_result = True
+        scheduler = kwargs["lr_scheduler"]
+        follows_loss = isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR"
+        self.needs_result = follows_loss or any(map(_may_act_on_results, self.trainer.callback_handler.callbacks))
         self.knows_best = self.run.first and not self.run.replaying
         args.eval_on_start = args.eval_on_start and self.evaluates
 
@@ -221,10 +230,10 @@ class RunFlow(DefaultFlowCallback):
             participant.report_loss(metrics["eval_loss"], metrics.get("eval_runtime", 0.0))
 
     def _adopt_best(self, args: Any, state: Any) -> None:
-        """When this learner takes over the saving, read which checkpoint is the best. Otherwise it would delete that one."""
-        if self.knows_best or not self.run.first:
+        """When this learner takes over the saving, read the newest checkpoint. Otherwise it could replace the best one."""
+        knew, self.knows_best = self.knows_best, self.run.first
+        if knew or not self.knows_best:
             return
-        self.knows_best = True
         spec = None if self.run.script is None else self.run.script.engine.arrivals.spec
         assert spec is not None
         files = {path.stat().st_mtime: path for path in Path(args.output_dir).glob("checkpoint-*/trainer_state.json")}
@@ -233,6 +242,9 @@ class RunFlow(DefaultFlowCallback):
                 saved = json.loads(path.read_text())
                 for name in ("best_metric", "best_global_step", "best_model_checkpoint"):
                     setattr(state, name, saved.get(name))
+                behind = max(0, saved["global_step"] + 1 - state.global_step)  # a checkpoint's name is its step
+                state.global_step += behind
+                self.trainer._globalstep_last_logged += behind  # the next logged loss is a mean since that step
                 return
 
     def _in_last_epoch(self, state: Any) -> bool:

@@ -201,6 +201,7 @@ class Status(WireMessage, frozen=True):
     parts: tuple[tuple[str, bool, int], ...] = ()  # see `stream_parts.unfinished`
     lost_steps: int = 0  # see `stream_parts.lost_steps`
     part_steps: dict[int, int] = {}  # how many steps each part of a stream has had
+    unequal_steps: tuple[int, ...] = ()  # see `stream_parts.unequal_steps`
 
 
 class SubscribeVersions(WireMessage, frozen=True):

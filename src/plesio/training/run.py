@@ -82,7 +82,7 @@ class Run(StateKeeper):
         self._alone_next = 0  # number of the next unit, counted over all epochs, if plesio did not start the script
         self.script: PreparedScript | None = None  # what `prepare` has prepared
         self._prepared = False
-        self._evaluations = 0  # how often the script has called `evaluate_on`
+        self._evaluations: dict[str, tuple[str, int]] = {}  # see `evaluation.next_name`
         self._steps_alone: Any = None  # the StepsAlone of a prepared script that plesio did not start
         self._shared: Any = None  # the SharedClient of a script that plesio did not start
         self._first = first
@@ -248,15 +248,12 @@ class Run(StateKeeper):
         `measure(batch)` returns the batch's mean: a number, or a dict of numbers. The result is the mean over all samples.
         If `collate_fn` joins the samples' rows, as `torch.cat` does, each row counts as a sample.
         If the dict has the key `loss`, the run's table and report show this value as the held-out loss.
-        Call `evaluate_on` equally often in every learner, ideally after a training loop, when all models are equal.
+        Learners share the work if they call it from the same line, at the same point of the training. Otherwise each one
+        measures all data. The best place for the call is after a training loop, when all models are equal.
         """
-        from plesio.training.prepared.evaluation import evaluate
+        from plesio.training.prepared.evaluation import evaluate, next_name
 
-        self._evaluations += 1
-        name = str(self._evaluations)
-        if self._engine is not None and self._engine.participant.came_late and self._engine.participant.first.held:
-            # measure again: the run's result can be that of an older model, but this learner saves the newest one
-            name += " " + self._engine.settings.incarnation
+        name = "" if self._engine is None else next_name(self._engine, self.script, self._evaluations)
         began_s, alone = time.monotonic(), self.script and self.script.loaded_weights.in_model  # of this learner only
         found = evaluate(None if alone else self._engine, loader, measure, name, self.script.learners if self.script else 1)
         if self._engine is not None and self.first and isinstance(found, dict) and "loss" in found:

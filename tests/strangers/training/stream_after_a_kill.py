@@ -1,6 +1,7 @@
 # run: plesio run --learners 2 --strategy sync FILE && echo records: $(wc -l < trained) $(sort -u trained | wc -l)
 # prints: records: 240 240
 # never: Traceback
+# never: unequal numbers
 import os
 import signal
 from pathlib import Path

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,7 @@ from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core import stream_parts
 from plesio.training.core.arrivals import Arrivals
+from plesio.training.core.positions import StreamPart
 from plesio.training.core.push_log import PushLog
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.transaction import RunState
@@ -324,3 +326,18 @@ def test_a_resumed_run_on_a_pool_does_not_wait_for_a_learner_whose_script_has_en
     members.give(s.StartRun(members.state.durable.spec, gather=True), s.ReportBase("pool-1", 1, Version(1, 2)))
     members.give(s.PushArrived("y", Contribution("r", "pool-1", 1, 2, (Version(1, 2),), 8, 1)))
     assert members.state.durable.merging is not None
+
+
+@pytest.mark.parametrize(
+    ("steps", "slack", "is_late", "warns"),
+    [(47, 4, True, True), (99, 4, True, True), (76, 4, True, False), (47, None, True, False), (47, 4, False, False)],
+)
+def test_a_finished_run_compares_its_parts_after_a_restart(steps: int, slack: Any, is_late: bool, warns: bool) -> None:
+    state = (members := with_stream()).state
+    if is_late:
+        welcome(members, "laptop")
+    ends = DataPosition(80, slack=slack), DataPosition(steps, slack=slack)
+    state.durable.parts = {number: StreamPart(committed=end, done=True) for number, end in enumerate(ends)}
+    assert not stream_parts.unequal_steps(state)
+    state.durable.finished = "all scripts ended"
+    assert stream_parts.unequal_steps(state) == (80, steps) * warns

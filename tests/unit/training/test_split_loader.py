@@ -223,11 +223,25 @@ def test_a_stream_counts_no_steps_for_learners_that_have_ended(live: int) -> Non
     assert learner.script.steps == live * len(OWN)
 
 
-def test_a_learner_that_trains_on_dealt_batches_continues_at_the_mean_step() -> None:
+def test_a_learner_that_may_take_over_dealt_batches_continues_at_the_mean_step() -> None:
     learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True), DataLoader(Stream()))
-    for _ in zip(*learner.loaders, strict=False):
+    for _ in zip(learner.loaders[0], itertools.cycle(learner.loaders[1]), strict=False):
         learner.train()
     assert learner.script.engine.push_log.position == DataPosition(None, (1.0, 1.0))
+
+
+@pytest.mark.parametrize("lives", [[7], [20], [27, 24], [79]])
+@pytest.mark.parametrize("mean", [3, 60])
+def test_a_zip_continues_at_its_own_step_whatever_the_others_have_trained(lives: list[int], mean: int) -> None:
+    dealer, loaders = Dealer(), (DataLoader(numbers()), DataLoader(numbers()))
+    for number, life in enumerate([*lives, None]):
+        learner = Learner(dealer, 0, *loaders, base=mean if number else 0)
+        for _ in (pair for _ in range(4) for pair in zip(*learner.loaders, strict=False)):
+            learner.train()
+            if learner.script.position.steps - learner.script.position.joined == life:
+                break
+        dealer.position = getattr(learner.script.engine.push_log, "position", None)
+    assert len(set(dealer.done)) == len(dealer.done) == 4 * len(OWN)
 
 
 def test_a_late_learner_that_reads_ahead_skips_its_epochs() -> None:

@@ -15,6 +15,8 @@ from plesio.training.core.positions import StreamPart
 from plesio.training.core.state import DurableRun
 from plesio.training.core.transaction import RunState, RunTransaction
 
+SKIPPED = 0.01  # a script itself may skip this share of its steps, for example after an overflow
+
 
 def has_stream(durable: DurableRun) -> bool:
     """Return whether the run's script trains only on data that the coordinator does not deal."""
@@ -103,6 +105,20 @@ def lost_steps(state: RunState) -> int:
     durable, final = state.durable, state.volatile.final_steps
     read = sum(max(part.steps, final.get(number, 0)) for number, part in durable.parts.items())
     return max(0, read - durable.steps_merged - sum(push.steps for push in durable.held)) if durable.finished else 0
+
+
+def unequal_steps(state: RunState) -> tuple[int, ...]:
+    """Return the steps of each part of a finished run, if a restart has probably made them differ. Otherwise return ().
+
+    plesio must guess where some loops continue. This check finds a wrong guess in any kind of loop.
+    """
+    durable, final = state.durable, state.volatile.final_steps
+    ends = {n: x.newest for n, x in sorted(durable.parts.items()) if x.done and x.newest and x.newest.slack is not None}
+    if not (durable.finished and ends and any(member.joined for member in durable.members.values())):
+        return ()
+    steps = tuple(max(end.steps or 0, final.get(number, 0)) for number, end in ends.items())
+    slack = max(SKIPPED * max(steps), *(end.slack or 0 for end in ends.values()))
+    return steps if max(steps) - min(steps) > slack else ()
 
 
 def _own_part(durable: DurableRun, name: str) -> int | None:

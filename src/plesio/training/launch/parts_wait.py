@@ -1,4 +1,4 @@
-"""Decides how long a run waits for the parts of a stream on other machines. Pure; callers pass the time."""
+"""Decides how long a run waits for the parts of a stream on other machines, and warns of missing steps. Pure."""
 
 from __future__ import annotations
 
@@ -17,6 +17,21 @@ LATER_PARTS = (
     "this machine's scripts have ended before all parts of the data were trained. So files that a script has saved may "
     "lack the last steps; use model.safetensors in the run's folder"
 )
+LOST_STEPS = (
+    "the batches of {} step(s) are not in the model. A fault has lost these steps, and plesio cannot read "
+    "a stream backwards. To lose no batch, use a dataset with `__getitem__` and `__len__`"
+)
+UNEQUAL_STEPS = (
+    "the parts of the data have had unequal numbers of steps: {}. So a restarted learner has probably skipped or repeated "
+    "batches; see docs/guides/port-a-script.md. Ignore this warning if the learners' scripts may end at different steps, as "
+    "with a time limit"
+)
+
+
+def step_warnings(status: Status) -> list[str]:
+    """Return the warnings of a finished run about steps on a stream that are missing or repeated."""
+    lost = [LOST_STEPS.format(status.lost_steps)] if status.lost_steps else []
+    return lost + ([UNEQUAL_STEPS.format(", ".join(map(str, status.unequal_steps)))] if status.unequal_steps else [])
 
 
 class PartsWait:

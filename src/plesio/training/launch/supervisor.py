@@ -26,7 +26,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
 from plesio.training.launch.local_ranks import LocalRanks
-from plesio.training.launch.parts_wait import PartsWait
+from plesio.training.launch.parts_wait import PartsWait, step_warnings
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
 from plesio.training.launch.waits import STALE_S
 from plesio.wire.addresses import listen
@@ -38,10 +38,6 @@ DRAINED_PER_S, LONGEST_DRAIN_S = 1e6, 900.0  # DRAIN_S grows by a second for thi
 CONCLUDE_S = 10.0  # after all scripts have ended: how long to wait until the run is finished
 SILENT_S = 120.0  # likewise, if the coordinator is silent; this is enough to restart a frozen one
 FROZEN_S = 10.0  # a coordinator or synchronizer that cannot run is named after this time, and killed after 3 times as long
-LOST_STEPS = (
-    "the batches of {} step(s) are not in the model. A fault has lost these steps, and plesio cannot read "
-    "a stream backwards. To lose no batch, use a dataset with `__getitem__` and `__len__`"
-)
 UNDONE = (
     "the run is not finished: all scripts have ended, but a fault has undone their last work; `{}` trains on "
     "these batches again. If the script would load its own checkpoint and skip them, move that checkpoint away first. "
@@ -102,8 +98,7 @@ class Supervisor(ProcessGroup):
 
     def stream_warnings(self) -> list[str]:
         """Return the summary's warnings about records of a stream that the model lacks."""
-        lost = [LOST_STEPS.format(self.status.lost_steps)] if self.status is not None and self.status.lost_steps else []
-        return [*self.parts_wait.warnings, *lost]
+        return [*self.parts_wait.warnings, *(step_warnings(self.status) if self.status is not None else ())]
 
     async def connect(self) -> None:
         """Stay connected to the coordinator until cancelled."""

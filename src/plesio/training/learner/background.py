@@ -55,7 +55,7 @@ class EventLoopThread:
         task.add_done_callback(self._tasks.discard)
 
     def discard(self) -> None:
-        """Call this instead of `start`. All later calls then do nothing."""
+        """Close the event loop of a thread that will never start. After this, `call` does nothing."""
         self._loop.close()
 
     def wait(self) -> None:

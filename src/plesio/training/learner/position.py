@@ -29,12 +29,16 @@ class PositionTracker:
 
     def __init__(self, saved: DataPosition, mean_steps: int, optimizers: int, late: bool) -> None:
         self.is_own = late and saved.steps is not None  # whether the learner continues at its own position
-        self.joined = late * (mean_steps if saved.steps is None else saved.steps)  # how many steps it must pass over
+        own_steps = saved.equal_steps if saved.steps is None else saved.steps
+        self.has_own_steps = late and own_steps is not None  # likewise, but also with dealt batches
+        self.joined = late * (mean_steps if own_steps is None else own_steps)  # how many steps it must pass over
         self.steps = self.joined
+        self.keeps_equal_steps = False  # whether a restarted learner can continue at `DataPosition.equal_steps`
+        self.slack = 0  # see DataPosition
         self.checkpoint_steps = 0  # how many of them lie before a checkpoint that the script has loaded
         self.in_last_replay = False  # whether a trainer knows that the position lies in the epoch under way
         # A late learner's first steps are ignored. So it takes this many steps on batches that it has trained before.
-        self.repeated = min(optimizers, 2) if self.is_own else 0
+        self.repeated = min(optimizers, 2) if self.has_own_steps else 0
         self._saved, self._means = saved, list(saved.batches)
         self._has_loader = self._has_units = False
         self.idle = dict(enumerate(saved.idle, 1))  # by the loader's number; see DataPosition
@@ -45,15 +49,21 @@ class PositionTracker:
         self.eval_batch_steps = -1  # `own_steps` at the first loader's newest batch; -1 if a model was in training mode
         self._batch_steps = -1, -1  # the last two values of the script's `own_steps` at which it got batches
 
-    def add_step(self, has_units: bool) -> DataPosition | None:
-        """Count a step, and return the new position; None if no loader needs one. `has_units`: it used a dealt batch."""
+    def add_step(self, has_units: bool, step_reads: int) -> DataPosition | None:
+        """Count a step, and return the new position; None if no loader needs one.
+
+        `has_units`: the step used a dealt batch. `step_reads`: in how many steps the script has read `run.step`.
+        """
         self.steps += 1
         self._has_units |= has_units
         steps = None if self._has_units else self.steps
         idle = tuple(self.idle.get(index + 1, 0.0) for index in range(len(self._means))) if self.idle else ()
         self.used.update(self._in_step)
         used = tuple(self.used[index + 1] for index in range(len(self._means))) if steps and self._knows_used else ()
-        return DataPosition(steps, tuple(self._means), idle, used) if self._has_loader else None
+        equal_steps = self.steps if self._has_units and self.keeps_equal_steps else None
+        slack = None if self._has_units or step_reads > 1 else self.slack
+        position = DataPosition(steps, tuple(self._means), idle, used, equal_steps, slack)
+        return position if self._has_loader or equal_steps else None
 
     def before_batch(self, loader_number: int, own_steps: int, in_training_mode: bool) -> None:
         """Record that the script gets a batch from this loader."""

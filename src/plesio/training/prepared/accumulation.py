@@ -103,7 +103,8 @@ class Accumulation:
     def _carry_over(self) -> None:
         """Before a pass, handle the batches that got no optimizer step.
 
-        If their gradients remain, count the batches for the next step. Otherwise repeat the batches, or warn.
+        If the model still has their gradients, they count towards the next step. Otherwise the script gets them again.
+        If that is not possible, warn once.
         """
         script, units = self._script, self._script.engine.participant.units
         if self._left_over and self._has_gradients():

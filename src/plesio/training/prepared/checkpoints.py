@@ -307,10 +307,10 @@ class Resumption:
             self._of_run = bookmark.run == self.run
             self.epoch = bookmark.epoch if self._of_run else -1
             self._script.missed = max(0, self._joined_steps - bookmark.steps * self._of_run)
-            self._script.position.checkpoint_steps = self._joined_steps - self._script.missed
-            if self._of_run and self._script.position.is_own and (ahead := bookmark.steps - self._script.position.steps) > 0:
+            (position := self._script.position).checkpoint_steps = self._joined_steps - self._script.missed
+            if self._of_run and position.has_own_steps and (ahead := bookmark.steps - position.steps) > 0:
                 logs.warn(SKIPS_RECORDS.format(ahead))
-            self._script.position.steps = max(self._joined_steps, bookmark.steps * self._of_run)
+            position.steps = max(self._joined_steps, bookmark.steps * self._of_run)
 
 
 def _call_before_loads(model: nn.Module, hook: Callable[..., Any]) -> None:

@@ -17,6 +17,8 @@ from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.batches import kept_samples, size_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import BatchOrder, load, without_repeats
+from plesio.training.prepared.place import call_path
+from plesio.training.prepared.script import PreparedScript
 
 PARTS = 8  # the data are divided into this many parts per learner
 
@@ -50,6 +52,36 @@ class Sums:
             raise UserError("run.evaluate_on(...) got a loader without batches")
         found = [value / weight for value in values]
         return found[0] if self.names is None else dict(zip(self.names, found, strict=True))
+
+
+def next_name(engine: LearnerEngine, script: PreparedScript | None, calls: dict[str, tuple[str, int]]) -> str:
+    """Return the name of the evaluation that the script begins now. Learners share an evaluation if the names are equal.
+
+    `calls`: for each place in the script, its newest point of the training, and its number of calls at that point.
+    """
+    place, point = call_path(), _point(engine, script)
+    earlier, count = calls.get(place, (point, 0))
+    calls[place] = point, count + 1 if earlier == point else 1
+    name = f"{place} {point} {calls[place][1]}"
+    if engine.participant.came_late and engine.participant.first.held:
+        # measure again: the run's result can be that of an older model, but this learner saves the newest one
+        return f"{name} {engine.settings.incarnation}"
+    return name
+
+
+def _point(engine: LearnerEngine, script: PreparedScript | None) -> str:
+    """Describe where the training is. Return '' if the number of the script's calls tells that."""
+    has_all_calls, version = not engine.participant.came_late, f"merged {engine.arrivals.steps}"
+    if script is None:
+        return "" if has_all_calls else version
+    epoch = -1 if script.dealt is None else script.dealt.exact_epoch()
+    if epoch >= 0 and script.passed and (script.between_passes or script.resumption.is_after_epoch):
+        return f"epoch {epoch}"
+    has_all_calls |= script.replaying and script.loads and not (script.resumed or script.passes)
+    if has_all_calls and (epoch < 0 or not script.own_steps):  # within a dealt epoch, a fast learner can call more often
+        return ""
+    has_read_step = script.counts_steps and script.step_reads.own_steps >= script.own_steps - 1
+    return f"step {script.step_reads.shown}" if has_read_step else version
 
 
 def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Measure, name: str, learners: int) -> Any:

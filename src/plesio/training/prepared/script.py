@@ -216,13 +216,13 @@ class PreparedScript:
     def use_equal_parts(self, reason: str, *, skips_missed: bool = False) -> None:
         """Give this learner `len(loader)` batches in each pass from now on, and tell the user.
 
-        `skips_missed`: whether a late learner is sure to skip the steps that the run has passed.
+        `skips_missed`: whether a late learner is sure to skip the steps that it has taken before.
         """
         if not self.equal_parts and self.engine.participant.first.held and self.learners > 1:
             counters = "" if skips_missed else ". A restarted learner repeats steps that you count yourself; see `run.step`"
             effect = f"a fast learner does not take over the steps of a slow or dead one{counters}"
             print(f"plesio: the script {reason}, so all learners take equally many steps; {effect}", file=sys.stderr)
-        self.equal_parts = True
+        self.equal_parts, self.position.keeps_equal_steps = True, skips_missed or bool(self.zips)
 
     def _check_sources(self) -> None:
         """Find out whether the script trains with the dealt loader and with another one that has an end."""
@@ -379,8 +379,8 @@ class PreparedScript:
         early = self._further.may_follow(self._stepped, self.passes > 0) and not self._hooked.searching
         owed, self._further.owes = self._further.owes, early and (counts or self._further.owes)
         if counts:
-            loss, self._loss = self._loss, None
-            self.engine.push_log.position = self.position.add_step(bool(self.engine.participant.units.working))
+            loss, self._loss, has_units = self._loss, None, bool(self.engine.participant.units.working)
+            self.engine.push_log.position = self.position.add_step(has_units, self.step_reads.count)
             self.engine.step(weight, self._losses.to_number(loss, self.own_steps), ends_unit=True, early=early)
             for watch in (self._early, self._epoch_edits, self.first_inputs):
                 watch.compare()

@@ -97,6 +97,8 @@ class SplitLoader(PreparedLoader):
         if self._missed > 0 and (script.late or not self._loops) and self.is_cycled():
             self._missed, self._is_cached = 0, True
         epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
+        if script.passes == 1 or is_for_loop():  # in each worker, a part can have one batch more than another part
+            script.position.slack += max(1, self._loader.num_workers)
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
             for batch in part if turn else self._until_counted(self._after_missed(part)):

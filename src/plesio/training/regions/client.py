@@ -79,7 +79,7 @@ class RegionClient:
     def share(self, request: m.ShareWork, data: bytes) -> None:
         async def share() -> None:
             if link := self._owner(0):
-                with contextlib.suppress(WireError):
+                with contextlib.suppress(WireError, RuntimeError):  # after the script's end, Python starts no thread
                     if await asyncio.to_thread(self._is_usable, reply := await link.call(request, data), data):
                         self.deliver(RegionalShift(request.base, reply), None)
             self.shares = False

@@ -133,6 +133,7 @@ class StatusBoard:
             parts=stream_parts.unfinished(durable),
             lost_steps=stream_parts.lost_steps(state),
             part_steps={number: part.steps for number, part in durable.parts.items() if part.steps},
+            unequal_steps=stream_parts.unequal_steps(state),
             regions=durable.regions.regions,
         )
 

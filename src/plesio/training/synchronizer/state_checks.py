@@ -112,7 +112,7 @@ def _is_valid(state: Any) -> bool:
     if isinstance(state, Tensor):
         may_be_infinite = state.numel() == 1 or state.dtype == torch.float16
         return not any((x.isnan() if may_be_infinite else ~x.isfinite()).any() for x in _pieces(state))
-    if isinstance(state, dict | list | tuple):
+    if isinstance(state, dict | list | tuple | set | frozenset):
         return all(map(_is_valid, state.values() if isinstance(state, dict) else state))
     if isinstance(state, np.ndarray | np.generic | float | complex) and (array := np.array(state)).dtype.kind in "fc":
         return _is_valid(torch.from_numpy(array))
