@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 import socket
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -17,7 +19,7 @@ from plesio.cli import cert
 from plesio.errors import PlesioError, TlsRefused, TokenRefused, WireError
 from plesio.wire import addresses, blocking, channel, handshake
 from plesio.wire.frames import HEADER, header
-from plesio.wire.handshake import Ticket
+from plesio.wire.handshake import Ticket, machine_id
 from plesio.wire.server import serve
 from plesio.wire.tls import Tls, load
 
@@ -247,3 +249,41 @@ def test_with_tls_a_peer_leaves_a_relay_for_the_leader_itself(kind: str, tmp_pat
             await server.close()
 
     asyncio.run(asyncio.wait_for(scenario(), WAIT_S))
+
+
+@pytest.mark.parametrize(("machine", "preference"), [(machine_id(), 2.5), ("another machine", 2)], ids=["own", "other"])
+def test_a_loopback_address_is_direct_only_on_this_machine(
+    machine: str, preference: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cert.make(tmp_path, ["a"], [], 1)
+    tls = load(f"{tmp_path}/a.pem,{tmp_path}/a-key.pem,{tmp_path}/ca.pem", serves=True)
+    monkeypatch.setattr("plesio.wire.server.machine_id", lambda: machine)
+
+    async def scenario() -> None:
+        handlers = dict.fromkeys(("on_channel", "on_message", "on_close"), ignore)
+        server = await serve(("127.0.0.1", 0), token=TOKEN, tls=tls, epoch=2, **handlers)
+        with contextlib.closing(await asyncio.to_thread(blocking.connect, *server.address, TOKEN, "client", tls)) as link:
+            assert link.preference == preference
+        await server.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), WAIT_S))
+
+
+def test_a_closed_tls_channel_is_freed_without_the_garbage_collector(tmp_path: Path) -> None:
+    cert.make(tmp_path, ["a"], [], 1)
+    tls = load(f"{tmp_path}/a.pem,{tmp_path}/a-key.pem,{tmp_path}/ca.pem", serves=True)
+
+    async def scenario() -> None:
+        kept = weakref.WeakSet[channel.Channel]()
+        server = await serve(("127.0.0.1", 0), token=TOKEN, tls=tls, on_channel=kept.add, on_message=ignore, on_close=ignore)
+        for _ in range(5):
+            (await asyncio.to_thread(blocking.connect, *server.address, TOKEN, "client", tls)).close()
+        while len(kept) > 1:  # the listener may still refer to its newest channel
+            await asyncio.sleep(0.01)
+        await server.close()
+
+    gc.disable()
+    try:
+        asyncio.run(asyncio.wait_for(scenario(), WAIT_S))
+    finally:
+        gc.enable()

@@ -16,6 +16,7 @@ import pytest
 
 from chaos.waiting import free_port, wait_for
 from plesio.errors import TokenRefused
+from plesio.pool.address import running_pool
 from plesio.training.reports.events import read_events
 from plesio.wire import blocking
 from plesio.wire.tls import load
@@ -181,6 +182,16 @@ def test_a_resume_that_forgets_tls_warns(start: Callable[[str], Run], folder: Pa
     wait_for(lambda: len(run.events("RoundClosed")) > rounds, "the run continues")
     run.process.send_signal(signal.SIGINT)
     assert "this run has used --tls before" in run.process.communicate(timeout=120)[1]
+
+
+def test_a_pool_that_forgets_tls_warns(folder: Path) -> None:
+    for options in (["--tls", certificate("trainer")], []):
+        pool = plesio(folder, "up", "--dir", "pool", "--workers", "0", "--listen", "127.0.0.1:0", *options)
+        try:
+            wait_for(lambda: running_pool(folder / "pool"), "the pool runs")
+        finally:
+            pool.send_signal(signal.SIGINT)
+        assert ("this pool has used --tls before" in pool.communicate(timeout=120)[1]) == (not options)
 
 
 def test_a_run_with_unusable_files_starts_nothing(folder: Path) -> None:

@@ -12,13 +12,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import plesio
 from chaos.waiting import free_port, wait_for
 from plesio.serving import service
-from plesio.serving.messages import ReplicaSettings
+from plesio.serving.messages import ReplicaHello, ReplicaSettings
 from plesio.serving.placement import PoolReplicas
 from tests import background
 from tests.pages import WAIT_S
@@ -125,3 +126,17 @@ def test_a_replica_finds_the_router_in_a_pool_with_standbys(tmp_path: Path, post
             stack.enter_context(background.plesio(tmp_path, worker, "joined the pool"))
         served = stack.enter_context(serve(tmp_path, f"model.py:double --on {address} --token-file token"))
         assert served.ask("/predict", 21)[1]["result"] == 42
+
+
+def test_a_restarted_replica_that_hangs_in_its_load_is_replaced_and_gets_more_time() -> None:
+    served = service.ModelService(ReplicaSettings(model="m"), 1, Mock(), print)
+    served.was_ready.set()
+    replica = served.replicas["replica-0"]
+    for replica.restarts, limit_s in enumerate((service.LOAD_S, 2 * service.LOAD_S), 1):
+        replica.state = "starting"
+        served._check_loading()
+        served._welcome(Mock(unsent_bytes=0), ReplicaHello(replica.name))
+        for _ in range(int(limit_s / service.TICK_S) + 1):
+            assert replica.state == "loading"
+            served._check_loading()
+        assert replica.state == "restarting"

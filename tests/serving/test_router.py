@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -236,3 +237,19 @@ def test_a_stream_avoids_a_replica_that_waits_to_switch_its_version() -> None:
     pool.router.on_status("y", ("a",), True)
     pool.submit(3, stream=True)
     assert {name: list(work) for name, work in pool.work.items()} == {"x": [3], "y": [0, 1, 2]}
+
+
+@pytest.mark.parametrize("warms_up", [False, True])
+def test_a_model_whose_calls_are_all_slow_is_not_replaced_again_and_again(warms_up: bool) -> None:
+    world, replaced = Replicas("x"), 0
+    if warms_up:
+        world.submit(9)
+        world.finish()
+    for id in range(5):
+        world.submit(id)
+        if world.router.tick(2 * r.SILENT_S):
+            replaced += 1
+            world.start("x")
+            assert not world.router.tick(2 * r.SILENT_S)
+        world.step("x")
+    assert replaced == warms_up

@@ -357,3 +357,15 @@ def test_replicas_never_answer_from_two_models_side_by_side(tmp_path: Path) -> N
 def test_samples_come_from_the_whole_file(tmp_path: Path) -> None:
     (tmp_path / "samples").write_text("0\n" * 100 + "1\n" * 100)
     assert set(_read_samples(tmp_path / "samples")) == {b"0", b"1"}
+
+
+@pytest.mark.slow
+def test_a_replica_keeps_its_connection_if_large_requests_wait_during_a_long_batch(tmp_path: Path) -> None:
+    lines = ["import pathlib, time", "def size(x):", "    pathlib.Path('began').touch()", "    time.sleep(25 * (x == 'a'))"]
+    (tmp_path / "model.py").write_text("\n".join([*lines, "    return len(x)"]))
+    with serve(tmp_path, "model.py:size") as served, ThreadPoolExecutor(9) as clients:
+        answers = [clients.submit(served.ask, "/predict", "a")]
+        wait_for((tmp_path / "began").exists, "the long batch begins", WAIT_S)
+        answers += [clients.submit(served.ask, "/predict", "b" * 1_000_000) for _ in range(8)]
+        assert [answer.result(WAIT_S)[1]["result"] for answer in answers] == [1] + 8 * [1_000_000]
+        assert "has ended" not in served.terminal.text()

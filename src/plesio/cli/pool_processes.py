@@ -82,6 +82,7 @@ def serve(
         with folder_lock(folder):
             _check_free(folder, given_folder)
             check_disk(folder)
+            _remember_tls(folder / "used-tls", bool(tls))
             if url:
                 prepare(folder, url, token_path, standby, say)
             token = tokens.read_or_create(token_path)
@@ -127,6 +128,14 @@ def serve(
             withdraw(folder)
     ended = "this host has ended; a standby, if any, leads the pool" if url else "the pool has ended"
     say(f"{ended}; its waiting tasks are kept; start it again with the same command")
+
+
+def _remember_tls(marker: Path, with_tls: bool) -> None:
+    """Warn if a pool that has used TLS starts without it."""
+    if with_tls:
+        marker.touch(0o600)
+    elif marker.exists():
+        say(f"warning: this pool has used --tls before, but now it does not encrypt; add --tls, or delete {marker}")
 
 
 def _read_store(store: str | None, standby: bool, folder: Path) -> str:

@@ -24,7 +24,10 @@ SYSTEM = ("/proc", "/sys", "/dev", "/etc", "/usr", "/lib", "/run", sys.prefix, s
 
 @contextlib.contextmanager
 def recorded(files: bool) -> Iterator[Contents]:
-    """Yield a dict that gets the user's modules. `files`: also the files that Python reads inside of the block."""
+    """Yield a dict. After the block, it holds a checksum for each of the user's imported modules.
+
+    `files`: also add a checksum for each file that Python reads in the block, unless `_name_of` excludes it.
+    """
     contents: Contents = {}
     seen: set[str] = set()
     names: dict[str, str] = {}  # the path of a file -> its name in `contents`

@@ -78,6 +78,7 @@ class RequestRouter:
         self._waiting: list[tuple[int, int, int]] = []  # a heap of (-losses of a suspect, -priority, id)
         self._longest_silence_s = 0.0
         self._first_silence_s: float | None = None  # the longest silence before a replica's first answer
+        self._has_later_answer = self._has_hung = False  # see `_patience_s`
         self._no_replica_s = 0.0
 
     def submit(self, request: ServeRequest) -> None:
@@ -123,6 +124,7 @@ class RequestRouter:
             self._first_silence_s = max(self._first_silence_s or 0.0, replica.silent_s)
         if any(output.end not in (*ERRORS, "restart") for output in outputs):  # a first stage sends these without the others
             self._heard(replica)
+            self._has_later_answer |= replica.has_answered
         for output in outputs:
             replica.has_answered |= output.end not in ERRORS
             if (routed := replica.requests.get(output.id)) is not None:  # otherwise the request was cancelled
@@ -161,7 +163,9 @@ class RequestRouter:
                 )
         for replica in self.replicas.values():
             replica.silent_s += elapsed_s
-        return [name for name, replica in self.replicas.items() if replica.silent_s > self._patience_s(replica)]
+        hanging = [name for name, replica in self.replicas.items() if replica.silent_s > self._patience_s(replica)]
+        self._has_hung |= any(self.replicas[name].requests for name in hanging)
+        return hanging
 
     def dispatch(self, congested: Collection[str] = ()) -> None:
         """Give each waiting request to the replica with the fewest waiting tokens, while replicas have room.
@@ -270,4 +274,6 @@ class RequestRouter:
         if not replica.has_answered:
             first_s = self._first_silence_s
             usual_s = max(usual_s, FIRST_SILENT_S if first_s is None else SILENT_FACTOR * first_s)
+        elif self._has_hung or not self._has_later_answer:  # all calls of the model may be as slow as its first one
+            usual_s = max(usual_s, 2 * (self._first_silence_s or 0.0))
         return usual_s * 4.0 ** min(SUSPECT, max((routed.losses for routed in replica.requests.values()), default=0))

@@ -19,14 +19,16 @@ from plesio.serving import messages as m
 from plesio.serving.chains import StageChain
 from plesio.serving.contents import RUN, Contents, difference, has_other_code
 from plesio.serving.placement import ReplicaPlacement
-from plesio.serving.router import SILENT_S, RequestRouter
+from plesio.serving.router import SILENT_FACTOR, SILENT_S, RequestRouter
 from plesio.wire import server
 from plesio.wire.channel import QUEUE_BYTES, Channel
 from plesio.wire.frames import Limits
+from plesio.wire.handshake import allow_slow_reader
 from plesio.wire.tls import Tls
 
 TICK_S = 0.5
 SAY_S = 15.0  # after this long, the command says why a replica is not ready; each further wait is four times as long
+LOAD_S = 120.0  # a replica may load for at least this long; see `_check_loading`
 EXIT_S = 1.0  # how long to wait for the exit code of a replica that has disconnected
 LIMITS = Limits(2 * m.MAX_RESULT_BYTES, 0)
 DIFFERS = (
@@ -48,6 +50,7 @@ class ReplicaProcess:
     chain: StageChain
     state: str = "starting"
     restarts: int = 0
+    loading_s: float = 0.0
     trouble: str = ""
     contents: Contents = field(default_factory=dict)
     differs: str = ""
@@ -73,6 +76,7 @@ class ModelService:
         self._outputs: dict[int, asyncio.Queue[m.RequestOutput]] = {}
         self._ids = itertools.count(1)
         self._flush_is_due = False
+        self._load_limit_s = LOAD_S
         self._served: Contents | None = None  # what all replicas that get requests have loaded
 
     async def run(self, stop: asyncio.Event, tls: Tls | None) -> None:
@@ -188,6 +192,8 @@ class ModelService:
         channel.send(m.encode(replace(self.settings, stage=replica.chain.names.index(replica.name))))
 
     def _on_status(self, replica: ReplicaProcess, status: m.ReplicaStatus) -> None:
+        if replica.state != "ready" and replica.channel is not None:
+            allow_slow_reader(replica.channel.sock)  # a replica reads nothing during a batch
         if replica.state != "ready" and replica.restarts:
             self.say(f"{replica.name} is ready again")
         if status.trouble and status.trouble not in [other.trouble for other in self.replicas.values()]:
@@ -247,7 +253,18 @@ class ModelService:
             for chain in self._chains:
                 for name, silent_s in chain.tick(TICK_S, chain.names[0] in hanging).items():
                     self._replace(name, f"it was silent for {silent_s:.0f} s")
+            self._check_loading()
             self._flush()
+
+    def _check_loading(self) -> None:
+        """Replace a replica that loads for far longer than any before it. A merely slow one gets more time next time."""
+        for replica in self.replicas.values():
+            if replica.state == "ready":
+                self._load_limit_s = max(self._load_limit_s, SILENT_FACTOR * replica.loading_s)
+            replica.loading_s = replica.loading_s + TICK_S if replica.state == "loading" else 0.0
+            if replica.restarts and replica.loading_s > self._load_limit_s and self.was_ready.is_set():
+                self._replace(replica.name, f"it has not loaded the model within {replica.loading_s:.0f} s")
+                self._load_limit_s *= 2
 
     async def _keep(self, index: int, replica: ReplicaProcess, port: int) -> None:
         restarts = RestartPolicy()

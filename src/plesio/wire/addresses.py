@@ -145,8 +145,8 @@ class LeaderSearch:
     def find(self) -> HostPort:
         """Return the leader's address. Raises AccessRefused or WireError when each address has failed once.
 
-        A former leader can still answer, and sooner than its busy successor. So the first answer wins only if no
-        outstanding address had a higher epoch the last time.
+        A former leader may answer sooner than its busy successor. So wait for each address whose last known epoch is
+        higher than all answers so far, until it answers or fails. The answer with the highest epoch wins.
         """
         answers: queue.SimpleQueue[tuple[HostPort, float | Exception]] = queue.SimpleQueue()
         outstanding = {address: _epochs.get(address, 0) for address in self._addresses}

@@ -230,7 +230,7 @@ def connect(
             sock.settimeout(CONNECT_S)
             sock.connect(host)
         set_options(sock)
-        peer_name = sock.getpeername()
+        ends = sock.getsockname(), sock.getpeername()
         if tls is not None and not local:
             sock = _wrapped(sock, tls, where)
         sock.settimeout(answer_s)
@@ -241,7 +241,7 @@ def connect(
             channel.send(frame)
             frame = handshake.answer(_next_message(channel, where, answer_s))
         channel.limits, channel.epoch, channel.journal_id = LIMITS, handshake.epoch, handshake.journal_id
-        channel.preference = handshake.preference(peer_name)
+        channel.preference = handshake.preference(*ends)
         sock.settimeout(SEND_S)
         is_native = isinstance(sock, _socket.socket)  # gevent's sockets ignore the system's timeouts
         if kind == "control" and (tls is None or local) and is_native:

@@ -62,8 +62,8 @@ class Channel(IncomingConnection):
         self.epoch, self.journal_id = 0, ""  # of the server
         self.preference = 0.0  # see ClientHandshake
         self.ends: tuple[Any, Any] = None, None  # the socket's own address, and its peer's
-        self.role = ""
-        self.kind = ""
+        self.sock: Any = None  # only for its options
+        self.role = self.kind = ""
         self.peer = ""
         self.binding = b""  # identifies a TLS connection; empty without TLS
         self.bytes_sent = 0
@@ -87,7 +87,7 @@ class Channel(IncomingConnection):
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self.binding = binding_of(transport.get_extra_info("ssl_object"))
-        sock = transport.get_extra_info("socket")
+        self.sock = sock = transport.get_extra_info("socket")
         if sock is not None:
             set_options(sock)
             if not self.binding and hasattr(os, "writev"):
@@ -140,6 +140,7 @@ class Channel(IncomingConnection):
         if not self._closed.is_set():
             self._closed.set()
             self.on_close(self, self._error or exc)
+        self._transport = None  # with TLS, it refers to this channel; the cycle would keep megabytes of buffers
 
     # -- called by the owner
 
@@ -327,7 +328,7 @@ async def connect(
             channel.abort()
             return
         channel.version, channel.epoch, channel.journal_id = handshake.version, handshake.epoch, handshake.journal_id
-        channel.preference = handshake.preference(channel.ends[1])
+        channel.preference = handshake.preference(*channel.ends)
         channel.on_message, channel.on_close = on_message, on_close
         channel.accept_frames(Limits())
         if not accepted.done():

@@ -8,6 +8,7 @@ The token itself is never sent. See docs/decisions/0020-token-proofs.md.
 
 from __future__ import annotations
 
+import contextlib
 import hmac
 import os
 import socket
@@ -99,6 +100,7 @@ class GreetingReply(msgspec.Struct, frozen=True):
     epoch: int = 0  # the epoch of a coordinator, see addresses.py
     journal_id: str = ""  # of the coordinator's journal; epochs of different journals cannot be compared
     address: str = ""  # the server's end of this connection; only with TLS, because no proof covers it
+    machine: str = ""  # likewise: the server's `machine_id`
 
 
 def binding_of(tls_connection: Any) -> bytes:
@@ -128,7 +130,7 @@ class ClientHandshake:
         greeting = Greeting(PROTOCOL_VERSION, os.urandom(NONCE_BYTES), role, kind, OLDEST_VERSION, self._ticket, journal_id)
         self.greeting = msgspec.msgpack.encode(greeting)
         self.version = PROTOCOL_VERSION
-        self.epoch, self.journal_id, self._address = 0, "", ""
+        self.epoch, self.journal_id, self._address, self._machine = 0, "", "", ""
         self._server = server
         self._binding = binding
         self._challenge: bytes | None = None
@@ -147,15 +149,27 @@ class ClientHandshake:
                 f"{self._server} does not have the token, so it is not your run or pool; check the address"
             )
         self.version, self.epoch, self.journal_id = reply.v, reply.epoch, reply.journal_id
-        self._address = reply.address if self._binding else ""
+        self._address, self._machine = reply.address if self._binding else "", reply.machine
         return None
 
-    def preference(self, peer_name: Any) -> float:
-        """Return the server's epoch, plus one half if no relay lies before the server. `peer_name`: of the socket.
+    def preference(self, own_name: Any, peer_name: Any) -> float:
+        """Return the server's epoch, plus one half if no relay lies before the server. The names are the socket's ends.
 
         A stranger on a dead leader's port can relay a TLS connection to the new leader, and later drop its bytes.
         """
-        return self.epoch + 0.5 * bool(self._address and self._address == address_text(peer_name))
+        if not self._address or self._address != address_text(peer_name):
+            return self.epoch
+        is_local = own_name[0] == peer_name[0] or peer_name[0].startswith("127.")  # other machines may have this address
+        return self.epoch + 0.5 * (not is_local or self._machine == machine_id())
+
+
+def machine_id() -> str:
+    """Return a text that only the processes with this process's loopback interface share; '' if it is unknown."""
+    try:
+        with open("/proc/sys/kernel/random/boot_id") as file:
+            return f"{file.read().strip()} {os.stat('/proc/self/ns/net').st_ino}"
+    except OSError:
+        return ""
 
 
 def address_text(name: Any) -> str:
@@ -189,3 +203,9 @@ def set_options(sock: Any) -> None:
     for name, value in options.items():
         if hasattr(socket, name):  # not every system has all of these options
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def allow_slow_reader(sock: Any) -> None:
+    """Keep a connection whose peer reads nothing for DEAD_S while data wait. The caller must notice a hung peer itself."""
+    with contextlib.suppress(AttributeError, OSError):  # only TCP on Linux has this option
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)

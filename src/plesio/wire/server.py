@@ -27,6 +27,7 @@ from plesio.wire.handshake import (
     Ticket,
     address_text,
     agree,
+    machine_id,
     proof,
     read_greeting,
 )
@@ -110,8 +111,8 @@ class Server:
         expected = proof(token, "client", body, challenge, channel.binding)
         own_proof = proof(token, "server", body, challenge, channel.binding, channel.version, self.epoch)
         reply = GreetingReply(True, v=channel.version, proof=own_proof, epoch=self.epoch, journal_id=self.journal_id)
-        address = address_text(channel.ends[0]) if channel.binding else ""
-        own = msgspec.msgpack.encode(msgspec.structs.replace(reply, address=address))
+        address, machine = (address_text(channel.ends[0]), machine_id()) if channel.binding else ("", "")
+        own = msgspec.msgpack.encode(msgspec.structs.replace(reply, address=address, machine=machine))
         channel.on_message = lambda channel, given, _: self._on_proof(channel, greeting, given, expected, own)
         channel.send(msgspec.msgpack.encode(GreetingReply(True, v=channel.version, challenge=challenge)))
 

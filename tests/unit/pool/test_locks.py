@@ -347,3 +347,10 @@ def test_open_requests_are_rejected_when_the_pool_has_forgotten_the_client() -> 
     assert (
         client.take(request.number) == e.RejectRequest(ANN, request.number, e.LOST, "why") and not client.is_releasing()
     )
+
+
+def test_a_task_that_runs_in_two_slots_is_one_party_but_each_of_its_threads_is_one() -> None:
+    bench = Bench()
+    for session, slot in ((ANN, "silent"), (BEN, "new")):
+        assert not bench.handle(s.Acquire(session, 1, BARRIER, "b", "main", True, 2, task=7, slot=slot))
+    assert len(bench.handle(s.Acquire(BEN, 2, BARRIER, "b", "second thread", True, 2, task=7, slot="new"))) == 3

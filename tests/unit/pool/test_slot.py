@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from chaos.waiting import wait_for
+from plesio.errors import WireError
 from plesio.pool import protocol
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
@@ -114,6 +115,30 @@ def test_a_revoked_coroutine_is_given_back_and_does_not_fail(monkeypatch: pytest
     slot.concurrent.run(item(1, "f"))
     sent = [protocol.decode("to", body) for body in BlockingChannel(slot.far[0]).wait(60)]
     assert sent == [s.ReturnTasks("s", "i", (1,))] and not slot.recent
+
+
+def test_a_coroutine_that_is_cancelled_before_its_start_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    running = ConcurrentTasks(slot := LocalSlot())
+    monkeypatch.setattr(slot.functions, "get", lambda _: pytest.fail)
+    running._start(item(1, "f"))
+    running.cancel({1})
+    running.loop.run_until_complete(asyncio.wait([running.active[1]], timeout=60))
+    assert not running.active
+    assert [protocol.decode("to", x) for x in BlockingChannel(slot.far[0]).wait(60)] == [s.ReturnTasks("s", "i", (1,))]
+
+
+def test_coroutines_use_the_connection_that_the_slot_has_made_between_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    running = ConcurrentTasks(slot := LocalSlot())
+
+    async def breaks_the_first_connection() -> None:
+        slot.far[0].close()
+
+    monkeypatch.setattr(slot.functions, "get", lambda _: breaks_the_first_connection)
+    with pytest.raises(WireError):
+        running.run(item(1, "f"))
+    slot.connect()
+    running.run(item(2, "f"))
+    assert len(slot.far) == 2 and BlockingChannel(slot.far[1]).wait(60)
 
 
 def test_a_slot_neither_starts_nor_returns_a_task_that_the_pool_has_just_taken_back(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -135,8 +135,8 @@ class Client(AsyncExecutor):
         `priority`: tasks with a higher priority start earlier. A waiting task's priority grows, so no task waits forever.
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
         gets the older task's result, or fails if that task calls another function. The pool keeps the key and the result,
-        however large, for a day; or until the Future is dropped and 10,000 newer tasks or messages have ended.
-        If the two calls have other arguments, the client warns. It cannot compare arguments with futures or large values.
+        however large, for a day. It may delete them sooner if the Future is dropped and 10,000 newer tasks or messages end.
+        The client warns if the two calls' arguments differ. It cannot compare those that contain futures or large values.
         Cancelling the older task cancels both. Cancelling the newer Future leaves the older task running.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
@@ -147,11 +147,11 @@ class Client(AsyncExecutor):
         `requires`: how much of a worker's tags the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
         `yields_s`: if it is set, tasks of a higher priority may interrupt this task. The function then gets the exception
         `errors.Stopped`, and must end within `yields_s` seconds. The pool runs the task again later.
-        `block`: wait if earlier tasks wait for room in this queue. False raises QueueFull; a stalled link still blocks.
-        In a coroutine, the call does not wait: await the Future. It raises QueueFull once 50,000 tasks wait for room.
+        `block`: if earlier tasks wait for room in the queue, True waits; False raises QueueFull. A stalled link blocks both.
+        In a coroutine, `submit` does not wait for room: await the Future. Once 50,000 tasks wait, `submit` raises QueueFull.
         `on_durable`: a function to call once the pool has stored or refused the task. It should return quickly.
 
-        If an option is None, the function's default applies, which `plesio.task` sets. This also holds for a name.
+        If an option is None, the function's default from `plesio.task` applies, even if `fn` is given as a string.
         Raises UserError if workers cannot import the function, and CannotSend if an argument cannot be sent.
         """
         if kwargs:

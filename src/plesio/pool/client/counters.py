@@ -89,7 +89,7 @@ class Event:
         self._name = name
 
     def __bool__(self) -> bool:
-        raise UserError(f"event {self._name!r} is neither true nor false; write `if event.is_set():`")
+        raise UserError(f"event {self._name!r} cannot be used as a condition; write `if event.is_set():`")
 
     def set(self) -> None:
         """Set the event. This ends `wait` in all programs."""

@@ -53,7 +53,7 @@ def task(
     suits functions that mostly wait. For `async` functions, `run` has no effect: a worker always runs many calls at a time.
     Python cannot stop a thread: after `timeout_s` or `cancel`, the function runs on, and a retry can overlap it.
     For the other options see Client.submit. `@plesio.task` without parentheses means `@plesio.task()`.
-    Use it once, with `@`, where the function is defined. Pass other options for the same function to `submit`.
+    Write `@plesio.task` once, above the function's definition. To override an option for one task, pass it to `submit`.
     """
     if function is not None and not callable(function):
         raise UserError(f"plesio.task takes its options by name, but got {function!r}; write @plesio.task(queue=...)")

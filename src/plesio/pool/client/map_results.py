@@ -8,7 +8,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from opcode import opmap
+from opcode import opname
 from types import FrameType
 from typing import Any
 
@@ -29,8 +29,12 @@ def discards_result(caller: FrameType) -> bool:
     A finalizer of the result would notice that, too. But it could not raise an error, or let Ctrl-C end the program.
     The answer can wrongly be true if C code lies between that call and ours.
     """
-    following = (code for code in caller.f_code.co_code[caller.f_lasti + 2 :: 2] if code != opmap["CACHE"])
-    return next(following, None) == opmap["POP_TOP"]
+    rest = caller.f_code.co_code[caller.f_lasti + 2 :]
+    instructions = zip((opname[code] for code in rest[::2]), rest[1::2], strict=True)
+    name, argument = next((x for x in instructions if x[0] != "CACHE"), ("", 0))
+    is_shown = name == "PRINT_EXPR" or (name, argument) == ("CALL_INTRINSIC_1", 1)  # by a prompt or a notebook
+    is_timed = name == "RETURN_VALUE" and caller.f_code.co_filename == "<timed eval>"  # by IPython's %time
+    return name == "POP_TOP" or is_shown or is_timed
 
 
 class MappedTasks:

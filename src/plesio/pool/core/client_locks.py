@@ -33,8 +33,9 @@ class ClientLocks:
         self._renewed_s = 0.0  # when the client last renewed the lease of its locks
 
     def acquire(
-        self, kind: str, name: str, owner: str, shared: bool, limit: int, wait: bool, task: tuple[int, bool] = (0, False)
-    ) -> Acquire:
+        self, kind: str, name: str, owner: str, shared: bool, limit: int, wait: bool,
+        task: tuple[int, bool, str] = (0, False, ""),
+    ) -> Acquire:  # fmt: skip
         """Create a request to take a lock, or to wait for an event or a barrier. `task`: the last fields of `Acquire`."""
         check_type(str, name=name)
         check_type(int, n=limit)

@@ -6,10 +6,13 @@ after a reconnection. `lock_leases.py` decides how long a client keeps its locks
 
 from __future__ import annotations
 
+from collections import Counter
+
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.lock_table import BARRIER, EVENT, HELD, LEASE_S, BarrierHistory, Key, LockHold, ReplyLog, admits
+from plesio.pool.core.options import MAX_NAME
 from plesio.pool.core.state import ClientRecord
 from plesio.pool.core.transaction import PoolTransaction, VolatilePool
 from plesio.pool.core.wait_queues import Step, Waiter, find_deadlock
@@ -51,7 +54,7 @@ def acquire(tx: PoolTransaction, stimulus: s.Acquire) -> None:
     elif not handle_repeat(tx, client, number) and (session, number) not in tx.volatile.waits.tickets:
         waiter = Waiter(
             session, number, stimulus.kind, stimulus.name, client.number, stimulus.owner, stimulus.shared, stimulus.limit,
-            stimulus.task, stimulus.blocks_task,
+            stimulus.task, stimulus.blocks_task, stimulus.slot[:MAX_NAME],
         )  # fmt: skip
         problem = _find_problem(tx, waiter)
         if problem:
@@ -133,8 +136,17 @@ def grant_waiters(tx: PoolTransaction, key: Key) -> None:
 
 
 def count_parties(volatile: VolatilePool, key: Key) -> int:
-    """Return how many parties wait at a barrier. A task and its second copy are one party."""
-    return len({x.task if x.task in volatile.copies else x.ticket for x in volatile.waits.waiters(key)})
+    """Return how many parties wait at a barrier. If a task runs in several slots, only one of these slots counts.
+
+    That happens with a second copy, and if the pool has requeued the task of a silent worker.
+    """
+    parties: set[object] = set()
+    waits = Counter[tuple[int, str]]()
+    for x in volatile.waits.waiters(key):
+        waits[x.task, x.slot] += 1
+        of_older_build = x.task if x.task in volatile.copies else x.ticket  # such a client names no slot
+        parties.add((x.task, waits[x.task, x.slot]) if x.slot else of_older_build)
+    return len(parties)
 
 
 def _grant_lock(tx: PoolTransaction, key: Key) -> None:

@@ -36,6 +36,7 @@ class Waiter(msgspec.Struct, frozen=True):
     limit: int
     task: int = 0
     blocks_task: bool = False
+    slot: str = ""
 
     @property
     def key(self) -> Key:

@@ -73,6 +73,7 @@ class ConcurrentTasks:
         self._deadlines_s: dict[int, float] = {}  # by id of a running coroutine with a timeout: when the timeout ends
         self._ends_s: dict[int, float] = {}  # likewise, but also for threads
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
+        self._begun: set[int] = set()  # ids of the running tasks whose `_call` has begun
         self._cancelled: set[int] = set()  # ids of the running tasks that this slot has cancelled
         self._alarm_is_set = False
         self._wake = asyncio.Event()
@@ -117,7 +118,8 @@ class ConcurrentTasks:
     def cancel(self, ids: set[int]) -> None:
         for id in ids & self.active.keys():
             self._cancelled.add(id)
-            self.active[id].cancel()
+            if id in self._begun:  # otherwise asyncio would skip all of `_call`, also its `finally`
+                self.active[id].cancel()
 
     def on_alarm(self) -> None:
         id, _ = context.concurrent_task.get((0, 0))  # the asyncio tasks that a task has created also have its id
@@ -145,6 +147,7 @@ class ConcurrentTasks:
             signal.setitimer(signal.ITIMER_REAL, 0.0)
 
     async def _main(self, item: QueuedTask) -> None:
+        self._disconnected = False  # if the last call has lost the connection, the slot has a new one now
         self._start(item)
         self._watch()
         try:
@@ -224,7 +227,10 @@ class ConcurrentTasks:
         submitted.of_concurrent_task.set(submissions := submitted.TaskSubmissions())
         submitted.of_running_tasks.add(submissions)
         leftovers.of_concurrent_task.set({})
+        self._begun.add(item.id)
         try:
+            if item.id in self._cancelled:
+                raise asyncio.CancelledError
             args, kwargs = decode_call(item.args, slot.shares, slot.inputs_of(item))
             if traces.KEYWORD in kwargs:
                 function = traces.traced(function, kwargs.pop(traces.KEYWORD), item, slot.settings.slot)
@@ -256,9 +262,8 @@ class ConcurrentTasks:
             self.active.pop(item.id, None)
             self._items.pop(item.id, None)
             self._ends_s.pop(item.id, None)
-            self._yielding.discard(item.id)
-            self._interrupted.discard(item.id)
-            self._cancelled.discard(item.id)
+            for ids in (self._yielding, self._interrupted, self._begun, self._cancelled):
+                ids.discard(item.id)
             self._wake.set()
 
     async def _result(

@@ -140,7 +140,7 @@ def helpers_of(module: ModuleType) -> bytes:
 
     In a worker, only imported helpers count, because the worker would not notice an edit of the others.
     """
-    in_worker, package = module.__name__ in _loaded, module.__package__ or ""
+    in_worker, package = module.__name__ in _loaded, getattr(module, "__package__", None) or ""
     own = _loaded[module.__name__].source if in_worker else _read(module.__file__ or "")
     pending, seen, entries = [package, *_imported_names(own, package)], {"", "__main__"}, []
     while pending:
