@@ -25,6 +25,11 @@ SILENT_CALLBACKS = (
     "this learner has replaced the first learner, and now prints the Trainer's logs as plain lines. TensorBoard, wandb and "
     "other callbacks that log only in the main process get no further values. You find the values in the run's report"
 )
+STOPPED = "trainer stopped"  # the name of a value that the first learner shares
+FIRST_STOPPED = (
+    "a callback has stopped the first learner's training, so this learner's script ends here, and saves nothing. The model "
+    "in the run's folder can have some further steps"
+)
 
 
 def attach(trainer: Trainer, run: Run | None = None) -> Run:
@@ -58,12 +63,6 @@ def _check(trainer: Trainer) -> None:
             "with auto_find_batch_size=True, each learner could find another batch size, but all learners need the same; "
             "set per_device_train_batch_size instead"
         )
-
-
-def _may_act_on_results(callback: Any) -> bool:
-    """Return whether this callback may stop or change the training after an evaluation."""
-    package = str(getattr(callback.on_evaluate, "__module__", "")).partition(".")[0]
-    return isinstance(callback, EarlyStoppingCallback) or package not in ("transformers", "plesio")
 
 
 class AttachedTrainer(Trainer):
@@ -160,6 +159,7 @@ class RunFlow(DefaultFlowCallback):
         self.stepped = False  # whether the model was trained in this epoch
         self.needs_result = False  # whether every learner needs the results of evaluations, e.g. to stop early
         self.knows_best = False  # whether the Trainer's state names the best checkpoint that any learner has saved
+        self.all_stop = False  # whether the last step has ended the training for a reason that each learner sees
         self.warned = False  # whether this learner has printed SILENT_CALLBACKS
         self.loaded = False  # whether the model has the best checkpoint's weights, and no longer the run's
 
@@ -168,9 +168,9 @@ class RunFlow(DefaultFlowCallback):
         return self.needs_result or self.run.first
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        scheduler = kwargs["lr_scheduler"]
+        scheduler, callbacks = kwargs["lr_scheduler"], self.trainer.callback_handler.callbacks
         follows_loss = isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR"
-        self.needs_result = follows_loss or any(map(_may_act_on_results, self.trainer.callback_handler.callbacks))
+        self.needs_result = follows_loss or any(isinstance(callback, EarlyStoppingCallback) for callback in callbacks)
         self.knows_best = self.run.first and not self.run.replaying
         args.eval_on_start = args.eval_on_start and self.evaluates
 
@@ -185,10 +185,12 @@ class RunFlow(DefaultFlowCallback):
             return control
         self.stepped = True
         state.epoch = min(self.epochs, state.epoch)  # a fast learner gets more batches than the Trainer expects
+        self._follow_stop(control, after_epoch=False)
         self._apply(args, state, control, sys.maxsize)
         counts_steps = args.max_steps > 0 or args.num_train_epochs % 1
         if self.run.finished or (counts_steps and self.run.step >= state.max_steps):
             control.should_training_stop = True
+        self.all_stop = control.should_training_stop
         if control.should_training_stop or (
             self._in_last_epoch(state) and kwargs["train_dataloader"].end_of_dataloader
         ):
@@ -201,8 +203,10 @@ class RunFlow(DefaultFlowCallback):
             return control
         if not control.should_training_stop:
             state.epoch = float(self.epochs)
+        self._follow_stop(control, after_epoch=True)
         self._adopt_best(args, state)
         super().on_epoch_end(args, state, control, **kwargs)
+        self.all_stop |= ends and not control.should_training_stop  # the last epoch is complete
         if ends:
             assert self.run.script is not None
             self.run.script.engine.settle()
@@ -213,6 +217,8 @@ class RunFlow(DefaultFlowCallback):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self.loaded = bool(args.load_best_model_at_end and state.best_model_checkpoint)
+        if self.run.script is not None and self.run.first and control.should_training_stop and not self.all_stop:
+            self.run.script.engine.share(STOPPED, (1.0,))
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
         values = {name: value for name, value in (logs or {}).items() if isinstance(value, (int, float))}
@@ -228,6 +234,20 @@ class RunFlow(DefaultFlowCallback):
         if self.run.script is not None and self.run.first and not self.loaded and "eval_loss" in (metrics or {}):
             participant = self.run.script.engine.participant
             participant.report_loss(metrics["eval_loss"], metrics.get("eval_runtime", 0.0))
+
+    def _follow_stop(self, control: Any, after_epoch: bool) -> None:
+        """End the script if only the first learner has seen a reason to stop. Otherwise it would replace that one's files.
+
+        A late learner goes on, because it may be the first one, which has died before it could save.
+        """
+        assert self.run.script is not None
+        engine, takes_over = self.run.script.engine, self.run.first and not self.knows_best
+        may_miss = (takes_over or (after_epoch and not self.evaluates)) and not control.should_training_stop
+        if may_miss and not engine.participant.came_late:
+            answer = engine.ask_part(STOPPED, 1, keeps_model=True)
+            if answer is not None and answer.sums:
+                print(f"plesio: {FIRST_STOPPED}", file=sys.stderr)
+                raise SystemExit(0)
 
     def _adopt_best(self, args: Any, state: Any) -> None:
         """When this learner takes over the saving, read the newest checkpoint. Otherwise it could replace the best one."""

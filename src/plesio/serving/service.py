@@ -23,12 +23,12 @@ from plesio.serving.router import SILENT_FACTOR, SILENT_S, RequestRouter
 from plesio.wire import server
 from plesio.wire.channel import QUEUE_BYTES, Channel
 from plesio.wire.frames import Limits
-from plesio.wire.handshake import allow_slow_reader
+from plesio.wire.handshake import allow_slow_reader, is_unreachable
 from plesio.wire.tls import Tls
 
 TICK_S = 0.5
 SAY_S = 15.0  # after this long, the command says why a replica is not ready; each further wait is four times as long
-LOAD_S = 120.0  # a replica may load for at least this long; see `_check_loading`
+LOAD_S = 60.0  # a replica may load for at least this long; see `_check_loading`
 EXIT_S = 1.0  # how long to wait for the exit code of a replica that has disconnected
 LIMITS = Limits(2 * m.MAX_RESULT_BYTES, 0)
 DIFFERS = (
@@ -253,6 +253,8 @@ class ModelService:
             for chain in self._chains:
                 for name, silent_s in chain.tick(TICK_S, chain.names[0] in hanging).items():
                     self._replace(name, f"it was silent for {silent_s:.0f} s")
+            for replica in [x for channel, x in self._connected.items() if is_unreachable(channel.sock)]:
+                self._replace(replica.name, "its machine does not answer")
             self._check_loading()
             self._flush()
 

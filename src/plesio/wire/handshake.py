@@ -12,6 +12,7 @@ import contextlib
 import hmac
 import os
 import socket
+import struct
 from typing import Any, NamedTuple
 
 import msgspec
@@ -26,6 +27,7 @@ PROBE = "probe"  # the kind of a handshake that only asks for the epoch; it open
 NONCE_BYTES = 16
 AUTH_DEADLINE_S = 5.0
 CONNECT_S = 5.0
+TCP_INFO = struct.Struct("2xBB52xI")  # of Linux's tcp_info: tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv
 DEAD_S = 15.0  # a connection counts as lost when the peer's machine has not answered for this time
 
 
@@ -206,6 +208,15 @@ def set_options(sock: Any) -> None:
 
 
 def allow_slow_reader(sock: Any) -> None:
-    """Keep a connection whose peer reads nothing for DEAD_S while data wait. The caller must notice a hung peer itself."""
+    """Keep a connection whose peer reads nothing for DEAD_S while data wait. The caller must then poll `is_unreachable`."""
     with contextlib.suppress(AttributeError, OSError):  # only TCP on Linux has this option
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+
+
+def is_unreachable(sock: Any) -> bool:
+    """Return whether the peer's machine has not answered for DEAD_S, although the system has asked it repeatedly."""
+    try:
+        retransmits, probes, silent_ms = TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
+    except (AttributeError, OSError, struct.error):
+        return False
+    return bool(max(retransmits, probes) > 1 and silent_ms > 1000 * DEAD_S)

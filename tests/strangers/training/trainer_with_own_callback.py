@@ -1,7 +1,10 @@
 # run: plesio run --learners 2 --strategy sync FILE && sort ended
 # prints: learner 0 ended after epoch 2.0
-# prints: learner 1 ended after epoch 2.0
-"""The script looks at its loader, and a callback of its own ends the training after an evaluation."""
+# never: learner 1 ended
+"""The script looks at its loader, and a callback of its own ends the training after an evaluation.
+
+The second learner must not train on, and then replace the files of the first one.
+"""
 
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments

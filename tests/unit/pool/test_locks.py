@@ -352,5 +352,5 @@ def test_open_requests_are_rejected_when_the_pool_has_forgotten_the_client() -> 
 def test_a_task_that_runs_in_two_slots_is_one_party_but_each_of_its_threads_is_one() -> None:
     bench = Bench()
     for session, slot in ((ANN, "silent"), (BEN, "new")):
-        assert not bench.handle(s.Acquire(session, 1, BARRIER, "b", "main", True, 2, task=7, slot=slot))
-    assert len(bench.handle(s.Acquire(BEN, 2, BARRIER, "b", "second thread", True, 2, task=7, slot="new"))) == 3
+        assert not bench.handle(s.Acquire(session, 1, BARRIER, "b", "main", True, 2, task=7, execution=slot))
+    assert len(bench.handle(s.Acquire(BEN, 2, BARRIER, "b", "second thread", True, 2, task=7, execution="new"))) == 3

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import threading
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,9 +17,12 @@ from plesio.errors import WireError
 from plesio.pool import protocol
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.failures import CANCELLED, TIMED_OUT
 from plesio.pool.worker.concurrent import ConcurrentTasks
+from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
+from plesio.pool.worker.slot_process import SlotProcess
 from plesio.pool.worker.status import SlotStatus
 from plesio.values import encode_call
 from plesio.wire.blocking import BlockingChannel
@@ -141,6 +146,43 @@ def test_coroutines_use_the_connection_that_the_slot_has_made_between_them(monke
     assert len(slot.far) == 2 and BlockingChannel(slot.far[1]).wait(60)
 
 
+def test_a_slot_connects_again_although_its_tasks_occupy_all_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.pool.worker.concurrent.ASYNCIO_THREADS", 1)
+    slot = LocalSlot()
+
+    async def waits() -> None:
+        slot.far[0].close()
+        await asyncio.to_thread(wait_for, lambda: len(slot.far) == 2, "the slot connects again", 30)
+
+    monkeypatch.setattr(slot.functions, "get", lambda _: waits)
+    ConcurrentTasks(slot).run(item(1, "f"))
+    assert [type(x) for x in slot.recent] == [s.Finished]
+
+
+def test_a_failure_during_an_outage_is_kept_for_the_next_connection() -> None:
+    (slot := LocalSlot()).far[0].close()
+    slot.add_result(7, b"x")
+    with pytest.raises(WireError):
+        slot.fail(item(8, "f"), "raised", "an error")
+    assert [type(x) for x in slot.recent] == [s.Finished, s.Failed]
+
+
+def test_a_task_is_stopped_again_in_its_next_execution(monkeypatch: pytest.MonkeyPatch) -> None:
+    slot, process = LocalSlot(), SlotProcess("s", (), 0, Path("unused"), print)
+    process.status, process.process.pid = slot.status, os.getpid()
+    monkeypatch.setattr(process, "signal", lambda number: slot._on_stop(number, None))
+    monkeypatch.setattr(process, "kill", lambda *_: pytest.fail("the node kills the second execution"))
+
+    def is_preempted() -> None:
+        process.enforce_limits(time.monotonic() + 60)
+        process.stop_task(1, 5.0)
+
+    monkeypatch.setattr(slot.functions, "get", lambda _: is_preempted)
+    for _ in range(2):
+        slot.run_item(item(1, "f"))
+    assert [x.kind for x in slot.recent] == [CANCELLED, CANCELLED]
+
+
 def test_a_slot_neither_starts_nor_returns_a_task_that_the_pool_has_just_taken_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalSlot, "receive", WorkerSlot.receive)
     monkeypatch.setattr(LocalSlot, "_leave", WorkerSlot.decline_tasks)  # keeps the connection open
@@ -161,3 +203,16 @@ def test_a_slot_neither_starts_nor_returns_a_task_that_the_pool_has_just_taken_b
     slot.leaving = True
     wait_for(lambda: hears(s.SlotLeaves), "the slot leaves", 60)
     assert [(type(x), x.ids) for x in heard if hasattr(x, "ids")] == [(s.Finished, (1,))]
+
+
+def test_a_process_that_outlives_its_kill_gives_up_its_task_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    node = WorkerNode(NodeSettings(host="h", port=1, token="t", name="n", slots=1, folder=str(tmp_path)), None)
+    (slot,) = node.slots
+    monkeypatch.setattr(slot, "signal", lambda number: None)  # as if it waited for a frozen disk
+    slot.process.pid = os.getpid()
+    slot.status.begin(7, 1.0)
+    for later_s in (0, 60, 120):
+        node._check_slots(time.monotonic() + later_s)
+    assert [(x.running, x.kind) for x in node.unsent] == [(7, TIMED_OUT)]
+    node._slot_ended(slot, -9)
+    assert len(node.unsent) == 1

@@ -119,7 +119,7 @@ def test_a_client_outlasts_a_refusal_unless_it_comes_from_its_own_folder(monkeyp
 def test_a_refusal_does_not_end_the_concurrent_tasks_of_a_slot() -> None:
     async def scenario() -> None:
         tasks = SimpleNamespace(loop=asyncio.get_running_loop(), slot=SimpleNamespace(connect=refuse))
-        tasks._pauses = ReconnectPauses()
+        tasks._pauses, tasks._connector = ReconnectPauses(), None
         await ConcurrentTasks._reconnect(tasks)
 
     asyncio.run(scenario())

@@ -23,7 +23,7 @@ GRADIENTS = Schedule.of(Sync())
 PHASES = parse("sync until rounds=3; decoupled(every=1) until rounds=6; async until rounds=9; sync", every=1)
 MISSED = RejoinRun("it missed versions")
 MISSED_PHASE = RejoinRun("it missed the end of a phase")
-LOST = RejoinRun("work under way was lost with the synchronizer")
+LOST = RejoinRun("a fault has undone its newest work")
 
 
 def spec(schedule: Schedule) -> RunSpec:

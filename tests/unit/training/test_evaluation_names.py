@@ -47,7 +47,8 @@ def test_calls_within_an_epoch_do_not_shift_the_one_after_it() -> None:
     assert len({*within, after, name(fast)}) == len(within) + 2
 
 
-def test_a_restarted_learner_with_a_stream_gets_old_results_only_in_its_replay() -> None:
+def test_a_restarted_learner_with_a_stream_shares_results_only_if_it_has_skipped_no_call() -> None:
     earlier = after_epochs(with_stream(Dealer()), 3)
     assert after_epochs(Learner(Dealer(), 1, DataLoader(Stream())), 3) == earlier
-    assert [x in earlier for x in after_epochs(at_own_step(45), 3)] == [True, True, False]
+    assert after_epochs(at_own_step(45), 3) == earlier
+    assert list(trained(skipping := at_own_step(25))) and not {*after_epochs(skipping, 2)} & {*earlier}

@@ -483,3 +483,13 @@ def test_a_for_statement_shows_the_epochs_of_a_loop_without_a_counter() -> None:
             learner.train()
             saved.append(int(learner.optimizer.state_dict()["param_groups"][0]["plesio"].split()[-1]))
     assert saved == [epoch * len(OWN) for epoch in range(3) for _ in OWN]
+
+
+@pytest.mark.parametrize(("base", "reads_step", "warns"), [(30, False, True), (30, True, False), (0, False, False)])
+def test_a_late_learner_warns_if_a_library_counts_its_batches(base: int, reads_step: bool, warns: bool, capsys: Any) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers()), base=base)
+    for _ in range(4):
+        for _ in zip(range(len(OWN)), again_and_again(learner.loaders[0]), strict=False):  # as in Poutyne
+            learner.train()
+        assert not reads_step or learner.script.step
+    assert capsys.readouterr().err.count("more epochs than planned") == warns

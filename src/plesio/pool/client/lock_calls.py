@@ -129,7 +129,7 @@ class LockRequests:
     def calling_task(self, blocks: bool) -> tuple[int, bool, str]:
         """Return the last three fields of an `Acquire`. `blocks`: whether the calling thread waits without a timeout."""
         id, stands_still = context.calling_task() if self._link.address.in_task else (0, False)
-        return id, blocks and stands_still, context.slot().slot if id else ""
+        return id, blocks and stands_still, context.execution() if id else ""
 
     def call(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""

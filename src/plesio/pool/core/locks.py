@@ -54,7 +54,7 @@ def acquire(tx: PoolTransaction, stimulus: s.Acquire) -> None:
     elif not handle_repeat(tx, client, number) and (session, number) not in tx.volatile.waits.tickets:
         waiter = Waiter(
             session, number, stimulus.kind, stimulus.name, client.number, stimulus.owner, stimulus.shared, stimulus.limit,
-            stimulus.task, stimulus.blocks_task, stimulus.slot[:MAX_NAME],
+            stimulus.task, stimulus.blocks_task, stimulus.execution[:MAX_NAME],
         )  # fmt: skip
         problem = _find_problem(tx, waiter)
         if problem:
@@ -136,16 +136,16 @@ def grant_waiters(tx: PoolTransaction, key: Key) -> None:
 
 
 def count_parties(volatile: VolatilePool, key: Key) -> int:
-    """Return how many parties wait at a barrier. If a task runs in several slots, only one of these slots counts.
+    """Return how many parties wait at a barrier. If a task runs twice, only one of its executions counts.
 
-    That happens with a second copy, and if the pool has requeued the task of a silent worker.
+    That happens with a second copy, with the task of a silent worker, and with a thread that runs on after its timeout.
     """
     parties: set[object] = set()
     waits = Counter[tuple[int, str]]()
     for x in volatile.waits.waiters(key):
-        waits[x.task, x.slot] += 1
-        of_older_build = x.task if x.task in volatile.copies else x.ticket  # such a client names no slot
-        parties.add((x.task, waits[x.task, x.slot]) if x.slot else of_older_build)
+        waits[x.task, x.execution] += 1
+        unknown = x.task if x.task in volatile.copies else x.ticket
+        parties.add((x.task, waits[x.task, x.execution]) if x.execution else unknown)
     return len(parties)
 
 

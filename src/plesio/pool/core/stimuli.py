@@ -270,7 +270,8 @@ class Acquire(Stimulus, frozen=True):
     `limit`: how many owners may share the semaphore, or for how many parties the barrier waits.
     `wait`: if False, the pool rejects a request that it cannot grant at once.
     `task`: the id of the pool's task that makes the request, or 0 if the request does not come from such a task.
-    `blocks_task`: whether that task stands still until the pool grants the request. `slot`: the slot that runs the task.
+    `blocks_task`: whether that task stands still until the pool grants the request.
+    `execution`: differs between two executions of that task; '' if it is unknown.
     """
 
     session: str
@@ -283,7 +284,7 @@ class Acquire(Stimulus, frozen=True):
     wait: bool = True
     task: int = 0
     blocks_task: bool = False
-    slot: str = ""
+    execution: str = ""
 
 
 class Release(Stimulus, frozen=True):

@@ -36,7 +36,7 @@ class Waiter(msgspec.Struct, frozen=True):
     limit: int
     task: int = 0
     blocks_task: bool = False
-    slot: str = ""
+    execution: str = ""
 
     @property
     def key(self) -> Key:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import itertools
 import math
 import os
 import signal
@@ -75,6 +76,8 @@ class ConcurrentTasks:
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
         self._begun: set[int] = set()  # ids of the running tasks whose `_call` has begun
         self._cancelled: set[int] = set()  # ids of the running tasks that this slot has cancelled
+        self._starts = itertools.count(1)
+        self._connector = TaskThreads(1, "connect")  # the tasks may occupy all other threads
         self._alarm_is_set = False
         self._wake = asyncio.Event()
         self._pauses = ReconnectPauses()
@@ -223,6 +226,7 @@ class ConcurrentTasks:
     async def _call(self, item: QueuedTask, function: Callable[..., Any]) -> None:
         slot, limit = self.slot, asyncio.timeout(item.timeout_s or None)
         context.concurrent_task.set((item.id, item.depth))
+        context.concurrent_start.set(next(self._starts))
         culprits.set_task(item.id, limit.when() or 0.0)
         submitted.of_concurrent_task.set(submissions := submitted.TaskSubmissions())
         submitted.of_running_tasks.add(submissions)
@@ -340,7 +344,7 @@ class ConcurrentTasks:
     async def _reconnect(self) -> None:
         """Try once to connect to the pool again. The running tasks go on meanwhile."""
         try:
-            await self.loop.run_in_executor(None, self.slot.connect)
+            await self.loop.run_in_executor(self._connector, self.slot.connect)
         except (OSError, WireError, AccessRefused):
             await asyncio.sleep(self._pauses.next_s())
             return

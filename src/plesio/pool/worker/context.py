@@ -56,6 +56,7 @@ _status: SlotStatus | None = None
 _pid = 0  # the slot's own process, as opposed to its forks
 on_progress: Callable[[int, bytes], None] | None = None  # the slot's function that sends the progress of a task
 concurrent_task: ContextVar[tuple[int, int]] = ContextVar("task")  # (id, depth) of a coroutine's or thread's task
+concurrent_start: ContextVar[int] = ContextVar("start")  # counts the starts of such tasks in this slot
 plain_task = (0, 0)  # (id, depth) of the slot's latest plain task; the threads that it starts see it, too
 slot_loop: object = None  # the event loop of the slot's coroutines, which can also run a plain task
 _seen: dict[int, int] = {}  # see SlotUp.seen
@@ -96,6 +97,12 @@ def calling_task() -> tuple[int, bool]:
     """Return the id of the calling task, and whether that task surely stands still while the calling thread blocks."""
     is_main = threading.current_thread() is threading.main_thread() and os.getpid() == _pid
     return concurrent_task.get(plain_task)[0], is_main
+
+
+def execution() -> str:
+    """Return a name for this execution of the calling task; '' if the caller belongs to no running task."""
+    start, runs_plain_task = concurrent_start.get(0), _status is not None and _status.running()[0]
+    return f"{start} {slot().slot}" if start or runs_plain_task else ""
 
 
 def in_coroutine() -> bool:

@@ -134,9 +134,7 @@ class WorkerNode:
                 if now_s - check_s >= CHECK_S:
                     check_s = now_s
                     self.on_check(now_s)
-                    for slot in self.slots:
-                        if slot.alive:
-                            slot.enforce_limits(now_s)
+                    self._check_slots(now_s)
                 if self.channel is not None and (now_s - heartbeat_s >= HEARTBEAT_S or self._has_new_slow_task()):
                     heartbeat_s = now_s
                     self._send_heartbeat()
@@ -216,14 +214,14 @@ class WorkerNode:
             self.channel = None
 
     def _send_heartbeat(self) -> None:
-        alive = [slot for slot in self.slots if slot.alive]
+        alive = [slot for slot in self.slots if slot.alive and not slot.is_unkillable]
         slots = tuple((slot.name, slot.incarnation) for slot in alive)
         waiting = tuple(slot.name for slot in alive if slot.waiting)
         self._slow = tuple(slot.status.slow_task() for slot in alive)
         self._send(s.NodeUp(self.settings.name, slots, tuple(slot.running for slot in alive), waiting, self._slow))
 
     def _has_new_slow_task(self) -> bool:
-        return not {slot.status.slow_task() for slot in self.slots if slot.alive} <= {0, *self._slow}
+        return not {x.status.slow_task() for x in self.slots if x.alive and not x.is_unkillable} <= {0, *self._slow}
 
     def _wait(self, wake: int, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a signal or messages, and handle the messages. `wake`: a pipe that signals write to."""
@@ -252,6 +250,12 @@ class WorkerNode:
                 slot.stop_task(order.id, order.grace_s)
 
     # -- processes
+
+    def _check_slots(self, now_s: float) -> None:
+        for slot in [slot for slot in self.slots if slot.alive]:
+            slot.enforce_limits(now_s)
+            if end := slot.check_unkillable(now_s):
+                self._report_end(slot, *end)
 
     def _adjust_spares(self, now_s: float) -> None:
         """Add a spare slot for each waiting slot, and end unused ones. Tell the pool when the waiting tasks change."""
@@ -310,7 +314,11 @@ class WorkerNode:
                 self.leaving = True
 
     def _slot_ended(self, slot: SlotProcess, code: int) -> None:
-        kind, reason = slot.ended(code)
+        end = slot.ended(code)
+        if not slot.is_unkillable:
+            self._report_end(slot, *end)
+
+    def _report_end(self, slot: SlotProcess, kind: str, reason: str) -> None:
         running = slot.running
         if running:
             self.say(f"{slot.name} failed while it ran task {name_of(running)}: {reason}")

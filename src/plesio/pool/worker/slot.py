@@ -78,7 +78,7 @@ class WorkerSlot:
         self._declared: set[str] = set()  # the functions that the slot has reported as concurrent
         modules.on_unload.append(self._is_concurrent.clear)
         self._yields = False  # whether to interrupt the running task when the slot must end
-        self._stopped = 0  # id of the last task that was interrupted; the slot does not interrupt it a second time
+        self._stopped = 0  # id of the running task if it was interrupted; the slot does not interrupt it a second time
         self._last_attempts = 0
         self._awaits_reply = False  # whether the pool may still revoke queued tasks; see `_ask_for_revocations`
 
@@ -255,6 +255,9 @@ class WorkerSlot:
         """Run a task in this thread until it ends. Keep its result for the next `flush`, or report its failure."""
         began_s = time.perf_counter()
         id, self._yields = item.id, item.yields
+        if self._stopped:  # the same task may run again, and the request to stop was for its last execution
+            self._stopped = 0
+            self.status.ask_to_stop(0)
         context.plain_task = (id, item.depth)
         if submitted.of_plain_task.unstored:
             submitted.of_plain_task = submitted.TaskSubmissions()
@@ -307,12 +310,12 @@ class WorkerSlot:
     def fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
         """Report that a task failed. `kind`: a constant from core/failures.py. `error`: what the task raised."""
         self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
-        self.flush()
         known, message = self.settings, message[-MESSAGE_LENGTH:].encode(errors="backslashreplace").decode()
         classes, data = ((), b"") if error is None else (exceptions.class_names(type(error)), exceptions.pack(error))
-        self._send_reliably(
-            s.Failed(known.slot, known.incarnation, item.id, kind, message, item.attempt, classes, data)
-        )
+        try:
+            self.flush()
+        finally:  # without a connection, the failure must still be kept for the next one
+            self._send_reliably(s.Failed(known.slot, known.incarnation, item.id, kind, message, item.attempt, classes, data))
 
     def _add_progress(self, id: int, value: bytes) -> None:
         """Let the thread send a task's progress. The task must not send it, because a signal could interrupt the message."""

@@ -22,6 +22,7 @@ OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to;
 BLOCKED_S = 5.0  # like OVERTIME_S, for a concurrent task that blocks the event loop; a kill also hits the slot's other tasks
 LEFTOVER_S = 60.0  # likewise, for what an ended task has left behind
 BLOCKS = "all async and thread tasks of its slot were blocked, so the slot's process was replaced"
+UNKILLABLE_S = 10.0  # a process that outlives SIGKILL for this long counts as ended; it waits for a disk or a driver
 STOPPED_S = 60  # the node kills a slot's process that a signal has stopped for this many seconds
 
 
@@ -40,6 +41,8 @@ class SlotProcess:
         self.needed_s = 0.0  # for a spare slot: when it last worked, or the slot that it replaces last waited
         self.process = ForkedProcess(lambda: run(self), log, RestartPolicy(factor=1.0))
         self._killed = ("", "")  # (kind of failure, reason) if the node killed the process
+        self._killed_s = 0.0
+        self.is_unkillable = False  # see UNKILLABLE_S; the slot gets no new process until this one has ended
         self._stopping = (0, 0.0)  # (id of the task that must stop, when to kill its process)
         self.stack = culprits.StackFile()
         self._culprit = 0  # the concurrent task that has crashed or blocked the process; 0: none is known
@@ -64,7 +67,7 @@ class SlotProcess:
 
     def start(self) -> None:
         """Fork a new process for the slot. It gets a new `incarnation`, a secret id."""
-        self.incarnation = secrets.token_hex(8)
+        self.incarnation, self.is_unkillable = secrets.token_hex(8), False
         self._killed, self._stopping, self._culprit, self._cancelled = ("", ""), (0, 0.0), 0, {}
         self.status.begin(0)
         self.status.note_taken(0, 0.0)
@@ -86,6 +89,13 @@ class SlotProcess:
             return failures.LEFT, ""
         return failures.CRASHED, f"its process ended with {describe_exit(code)} while the task ran"
 
+    def check_unkillable(self, now_s: float) -> tuple[str, str] | None:
+        """If the process has outlived SIGKILL for too long, return once what `ended` would return."""
+        if self.is_unkillable or not self._killed[0] or now_s < self._killed_s + UNKILLABLE_S:
+            return None
+        self.is_unkillable = True
+        return self._killed[0], f"{self._killed[1]}; its process cannot be killed, so check that machine's disks and GPUs"
+
     def stop_task(self, id: int, grace_s: float) -> None:
         """Ask a task to stop, if the slot runs it. If it does not stop in time, `enforce_limits` kills the process.
 
@@ -101,7 +111,7 @@ class SlotProcess:
     def enforce_limits(self, now_s: float) -> None:
         """Kill the process when its task does not stop in time, when it uses too much memory, or when it stays stopped."""
         running, deadline_s = self.status.running()
-        if running != self._stopping[0]:
+        if not running == self._stopping[0] == self.status.to_stop():
             self._stopping = (0, 0.0)
         if running and deadline_s and now_s > deadline_s + OVERTIME_S:
             self.kill(failures.TIMED_OUT, "the task ran for longer than its timeout, and did not stop when asked to")
@@ -146,7 +156,7 @@ class SlotProcess:
     def kill(self, kind: str, reason: str) -> None:
         """Kill the process. `ended` then returns this kind of failure and this reason."""
         if not self._killed[0]:
-            self._killed = (kind, reason)
+            self._killed, self._killed_s = (kind, reason), time.monotonic()
             self.signal(signal.SIGKILL)
 
     def signal(self, number: int) -> None:

@@ -249,7 +249,7 @@ class Arrivals(msgspec.Struct):
         late = [q for q in unseen if q <= self.last_gradient]
         lost = not keep_work and (unseen or self.push_log.unsent.steps)
         if self.push_log.has_split_unit(roll_back.voided) or self.push_log.has_fragments or late or lost:
-            return RejoinRun("work under way was lost with the synchronizer")
+            return RejoinRun("a fault has undone its newest work")
         returned, dropped = self.push_log.roll_back(made.version, roll_back.voided, keep_work, roll_back.committed_seq)
         self.roll_back = None
         return self._load(made, LoadVersion(keep_work, returned, dropped, rolled_back=True))

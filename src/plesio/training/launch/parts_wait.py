@@ -24,7 +24,7 @@ LOST_STEPS = (
 UNEQUAL_STEPS = (
     "the parts of the data have had unequal numbers of steps: {}. So a restarted learner has probably skipped or repeated "
     "batches; see docs/guides/port-a-script.md. Ignore this warning if the learners' scripts may end at different steps, as "
-    "with a time limit"
+    "with a time limit, an early stop, or batches that the script skips"
 )
 
 

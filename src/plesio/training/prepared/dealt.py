@@ -20,7 +20,7 @@ from plesio.training.prepared.bookmarks import current_epoch
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of, count_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
-from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_rest, watching_the_end
+from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_counter, warn_of_rest, watching_the_end
 from plesio.training.prepared.rates import EpochRates
 from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
@@ -66,7 +66,7 @@ class DealtLoader(PreparedLoader):
         self._epoch_batches = 0  # how many batches the epoch of the newest pass has
         self._activity: int | None = None  # the script's activity when the last pass began
         self._left_after = 0  # how many batches the last pass had when the script left it; 0: the pass was complete
-        self._had_trial = False  # see TRIAL
+        self._had_trial = self._told_of_counter = False  # see TRIAL, and `warn_of_counter`
         self._counted = 0  # how many batches of the newest pass count
         self._holds = False  # whether the script has left the last pass with a batch that it may still train on
         self._replays = self._behind = False  # whether it has printed REPLAY_BEGINS but not REPLAY_ENDS; and BEHIND
@@ -156,6 +156,7 @@ class DealtLoader(PreparedLoader):
     def _part(self) -> Generator[Any, None, None]:
         self._review_last_pass()
         self._follow_cap()
+        self._told_of_counter = self._told_of_counter or warn_of_counter(self._script)
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps

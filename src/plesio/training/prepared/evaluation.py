@@ -59,8 +59,8 @@ def next_name(engine: LearnerEngine, script: PreparedScript | None, calls: dict[
 
     `calls`: for each place in the script, its newest point of the training, and its number of calls at that point.
     """
-    place, point = call_path(), _point(engine, script)
-    earlier, count = calls.get(place, (point, 0))
+    earlier, count = calls.get(place := call_path(), (None, 0))
+    point = _point(engine, script, has_counted=earlier == "")
     calls[place] = point, count + 1 if earlier == point else 1
     name = f"{place} {point} {calls[place][1]}"
     if engine.participant.came_late and engine.participant.first.held:
@@ -69,15 +69,19 @@ def next_name(engine: LearnerEngine, script: PreparedScript | None, calls: dict[
     return name
 
 
-def _point(engine: LearnerEngine, script: PreparedScript | None) -> str:
-    """Describe where the training is. Return '' if the number of the script's calls tells that."""
+def _point(engine: LearnerEngine, script: PreparedScript | None, has_counted: bool) -> str:
+    """Describe where the training is. Return '' if the number of the script's calls tells that.
+
+    `has_counted`: whether the last result for this place was ''. So a late learner has not skipped its calls in the replay.
+    """
     has_all_calls, version = not engine.participant.came_late, f"merged {engine.arrivals.steps}"
     if script is None:
         return "" if has_all_calls else version
     epoch = -1 if script.dealt is None else script.dealt.exact_epoch()
     if epoch >= 0 and script.passed and (script.between_passes or script.resumption.is_after_epoch):
         return f"epoch {epoch}"
-    has_all_calls |= script.replaying and script.loads and not (script.resumed or script.passes)
+    if script.loads and not (script.resumed or script.passes):
+        has_all_calls |= script.replaying or (has_counted and script.position.has_own_steps)
     if has_all_calls and (epoch < 0 or not script.own_steps):  # within a dealt epoch, a fast learner can call more often
         return ""
     has_read_step = script.counts_steps and script.step_reads.own_steps >= script.own_steps - 1

@@ -13,8 +13,9 @@ from torch.utils.data import DataLoader
 
 from plesio.processes import logs
 from plesio.training.prepared.order import is_in_order
+from plesio.training.prepared.place import is_for_loop
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.protocol import NOT_TRAINED, TRAINS_REST
+from plesio.training.protocol import NOT_TRAINED, TOO_LONG, TRAINS_REST
 
 GUARD = (
     "the script has left its loop after len(loader) batches, as with `if i >= len(loader): break`. So all learners "
@@ -25,6 +26,11 @@ GOES_ON = (
     "the script has left its loop early, and its DataLoader does not shuffle. Without plesio, its next loop "
     f"would begin with the first batch again. Here it continues with the next one, so {TRAINS_REST}. If these batches must "
     "not be trained, give the DataLoader a `Subset` of the data"
+)
+COUNTS_ANEW = (
+    "a counter ends the loops of the script or of its library, and this learner was restarted or joined late. Unless the "
+    f"script restores that counter, it may {TOO_LONG}, and repeat its schedule. End the training by `run.step`, or "
+    "start the run with `--epochs`"
 )
 TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
@@ -45,6 +51,17 @@ def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) 
     """Call this if the script has left a pass after so many batches. It may have meant to exclude the other ones."""
     if not script.equal_parts and is_in_order(loader) and batches * script.learners < len(loader):
         logs.warn(GOES_ON)
+
+
+def warn_of_counter(script: PreparedScript) -> bool:
+    """Before a pass, warn if a late learner could not skip the steps that it has missed. Return whether it has warned."""
+    knows_position = script.position.keeps_equal_steps or script.counts_steps or script.resumed
+    if not (script.equal_parts and script.position.joined) or knows_position or script.replaying or script.epochs:
+        return False
+    if script.engine.participant.units.capped and is_for_loop():  # a limit of `len(loader)` does not disturb a replay
+        return False
+    logs.warn(COUNTS_ANEW)
+    return True
 
 
 @contextlib.contextmanager
