@@ -275,6 +275,7 @@ def test_a_slow_trainer_that_takes_over_does_not_save_under_an_existing_name(tmp
     TrainerState(global_step=60, best_metric=1.0).save_to_json(str(tmp_path / "checkpoint-60/trainer_state.json"))
     run, trainer = Mock(first=True, finished=False), Mock(_globalstep_last_logged=40)
     run.script.ignores_steps, run.script.engine.arrivals.spec.started_unix_s = False, 0
+    run.script.engine.ask_part.return_value = None
     arguments = TrainingArguments(str(tmp_path), report_to="none")
     state, control = TrainerState(epoch=0, global_step=50, save_steps=10, num_train_epochs=3), TrainerControl()
     RunFlow(run, trainer).on_step_end(arguments, state, control)

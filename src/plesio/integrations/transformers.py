@@ -25,7 +25,7 @@ SILENT_CALLBACKS = (
     "this learner has replaced the first learner, and now prints the Trainer's logs as plain lines. TensorBoard, wandb and "
     "other callbacks that log only in the main process get no further values. You find the values in the run's report"
 )
-STOPPED = "trainer stopped"  # the name of a value that the first learner shares
+STOPPED = "trainer stopped"  # under this name, the first learner shares its index
 FIRST_STOPPED = (
     "a callback has stopped the first learner's training, so this learner's script ends here, and saves nothing. The model "
     "in the run's folder can have some further steps"
@@ -159,7 +159,7 @@ class RunFlow(DefaultFlowCallback):
         self.stepped = False  # whether the model was trained in this epoch
         self.needs_result = False  # whether every learner needs the results of evaluations, e.g. to stop early
         self.knows_best = False  # whether the Trainer's state names the best checkpoint that any learner has saved
-        self.all_stop = False  # whether the last step has ended the training for a reason that each learner sees
+        self.all_stop = False  # whether the training has reached its planned end, which each learner sees
         self.warned = False  # whether this learner has printed SILENT_CALLBACKS
         self.loaded = False  # whether the model has the best checkpoint's weights, and no longer the run's
 
@@ -189,8 +189,7 @@ class RunFlow(DefaultFlowCallback):
         self._apply(args, state, control, sys.maxsize)
         counts_steps = args.max_steps > 0 or args.num_train_epochs % 1
         if self.run.finished or (counts_steps and self.run.step >= state.max_steps):
-            control.should_training_stop = True
-        self.all_stop = control.should_training_stop
+            control.should_training_stop = self.all_stop = True
         if control.should_training_stop or (
             self._in_last_epoch(state) and kwargs["train_dataloader"].end_of_dataloader
         ):
@@ -204,6 +203,7 @@ class RunFlow(DefaultFlowCallback):
         if not control.should_training_stop:
             state.epoch = float(self.epochs)
         self._follow_stop(control, after_epoch=True)
+        ends |= control.should_training_stop
         self._adopt_best(args, state)
         super().on_epoch_end(args, state, control, **kwargs)
         self.all_stop |= ends and not control.should_training_stop  # the last epoch is complete
@@ -218,7 +218,7 @@ class RunFlow(DefaultFlowCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self.loaded = bool(args.load_best_model_at_end and state.best_model_checkpoint)
         if self.run.script is not None and self.run.first and control.should_training_stop and not self.all_stop:
-            self.run.script.engine.share(STOPPED, (1.0,))
+            self.run.script.engine.share(STOPPED, (float(self.run.index),))
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
         values = {name: value for name, value in (logs or {}).items() if isinstance(value, (int, float))}
@@ -238,16 +238,18 @@ class RunFlow(DefaultFlowCallback):
     def _follow_stop(self, control: Any, after_epoch: bool) -> None:
         """End the script if only the first learner has seen a reason to stop. Otherwise it would replace that one's files.
 
-        A late learner goes on, because it may be the first one, which has died before it could save.
+        If that learner has died, it may not have saved. Then its successor, or its new process, stops and saves.
         """
         assert self.run.script is not None
         engine, takes_over = self.run.script.engine, self.run.first and not self.knows_best
         may_miss = (takes_over or (after_epoch and not self.evaluates)) and not control.should_training_stop
-        if may_miss and not engine.participant.came_late:
-            answer = engine.ask_part(STOPPED, 1, keeps_model=True)
-            if answer is not None and answer.sums:
-                print(f"plesio: {FIRST_STOPPED}", file=sys.stderr)
-                raise SystemExit(0)
+        if not may_miss or (answer := engine.ask_part(STOPPED, 1, keeps_model=True)) is None or not answer.sums:
+            return
+        control.should_training_stop = True
+        if answer.sums != (self.run.index,) and not engine.participant.first.took_over:
+            print(f"plesio: {FIRST_STOPPED}", file=sys.stderr)
+            self.run.script.ends_alone = True
+            raise SystemExit(0)
 
     def _adopt_best(self, args: Any, state: Any) -> None:
         """When this learner takes over the saving, read the newest checkpoint. Otherwise it could replace the best one."""

@@ -28,7 +28,7 @@ from plesio.wire.tls import Tls
 
 TICK_S = 0.5
 SAY_S = 15.0  # after this long, the command says why a replica is not ready; each further wait is four times as long
-LOAD_S = 60.0  # a replica may load for at least this long; see `_check_loading`
+LOAD_S = 300.0  # a replica may load for at least this long; see `_check_loading`
 EXIT_S = 1.0  # how long to wait for the exit code of a replica that has disconnected
 LIMITS = Limits(2 * m.MAX_RESULT_BYTES, 0)
 DIFFERS = (

@@ -10,6 +10,7 @@ import re
 import signal
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
@@ -82,7 +83,7 @@ class Run(StateKeeper):
         self._alone_next = 0  # number of the next unit, counted over all epochs, if plesio did not start the script
         self.script: PreparedScript | None = None  # what `prepare` has prepared
         self._prepared = False
-        self._evaluations: dict[str, tuple[str, int]] = {}  # see `evaluation.next_name`
+        self._evaluations = Counter[tuple[str, str]]()  # see `evaluation.next_name`
         self._steps_alone: Any = None  # the StepsAlone of a prepared script that plesio did not start
         self._shared: Any = None  # the SharedClient of a script that plesio did not start
         self._first = first

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -20,7 +21,7 @@ def one_place(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def name(learner: Any) -> str:
     learner.script.engine.participant.first = FirstRole("learner-1")
-    return evaluation.next_name(learner.script.engine, learner.script, vars(learner).setdefault("calls", {}))
+    return evaluation.next_name(learner.script.engine, learner.script, vars(learner).setdefault("calls", Counter()))
 
 
 def after_epochs(learner: Learner, epochs: int) -> list[str]:
@@ -52,3 +53,10 @@ def test_a_restarted_learner_with_a_stream_shares_results_only_if_it_has_skipped
     assert after_epochs(Learner(Dealer(), 1, DataLoader(Stream())), 3) == earlier
     assert after_epochs(at_own_step(45), 3) == earlier
     assert list(trained(skipping := at_own_step(25))) and not {*after_epochs(skipping, 2)} & {*earlier}
+
+
+def test_no_name_repeats_after_the_script_has_left_an_epoch_early() -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH))
+    earlier = [name(learner), *after_epochs(learner, 2)]
+    next(trained(learner))
+    assert name(learner) not in earlier

@@ -70,7 +70,7 @@ class Engine:
             base=SimpleNamespace(lineage=1, number=base), unsent=SimpleNamespace(steps=0), in_flight={}
         )
         self.arrivals = SimpleNamespace(
-            spec=SimpleNamespace(learners=LEARNERS, epochs=None, started_unix_s=dealer.started_unix_s),
+            spec=SimpleNamespace(learners=LEARNERS, epochs=None, until_tokens=None, started_unix_s=dealer.started_unix_s),
             steps=base * LEARNERS, run_over=False, position=dealer.position, part=dealer.part, live=0,
         )  # fmt: skip
         optimizers = SimpleNamespace(before_step=None, after_step=None, skipping=False, adopt=lambda _: False)

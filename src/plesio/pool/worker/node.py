@@ -334,6 +334,7 @@ class WorkerNode:
     def _end(self) -> None:
         """End the slots: they finish or interrupt running tasks, and return queued ones. After DRAIN_S, kill them."""
         until_s, asked_s = time.monotonic() + DRAIN_S, 0.0
+        self.slots = [slot for slot in self.slots if not (slot.alive and slot.is_unkillable)]
         busy = sum(slot.alive and slot.running != 0 for slot in self.slots)
         if busy:
             self.say(f"waiting up to {DRAIN_S:.0f} s for running tasks ({busy}); press Ctrl-C again to end them now")

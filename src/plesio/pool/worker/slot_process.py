@@ -47,6 +47,7 @@ class SlotProcess:
         self.stack = culprits.StackFile()
         self._culprit = 0  # the concurrent task that has crashed or blocked the process; 0: none is known
         self._cancelled: dict[int, tuple[float, float]] = {}  # concurrent task -> (when it had to stop, when to kill it)
+        self._unanswered = 0  # how many probes in a row, one a second, have got no stack
         self._probed = False  # whether the last check has asked for a stack
         self._freeze, self._freeze_checked_s = FreezeWatch(), 0.0
 
@@ -135,6 +136,9 @@ class SlotProcess:
         if not self._probed:
             return
         stack = self.stack.take()
+        self._unanswered = self._unanswered + 1 if probed and not (stack or self.running) else 0
+        if self._unanswered > STOPPED_S:
+            return self.kill(failures.LOST, f"its process has not reacted for {STOPPED_S} s after a task had to stop")
         if probed and now_s > turn_s + BLOCKED_S and (found := culprits.task_in(stack)):
             id, deadline_s = found
             has_ended = deadline_s < first_deadline_s - 0.01  # the task has left a coroutine or a thread behind

@@ -35,13 +35,13 @@ class FirstRole:
         self._steps = steps
         self._unsaved_from: int | None = None  # `steps()` when the first learner's script ended, if no other one saves
         self._told = name in ("learner-0", "pool-0")  # owned by the main thread
-        self._took_over = False  # owned by the connection's thread
+        self.took_over = False  # whether the last holder has died; owned by the connection's thread
         self._announced = False
         self.on_take_over: Callable[[], None] = lambda: None
 
     @property
     def held(self) -> bool:
-        return self._told or self._took_over
+        return self._told or self.took_over
 
     def on_arrival(self, message: SetFirst, came_late: bool, restarted: bool) -> None:
         """Take the role if its holder has died. Called on the connection's thread."""
@@ -52,7 +52,7 @@ class FirstRole:
         self._announced = first and (message.died or restarted or self._announced)
         if first and message.died:
             self.on_take_over()
-        self._took_over = first and (message.died or self._took_over)
+        self.took_over = first and (message.died or self.took_over)
 
     def on_handled(self, message: SetFirst, came_late: bool) -> None:
         """Take or give up the role. Called on the main thread, when the script calls plesio."""
@@ -62,7 +62,7 @@ class FirstRole:
 
     def check_end(self, last_seen: bool | None) -> None:
         """Warn if no script has saved the last model. `last_seen`: the last `run.first` that the script has read."""
-        if self._took_over and last_seen is False:
+        if self.took_over and last_seen is False:
             logs.warn(TOO_LATE)
         elif self._unsaved_from is not None and (unsaved := self._steps() - self._unsaved_from):
             logs.warn(NOT_SAVED.format(unsaved))

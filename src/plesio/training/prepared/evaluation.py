@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -54,15 +55,15 @@ class Sums:
         return found[0] if self.names is None else dict(zip(self.names, found, strict=True))
 
 
-def next_name(engine: LearnerEngine, script: PreparedScript | None, calls: dict[str, tuple[str, int]]) -> str:
+def next_name(engine: LearnerEngine, script: PreparedScript | None, calls: Counter[tuple[str, str]]) -> str:
     """Return the name of the evaluation that the script begins now. Learners share an evaluation if the names are equal.
 
-    `calls`: for each place in the script, its newest point of the training, and its number of calls at that point.
+    `calls`: the number of earlier calls, by their place in the script and their point of the training.
     """
-    earlier, count = calls.get(place := call_path(), (None, 0))
-    point = _point(engine, script, has_counted=earlier == "")
-    calls[place] = point, count + 1 if earlier == point else 1
-    name = f"{place} {point} {calls[place][1]}"
+    place = call_path()
+    point = _point(engine, script, has_counted=(place, "") in calls)
+    calls[place, point] += 1
+    name = f"{place} {point} {calls[place, point]}"
     if engine.participant.came_late and engine.participant.first.held:
         # measure again: the run's result can be that of an older model, but this learner saves the newest one
         return f"{name} {engine.settings.incarnation}"
@@ -72,7 +73,7 @@ def next_name(engine: LearnerEngine, script: PreparedScript | None, calls: dict[
 def _point(engine: LearnerEngine, script: PreparedScript | None, has_counted: bool) -> str:
     """Describe where the training is. Return '' if the number of the script's calls tells that.
 
-    `has_counted`: whether the last result for this place was ''. So a late learner has not skipped its calls in the replay.
+    `has_counted`: whether an earlier result for this place was ''. So a late learner has made this call in its replay.
     """
     has_all_calls, version = not engine.participant.came_late, f"merged {engine.arrivals.steps}"
     if script is None:
