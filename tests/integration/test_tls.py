@@ -190,7 +190,7 @@ def test_a_pool_that_forgets_tls_warns(folder: Path) -> None:
         try:
             wait_for(lambda: running_pool(folder / "pool"), "the pool runs")
         finally:
-            pool.send_signal(signal.SIGINT)
+            pool.terminate()
         assert ("this pool has used --tls before" in pool.communicate(timeout=120)[1]) == (not options)
 
 

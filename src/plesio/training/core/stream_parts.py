@@ -110,7 +110,7 @@ def lost_steps(state: RunState) -> int:
 def unequal_steps(state: RunState) -> tuple[int, ...]:
     """Return the steps of each part of a finished run, if a restart has probably made them differ. Otherwise return ().
 
-    plesio must guess where some loops continue. This check finds a wrong guess in any kind of loop.
+    plesio must guess where some loops continue. This check finds a wrong guess that has added or dropped many steps.
     """
     durable, final = state.durable, state.volatile.final_steps
     ends = {n: x.newest for n, x in sorted(durable.parts.items()) if x.done and x.newest and x.newest.slack is not None}
