@@ -425,3 +425,25 @@ def test_the_end_of_a_child_is_noticed_although_the_zygote_was_stopped(play, scr
         assert await launcher.wait_exit() == Exit(id, "a", -9)
 
     play(scene)
+
+
+@hollow
+@either_way
+def test_a_process_that_outlives_its_kill_counts_as_ended(
+    play: Callable[[Play], None], fresh: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("plesio.processes.local.UNKILLABLE_S", 0.1)
+    (script := tmp_path / "sleeps.py").write_text("import time\ntime.sleep(120)\n")
+
+    async def scene(launcher: Launcher) -> None:
+        assert isinstance(launcher, LocalLauncher)
+        id = await launcher.start(ProcessSpec(name="stuck", script=str(script), fresh=fresh))
+        process = launcher._running[id]
+        send, process.send = process.send, lambda signum: None  # as if it waited for a frozen disk
+        await launcher.stop(id, 0.0)
+        send(signal.SIGKILL)
+        await asyncio.gather(*launcher._waits)
+        await launcher.close()
+        assert launcher.poll() == [Exit(id, "stuck", -signal.SIGKILL)]
+
+    play(scene)

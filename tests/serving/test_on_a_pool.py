@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -20,7 +20,8 @@ import plesio
 from chaos.waiting import free_port, wait_for
 from plesio.serving import service
 from plesio.serving.messages import ReplicaHello, ReplicaSettings
-from plesio.serving.placement import PoolReplicas
+from plesio.serving.placement import NO_SLOT, STARTS, PoolReplicas
+from plesio.serving.router import LOAD_S
 from tests import background
 from tests.pages import WAIT_S
 from tests.serving.servers import Served, serve
@@ -132,7 +133,7 @@ def test_a_restarted_replica_that_hangs_in_its_load_is_replaced_and_gets_more_ti
     served = service.ModelService(ReplicaSettings(model="m"), 1, Mock(), print)
     served.was_ready.set()
     replica = served.replicas["replica-0"]
-    for replica.restarts, limit_s in enumerate((service.LOAD_S, 2 * service.LOAD_S), 1):
+    for replica.restarts, limit_s in enumerate((LOAD_S, 2 * LOAD_S), 1):
         replica.state = "starting"
         served._check_loading()
         served._welcome(Mock(unsent_bytes=0), ReplicaHello(replica.name))
@@ -140,3 +141,19 @@ def test_a_restarted_replica_that_hangs_in_its_load_is_replaced_and_gets_more_ti
             assert replica.state == "loading"
             served._check_loading()
         assert replica.state == "restarting"
+
+
+@pytest.mark.parametrize("reason", [STARTS, NO_SLOT])
+def test_a_replica_that_never_connects_is_replaced_unless_it_lacks_a_slot(
+    reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "SAY_S", 0.0)
+    placement = Mock(waits_for=AsyncMock(side_effect=[reason, EOFError]))
+    served = service.ModelService(ReplicaSettings(model="m"), 1, placement, print)
+    served.was_ready.set()
+    (replica := served.replicas["replica-0"]).restarts = 1
+    with pytest.raises(EOFError):
+        asyncio.run(served._explain_start(replica))
+    for _ in range(int(LOAD_S / service.TICK_S) + 1):
+        served._check_loading()
+    assert replica.lost.is_set() == (reason == STARTS)

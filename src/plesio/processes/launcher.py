@@ -19,6 +19,7 @@ SOCKETS_VARIABLE = "PLESIO_SOCKETS"  # environment variable that lists a process
 # systemd and Slurm send SIGTERM to all processes of a command. plesio's own processes must outlast the users' code, so they
 # ignore SIGTERM, and their parent stops them with this signal.
 STOP_SIGNAL = signal.SIGUSR2
+UNKILLABLE_S = 10.0  # a process that outlives SIGKILL for this long counts as ended; it waits for a disk or a driver
 succeeded = threading.Event()  # in a started process: set when its program has ended with exit code 0, for atexit functions
 
 
@@ -72,7 +73,7 @@ class Launcher(Protocol):
     async def stop(self, id: str, grace_s: float) -> None:
         """Send SIGTERM to a script, or STOP_SIGNAL to a target. Send SIGKILL if it still runs after `grace_s` seconds.
 
-        Returns when the process has ended. Does nothing if the process has already ended. Its end is still reported.
+        Returns when the process has ended; see UNKILLABLE_S. Does nothing for an ended process. Its end is still reported.
         """
 
     def signal(self, id: str, signum: int) -> None:

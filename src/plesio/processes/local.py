@@ -23,7 +23,7 @@ import msgspec
 from plesio.errors import PlesioError
 from plesio.processes import logs
 from plesio.processes.child import ProcessJob
-from plesio.processes.launcher import STOP_SIGNAL, Exit, ProcessSpec
+from plesio.processes.launcher import STOP_SIGNAL, UNKILLABLE_S, Exit, ProcessSpec
 from plesio.processes.restarts import RestartPolicy
 from plesio.processes.zygote_link import ZygoteLink, open_link
 
@@ -92,8 +92,15 @@ class LocalLauncher:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 await process.ended.wait()
-        self.signal(id, signal.SIGKILL)
-        await process.ended.wait()
+        await self._kill(id)
+
+    async def _kill(self, id: str) -> None:
+        if process := self._running.get(id):
+            process.send(signal.SIGKILL)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(UNKILLABLE_S):
+                    await process.ended.wait()
+            self._report(id, -signal.SIGKILL)
 
     def signal(self, id: str, signum: int) -> None:
         if process := self._running.get(id):
@@ -111,9 +118,7 @@ class LocalLauncher:
         zygote, self._zygote = self._zygote, None
         if zygote:
             await zygote.close()
-        for process in list(self._running.values()):
-            process.send(signal.SIGKILL)
-        await asyncio.gather(*self._waits)
+        await asyncio.gather(*map(self._kill, self._running))
 
     async def _fork(self, id: str, job: ProcessJob) -> None:
         """Fork a process. If the zygote is killed meanwhile, start a new zygote, and try again."""
@@ -169,6 +174,6 @@ class LocalLauncher:
         self._report(id, await child.wait())
 
     def _report(self, id: str, code: int) -> None:
-        if process := self._running.pop(id, None):  # None if the start of the process was cancelled
+        if process := self._running.pop(id, None):  # None if it is already reported, or its start was cancelled
             self._exits.put_nowait(Exit(id, process.name, code))
             process.ended.set()

@@ -34,6 +34,23 @@ SILENT_S, FIRST_SILENT_S, SILENT_FACTOR = 10.0, 300.0, 10.0
 IDLE_SILENT_S = 3.0  # an idle replica sends its status every second
 VERSION_S = 5.0  # how long a stream waits for a replica with its version
 NO_REPLICA_S = 120.0  # how long requests wait while no replica is ready
+LOAD_S = 300.0  # see LoadLimit
+
+
+class LoadLimit:
+    """Decides whether a replica hangs in its start: it then takes LOAD_S, and far longer than any replica before it."""
+
+    def __init__(self) -> None:
+        self._limit_s = LOAD_S
+
+    def on_ready(self, loading_s: float) -> None:
+        self._limit_s = max(self._limit_s, SILENT_FACTOR * loading_s)
+
+    def expire(self, loading_s: float) -> bool:
+        """Return whether a restarted replica must be replaced. If so, double the limit, because it may only be slow."""
+        expired = loading_s > self._limit_s
+        self._limit_s *= 2 if expired else 1
+        return expired
 
 
 @dataclass

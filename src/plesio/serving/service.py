@@ -18,8 +18,8 @@ from plesio.processes.restarts import RestartPolicy
 from plesio.serving import messages as m
 from plesio.serving.chains import StageChain
 from plesio.serving.contents import RUN, Contents, difference, has_other_code
-from plesio.serving.placement import ReplicaPlacement
-from plesio.serving.router import SILENT_FACTOR, SILENT_S, RequestRouter
+from plesio.serving.placement import STARTS, ReplicaPlacement
+from plesio.serving.router import SILENT_S, LoadLimit, RequestRouter
 from plesio.wire import server
 from plesio.wire.channel import QUEUE_BYTES, Channel
 from plesio.wire.frames import Limits
@@ -28,7 +28,6 @@ from plesio.wire.tls import Tls
 
 TICK_S = 0.5
 SAY_S = 15.0  # after this long, the command says why a replica is not ready; each further wait is four times as long
-LOAD_S = 300.0  # a replica may load for at least this long; see `_check_loading`
 EXIT_S = 1.0  # how long to wait for the exit code of a replica that has disconnected
 LIMITS = Limits(2 * m.MAX_RESULT_BYTES, 0)
 DIFFERS = (
@@ -51,6 +50,7 @@ class ReplicaProcess:
     state: str = "starting"
     restarts: int = 0
     loading_s: float = 0.0
+    has_process: bool = False  # whether a starting replica is known to run, and not to wait for a slot
     trouble: str = ""
     contents: Contents = field(default_factory=dict)
     differs: str = ""
@@ -76,7 +76,7 @@ class ModelService:
         self._outputs: dict[int, asyncio.Queue[m.RequestOutput]] = {}
         self._ids = itertools.count(1)
         self._flush_is_due = False
-        self._load_limit_s = LOAD_S
+        self._load_limit = LoadLimit()
         self._served: Contents | None = None  # what all replicas that get requests have loaded
 
     async def run(self, stop: asyncio.Event, tls: Tls | None) -> None:
@@ -259,14 +259,15 @@ class ModelService:
             self._flush()
 
     def _check_loading(self) -> None:
-        """Replace a replica that loads for far longer than any before it. A merely slow one gets more time next time."""
         for replica in self.replicas.values():
             if replica.state == "ready":
-                self._load_limit_s = max(self._load_limit_s, SILENT_FACTOR * replica.loading_s)
-            replica.loading_s = replica.loading_s + TICK_S if replica.state == "loading" else 0.0
-            if replica.restarts and replica.loading_s > self._load_limit_s and self.was_ready.is_set():
+                self._load_limit.on_ready(replica.loading_s)
+            replica.has_process &= replica.state == "starting"
+            replica.loading_s = replica.loading_s + TICK_S if replica.state == "loading" or replica.has_process else 0.0
+            if replica.restarts and self.was_ready.is_set() and self._load_limit.expire(replica.loading_s):
                 self._replace(replica.name, f"it has not loaded the model within {replica.loading_s:.0f} s")
-                self._load_limit_s *= 2
+                replica.state = "restarting"  # `_replace` ends only a connected replica
+                replica.lost.set()
 
     async def _keep(self, index: int, replica: ReplicaProcess, port: int) -> None:
         restarts = RestartPolicy()
@@ -298,6 +299,8 @@ class ModelService:
         for turn in itertools.count():
             await asyncio.sleep(SAY_S * 4**turn)
             if replica.state == "starting":
-                self.say(f"{replica.name} still {await self.placement.waits_for(replica.name)}")
+                reason = await self.placement.waits_for(replica.name)
+                replica.has_process = reason.startswith(STARTS)
+                self.say(f"{replica.name} still {reason}")
             elif replica.state == "loading":
                 self.say(f"{replica.name} still {loads}; see {self.placement.log_of(replica.name)}")

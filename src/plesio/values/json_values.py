@@ -78,7 +78,10 @@ class _Writer:
             self._spend(len(value))
             return value
         if isinstance(value, dict):
-            return {name if isinstance(name, str) else str(name): self.write(inner) for name, inner in value.items()}
+            written = {name if isinstance(name, str) else str(name): self.write(inner) for name, inner in value.items()}
+            if len(written) < len(value):
+                raise UserError("two keys of a dict are the same text in JSON, as 1 and '1' are; use keys of one type")
+            return written
         if isinstance(value, (list, tuple, set, frozenset)):
             return [self.write(inner) for inner in value]
         if isinstance(value, (bytes, bytearray, memoryview)):

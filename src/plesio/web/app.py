@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from importlib.metadata import version
 from pathlib import Path
 
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 
 from plesio.pool.client import Client
 from plesio.web import events, pool, problems, queues, runs, tasks
@@ -39,6 +39,7 @@ def build(client: Client, token: str, folder: Path) -> Guard:
     problems.install(app)
     app.state.routes = []
     for router in (tasks.router, queues.router, runs.router, pool.router, events.router):
-        app.include_router(router)
+        is_monitored = router is pool.router  # monitors add their own parameters to /health
+        app.include_router(router, dependencies=[] if is_monitored else [Depends(problems.check_parameters)])
         app.state.routes += router.routes
     return Guard(app, token, lambda peer, reason: app.state.gateway.on_refused(peer, reason))

@@ -66,6 +66,14 @@ def documented(*statuses: int) -> dict[int | str, dict[str, Any]]:
     return {status: {"model": Problem, "description": DESCRIPTIONS[status]} for status in sorted({*ALWAYS, *statuses})}
 
 
+async def check_parameters(request: Request) -> None:
+    """Refuse an unknown query parameter. Otherwise a misspelled filter would return unfiltered rows."""
+    known = [field.alias for field in request.scope["route"].dependant.query_params]
+    if unknown := [name[:100] for name in request.query_params if name not in known]:
+        message = f"the query parameter {unknown[0]!r} is unknown; this path takes {' and '.join(known) or 'none'}"
+        raise Refusal(422, "invalid", message, where=f"query.{unknown[0]}")
+
+
 def install(app: FastAPI) -> None:
     """Make the app answer all errors in the form of Problem, including errors of the web framework."""
     app.add_exception_handler(Refusal, _refused)

@@ -9,6 +9,7 @@ import threading
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -216,3 +217,38 @@ def test_a_process_that_outlives_its_kill_gives_up_its_task_once(monkeypatch: py
     assert [(x.running, x.kind) for x in node.unsent] == [(7, TIMED_OUT)]
     node._slot_ended(slot, -9)
     assert len(node.unsent) == 1
+
+
+def test_coroutines_go_on_if_a_plain_task_fails_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    slot = LocalSlot()
+
+    async def waits() -> None:
+        await asyncio.to_thread(wait_for, lambda: len(slot.far) == 2, "the slot connects again", 30)
+
+    def fails() -> None:
+        slot.far[0].close()
+        raise ValueError
+
+    monkeypatch.setattr(slot.functions, "get", {"waits": waits, "fails": fails}.__getitem__)
+    slot._is_concurrent = {"fails": False}
+    slot.queue.append(item(2, "fails"))
+    ConcurrentTasks(slot).run(item(1, "waits"))
+    assert [type(x) for x in slot.recent] == [s.Failed, s.Finished]
+
+
+def test_coroutines_go_on_while_the_slot_downloads_an_argument(monkeypatch: pytest.MonkeyPatch) -> None:
+    slot, value, sizes = LocalSlot(), bytes(8 << 20), []
+
+    async def measure(data: bytes = b"") -> None:
+        sizes.append(len(data))
+
+    def download(*_: object) -> list[bytes]:
+        wait_for(lambda: sizes, "the second task runs", 30)
+        return [value]
+
+    slot.shares = Mock(put=lambda _: "segment", read=download)
+    monkeypatch.setattr(slot.functions, "get", lambda _: measure)
+    slot._is_concurrent = {"f": True}
+    slot.queue.append(item(2, "f"))
+    ConcurrentTasks(slot).run(QueuedTask(1, "f", 0.0, encode_call((value,), {}, slot.shares)[0], (), 1))
+    assert sizes == [0, len(value)]

@@ -9,12 +9,13 @@ import contextlib
 from collections.abc import Callable
 
 from plesio.errors import UserError
-from plesio.pool.client.lock_calls import LockRequests, this_task, this_thread
+from plesio.pool.client.lock_calls import TASK_ENDED, LockRequests, this_task, this_thread
 from plesio.pool.client.locks import HeldLock
 from plesio.pool.core.client_locks import ClientLocks, Outcome
 from plesio.pool.core.effects import SendReply
 from plesio.pool.core.lock_table import ADD, BARRIER, COUNTER, EVENT, GET, PUT
 from plesio.pool.core.stimuli import AccessValue, Acquire
+from plesio.pool.worker import context
 
 
 class Counter:
@@ -77,6 +78,8 @@ class Barrier:
         return _value(await self._requests.call_async(self._wait(this_task(), timeout), timeout or None))
 
     def _wait(self, owner: str, timeout: float | None) -> Callable[[ClientLocks], Acquire]:
+        if (execution := context.execution()) and execution.has_failed:
+            raise UserError(TASK_ENDED)
         task = self._requests.calling_task(False)
         return lambda requests: requests.acquire(BARRIER, self._name, owner, True, self._parties, timeout != 0, task)
 

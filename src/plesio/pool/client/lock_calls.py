@@ -37,6 +37,7 @@ CHECK_S = 1.0  # a thread that may hold a lock and waits for a task asks this of
 AGAIN_S = 60.0  # seconds between further notices
 HOLDERS = -2  # the query about a request has this number, minus the request's number
 SILENT = "a call of a lock, counter, event or barrier waits, because the pool at {} does not answer; see its output"
+TASK_ENDED = "this code's task has failed, timed out or been cancelled, so only the task's retry may wait at a barrier"
 ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BUSY: TimeoutError}
 
 _numbers = itertools.count(1)
@@ -119,6 +120,7 @@ class LockRequests:
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
         self._unreported: dict[int, tuple[float, LockRequest]] = {}  # by request number: (when its notice is due, request)
         self._asked_s = math.inf  # when the client sent its oldest unanswered query; inf: none, or the user was told
+        self._at_barriers: dict[int, context.TaskExecution] = {}  # by request number
         self._interruption = ""  # why the next call must fail; see `interrupt`
 
     @property
@@ -129,7 +131,8 @@ class LockRequests:
     def calling_task(self, blocks: bool) -> tuple[int, bool, str]:
         """Return the last three fields of an `Acquire`. `blocks`: whether the calling thread waits without a timeout."""
         id, stands_still = context.calling_task() if self._link.address.in_task else (0, False)
-        return id, blocks and stands_still, context.execution() if id else ""
+        execution = context.execution() if id else None
+        return id, blocks and stands_still, f"{execution.number} {context.slot().slot}" if execution else ""
 
     def call(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         """Send the request that `make` returns. Return the reply. Raises one of ERRORS after a rejection or a timeout."""
@@ -173,6 +176,8 @@ class LockRequests:
             reason, self._interruption = self._interruption, ""
             raise LeaseLost(reason)
         request = make(self._requests)
+        if isinstance(request, Acquire) and request.kind == BARRIER and (execution := context.execution()):
+            self._at_barriers[request.number] = execution
         self._unreported[request.number] = time.monotonic() + NOTICE_S, request
         return request
 
@@ -184,6 +189,7 @@ class LockRequests:
         with self._lock:
             self._wake.pop(request.number, None)
             self._unreported.pop(request.number, None)
+            self._at_barriers.pop(request.number, None)
             outcome = self._requests.take(request.number) if self._requests.arrived(request.number) else None
         if outcome is None:
             assert isinstance(request, Acquire) and timeout is not None, "only waits have a timeout"
@@ -199,9 +205,20 @@ class LockRequests:
         with self._lock:
             self._wake.pop(number, None)
             self._unreported.pop(number, None)
+            self._at_barriers.pop(number, None)
             release = self._requests.give_up(number)
         if release is not None:
             self._link.send(release)
+
+    def _withdraw_failed(self) -> None:
+        """End the waits of failed tasks at barriers. Otherwise a thread that runs on could pass in place of the retry."""
+        for number in [number for number, execution in self._at_barriers.copy().items() if execution.has_failed]:
+            with self._lock:
+                release, wake = self._requests.withdraw(number, TASK_ENDED), self._wake.get(number)
+            if release is not None:
+                self._link.send(release)
+            if wake is not None:
+                wake()
 
     def _send(self, messages: Iterable[msgspec.Struct]) -> None:
         for message in messages:
@@ -235,6 +252,7 @@ class LockRequests:
 
     def renew(self, now_s: float) -> None:
         """Send the periodic messages that are due: they renew the lease of this client's locks, and acknowledge replies."""
+        self._withdraw_failed()
         with self._lock:
             due = self._requests.due(now_s)
             late = {number: request for number, (at_s, request) in self._unreported.items() if at_s < now_s}

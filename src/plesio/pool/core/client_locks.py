@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from plesio.pool.core.effects import LOST, GrantLock, RejectRequest, SendReply
+from plesio.pool.core.effects import LOST, WRONG, GrantLock, RejectRequest, SendReply
 from plesio.pool.core.lock_table import LEASE_S
 from plesio.pool.core.options import check_type
 from plesio.pool.core.stimuli import AccessValue, AckReplies, Acquire, Release, RenewLeases
@@ -79,6 +79,14 @@ class ClientLocks:
         if waits:
             del self._unanswered[number]
         return self._release_unawaited(number) if waits or isinstance(outcome, GrantLock) else None
+
+    def withdraw(self, number: int, reason: str) -> Release | None:
+        """End a wait that has no outcome yet. Its caller gets the error text `reason`. Return the request for the pool."""
+        if number not in self._awaited or self.arrived(number):
+            return None
+        release = self.give_up(number)
+        self._outcomes[number] = RejectRequest(self.session, number, WRONG, reason)
+        return release
 
     def receive(self, outcome: Outcome) -> Release | None:
         """Store an outcome for its caller. If it grants a lock that no caller awaits, return a `Release` for the lock."""

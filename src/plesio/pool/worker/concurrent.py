@@ -14,13 +14,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import itertools
 import math
 import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from plesio.errors import AccessRefused, CannotSend, TransferFailed, WireError
@@ -33,7 +32,7 @@ from plesio.pool.worker.interrupts import interrupt
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import OutOfTime, WorkerSlot
 from plesio.pool.worker.threads import TaskThreads
-from plesio.values import decode_call, encode
+from plesio.values import decode_call, encode, segments
 from plesio.wire.reconnect import ReconnectPauses
 
 # The largest number of threads for tasks. It equals WINDOW in core/schedule.py, so that no task waits for the thread of its
@@ -76,7 +75,7 @@ class ConcurrentTasks:
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
         self._begun: set[int] = set()  # ids of the running tasks whose `_call` has begun
         self._cancelled: set[int] = set()  # ids of the running tasks that this slot has cancelled
-        self._starts = itertools.count(1)
+        self._downloader = TaskThreads(1, "download")
         self._connector = TaskThreads(1, "connect")  # the tasks may occupy all other threads
         self._alarm_is_set = False
         self._wake = asyncio.Event()
@@ -159,7 +158,8 @@ class ConcurrentTasks:
                     self._disconnect()
                 if self._disconnected:
                     await self._reconnect()
-                self._start_queued()
+                with self._using_connection():
+                    self._start_queued()
                 if self.slot.leaving:
                     self.cancel(self._yielding)
                     self._yielding.clear()  # so that the next turn of this loop does not cancel the tasks again
@@ -186,10 +186,8 @@ class ConcurrentTasks:
             print(f"{self.slot.settings.slot} replaces its process: {REPLACED}", file=sys.stderr, flush=True)
             self.slot.status.set_replaced(True)
             self.slot.leaving, self._replace_s = True, time.monotonic() + FINISH_S
-        try:
+        with self._using_connection():
             self.slot.decline_tasks()  # each time, because the pool forgets it when the slot reconnects
-        except WireError:
-            self._disconnect()
         if time.monotonic() < self._replace_s:
             return False
         for item in self._items.values():  # the pool requeues a lost task without using up one of its retries
@@ -217,17 +215,14 @@ class ConcurrentTasks:
     def _start(self, item: QueuedTask) -> None:
         self.active[item.id] = self.loop.create_task(self._call(item, self.slot.functions.get(item.fn)))
         self._items[item.id] = item
-        if item.timeout_s > 0:
-            self._ends_s[item.id] = time.monotonic() + item.timeout_s
-            self.slot.status.note_turn(min(self._ends_s.values()))
         if item.yields:
             self._yielding.add(item.id)
 
     async def _call(self, item: QueuedTask, function: Callable[..., Any]) -> None:
-        slot, limit = self.slot, asyncio.timeout(item.timeout_s or None)
+        slot, limit = self.slot, asyncio.timeout(None)
         context.concurrent_task.set((item.id, item.depth))
-        context.concurrent_start.set(next(self._starts))
-        culprits.set_task(item.id, limit.when() or 0.0)
+        context.concurrent_execution.set(execution := context.TaskExecution())
+        culprits.set_task(item.id, 0.0)
         submitted.of_concurrent_task.set(submissions := submitted.TaskSubmissions())
         submitted.of_running_tasks.add(submissions)
         leftovers.of_concurrent_task.set({})
@@ -235,10 +230,12 @@ class ConcurrentTasks:
         try:
             if item.id in self._cancelled:
                 raise asyncio.CancelledError
-            args, kwargs = decode_call(item.args, slot.shares, slot.inputs_of(item))
+            args, kwargs = await self._arguments(item)
             if traces.KEYWORD in kwargs:
                 function = traces.traced(function, kwargs.pop(traces.KEYWORD), item, slot.settings.slot)
             async with limit:
+                if item.timeout_s > 0:
+                    limit.reschedule(self._begin_timeout(item))
                 value = await self._result(item, function, args, kwargs)
                 if submissions.problem or submissions.refused or any(submissions.unstored.values()):
                     submissions.returned = True
@@ -249,6 +246,7 @@ class ConcurrentTasks:
         except CannotSend as error:
             self._fail(item, failures.UNSENDABLE, str(error))
         except BaseException as error:  # a task's code can raise anything
+            execution.has_failed = True
             if isinstance(error, asyncio.CancelledError) and item.id in self._cancelled:
                 self._report_stopped(item)
             elif limit.expired() or item.id in self._interrupted:
@@ -270,6 +268,23 @@ class ConcurrentTasks:
                 ids.discard(item.id)
             self._wake.set()
 
+    async def _arguments(self, item: QueuedTask) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Decode a task's arguments. A thread downloads large ones, so that the other tasks go on meanwhile."""
+
+        def decode() -> tuple[tuple[Any, ...], dict[str, Any]]:
+            return decode_call(item.args, self.slot.shares, self.slot.inputs_of(item))
+
+        if not self.slot.settings.pool and (segments(item.args) or any(segments(data) for _, data in item.inputs)):
+            return await self.loop.run_in_executor(self._downloader, decode)
+        return decode()
+
+    def _begin_timeout(self, item: QueuedTask) -> float:
+        """Show the node when the calling task's timeout ends, and return that time."""
+        end_s = self._ends_s[item.id] = time.monotonic() + item.timeout_s
+        self.slot.status.note_turn(min(self._ends_s.values()))
+        culprits.set_task(item.id, end_s)
+        return end_s
+
     async def _result(
         self, item: QueuedTask, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
@@ -290,29 +305,31 @@ class ConcurrentTasks:
             leftovers.undo(leftovers.of_concurrent_task.get(), failed)
 
     def _fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
-        try:
+        with self._using_connection():
             self.slot.fail(item, kind, message, error)
-        except WireError:
-            self._disconnect()
 
     def _report_stopped(self, item: QueuedTask) -> None:
         """Return a stopped task, because the pool may still need it. A task that yields is reported as cancelled."""
         known = self.slot.settings
         if item.yields:
             return self._fail(item, failures.CANCELLED, "the task was stopped")
-        try:
+        with self._using_connection():
             self.slot.send(s.ReturnTasks(known.slot, known.incarnation, (item.id,)))
-        except WireError:
-            self._disconnect()
 
     def _flush(self) -> None:
         if not self._disconnected:
-            try:
+            with self._using_connection():
                 self.slot.flush()
-            except WireError:
-                self._disconnect()
 
     # -- the connection
+
+    @contextlib.contextmanager
+    def _using_connection(self) -> Iterator[None]:
+        """If the connection breaks within this block, leave the block, and let `_main` connect again."""
+        try:
+            yield
+        except WireError:
+            self._disconnect()
 
     def _watch(self) -> None:
         assert self.slot.channel is not None
@@ -327,10 +344,8 @@ class ConcurrentTasks:
         self._watched_fd = None
 
     def _readable(self) -> None:
-        try:
+        with self._using_connection():
             self.slot.receive(0.0)
-        except WireError:
-            self._disconnect()
         self._wake.set()
 
     def _disconnect(self) -> None:

@@ -5,13 +5,14 @@ Each slot's process calls `enter` once. A script that a task starts gets the poo
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -50,13 +51,22 @@ def pool() -> PoolAddress | None:
     return PoolAddress(url, token_file, tls, int(priority))
 
 
+@dataclass
+class TaskExecution:
+    """One execution of a task in this slot. Its threads can run on after its failure."""
+
+    number: int = field(default_factory=itertools.count(1).__next__)
+    has_failed: bool = False  # true also after a timeout or a cancellation
+
+
 _slot: SlotSettings | None = None
 _tls: Tls | None = None
 _status: SlotStatus | None = None
 _pid = 0  # the slot's own process, as opposed to its forks
 on_progress: Callable[[int, bytes], None] | None = None  # the slot's function that sends the progress of a task
 concurrent_task: ContextVar[tuple[int, int]] = ContextVar("task")  # (id, depth) of a coroutine's or thread's task
-concurrent_start: ContextVar[int] = ContextVar("start")  # counts the starts of such tasks in this slot
+concurrent_execution: ContextVar[TaskExecution] = ContextVar("execution")
+_plain_execution = TaskExecution()  # plain tasks share this object until one of them fails
 plain_task = (0, 0)  # (id, depth) of the slot's latest plain task; the threads that it starts see it, too
 slot_loop: object = None  # the event loop of the slot's coroutines, which can also run a plain task
 _seen: dict[int, int] = {}  # see SlotUp.seen
@@ -99,10 +109,15 @@ def calling_task() -> tuple[int, bool]:
     return concurrent_task.get(plain_task)[0], is_main
 
 
-def execution() -> str:
-    """Return a name for this execution of the calling task; '' if the caller belongs to no running task."""
-    start, runs_plain_task = concurrent_start.get(0), _status is not None and _status.running()[0]
-    return f"{start} {slot().slot}" if start or runs_plain_task else ""
+def execution() -> TaskExecution | None:
+    """Return the calling task's execution; None if the caller belongs to no known task."""
+    return concurrent_execution.get(_plain_execution if _status is not None and _status.running()[0] else None)
+
+
+def fail_plain_execution() -> None:
+    """Record that the running plain task has failed."""
+    global _plain_execution
+    _plain_execution.has_failed, _plain_execution = True, TaskExecution()
 
 
 def in_coroutine() -> bool:

@@ -286,6 +286,8 @@ class WorkerSlot:
                 self.status.begin(0)
                 if item.timeout_s > 0:
                     signal.setitimer(signal.ITIMER_REAL, 0.0)
+                if failed:
+                    context.fail_plain_execution()
                 if leftovers.of_plain_task:
                     leftovers.undo(leftovers.of_plain_task, failed)
             self.add_result(id, encode(value, self.shares, "result"))

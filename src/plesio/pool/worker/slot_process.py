@@ -16,13 +16,13 @@ from plesio.pool.worker import culprits
 from plesio.pool.worker.status import SlotStatus
 from plesio.processes.forked import ForkedProcess, resident_bytes
 from plesio.processes.frozen import STOPPED, FreezeWatch
+from plesio.processes.launcher import UNKILLABLE_S
 from plesio.processes.restarts import RestartPolicy, describe_exit
 
 OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to; then the node kills the slot's process
 BLOCKED_S = 5.0  # like OVERTIME_S, for a concurrent task that blocks the event loop; a kill also hits the slot's other tasks
 LEFTOVER_S = 60.0  # likewise, for what an ended task has left behind
 BLOCKS = "all async and thread tasks of its slot were blocked, so the slot's process was replaced"
-UNKILLABLE_S = 10.0  # a process that outlives SIGKILL for this long counts as ended; it waits for a disk or a driver
 STOPPED_S = 60  # the node kills a slot's process that a signal has stopped for this many seconds
 
 
