@@ -32,7 +32,7 @@ from plesio.pool.worker.node import HOST_TAG
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
 from plesio.pool.worker.status import SlotStatus
-from plesio.runs import learner_task, requests
+from plesio.runs import learner_task, requests, run_task
 from plesio.runs.storage import Record
 from plesio.runs.supervisor import submit_learners
 from plesio.training.core import names
@@ -328,3 +328,14 @@ def test_a_restarted_supervisor_can_stop_the_learners_of_its_predecessor(pool: P
         later.cancel([task.name for task in submit_learners(later, record, spec)])
         later.flush()
         wait_for(lambda: all(task.cancelled() for task in running), "the learners' tasks are cancelled", 60)
+
+
+def test_a_runs_processes_do_not_use_the_folder_of_the_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (python := tmp_path / "python").write_text('#!/bin/sh\npwd -P; echo "$PYTHONPATH"\n')
+    python.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", "codecs")
+    monkeypatch.setattr(sys, "executable", str(python))
+    monkeypatch.setattr(run_task.context, "slot", lambda: SlotSettings("", 0, "", "", "", ""))
+    assert asyncio.run(run_task._supervise(tmp_path)) == 0
+    assert (tmp_path / "logs" / run_task.LOG).read_text().splitlines() == ["/", str(tmp_path / "codecs")]

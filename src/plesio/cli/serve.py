@@ -69,7 +69,7 @@ def serve(
     engine: Annotated[Literal["builtin", "vllm"], typer.Option(help="What generates text.")] = "builtin",
     batch_tokens: Annotated[int, typer.Option(help="The most tokens in a batch, padding included.", min=1)] = 2048,
     max_batch: Annotated[int, typer.Option(help="The most records or generations in a batch.", min=1)] = 64,
-    max_queue: Annotated[int, typer.Option(help="The most unfinished requests; further ones get 429.", min=1)] = 512,
+    max_queue: Annotated[int, typer.Option(help="Limit on unfinished requests; more get HTTP 429.", min=1)] = 512,
     to: Annotated[Optional[str], typer.Option("--on", help=ON_HELP)] = None,
     token_file: Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
     require: Requires = None,

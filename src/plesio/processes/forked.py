@@ -66,7 +66,7 @@ class ForkedProcess:
             os.waitpid(self.pid, 0)
 
     def _run(self, parent: int, mask: Iterable[int]) -> None:
-        """Run `main` in the child, and end the child. `parent`: the parent's pid. `mask`: the signals that it blocks."""
+        """Run `main` in the child, then exit. `parent`: the parent's pid. `mask`: the signal mask to restore."""
         code = 1
         try:
             signal.set_wakeup_fd(-1)

@@ -76,15 +76,20 @@ def _set_state(run: str, state: str, error: str = "") -> None:
 
 
 async def _supervise(folder: Path) -> int:
-    """Run the supervisor process, and return its exit code."""
-    slot, tls = context.slot(), context.tls()
+    """Run the supervisor process, and return its exit code.
+
+    The process begins in the root folder. Tasks may write to the current one, where libraries such as numba read settings.
+    """
+    slot, tls, environment = context.slot(), context.tls(), dict(os.environ)
+    if paths := environment.get("PYTHONPATH"):
+        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
     reach = Reach(slot.host, slot.port, slot.token, tls.text if tls is not None else "")
     (folder / "logs").mkdir(exist_ok=True)
     logs.rotate(folder / "logs" / LOG)
     with (folder / "logs" / LOG).open("ab") as log:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-m", "plesio.runs.supervisor", str(folder), str(os.getpid()),
-            stdin=asyncio.subprocess.PIPE, stdout=log, stderr=log,
+            stdin=asyncio.subprocess.PIPE, stdout=log, stderr=log, cwd="/", env=environment,
         )  # fmt: skip
     assert process.stdin is not None
     process.stdin.write(msgspec.json.encode(reach) + b"\n")

@@ -60,10 +60,11 @@ class _Reader:
         self.buffers: Sequence[Any] = ()  # writable memory for arrays, and `bytes` objects
         self.results: Mapping[int, Any] | None = None
         self.decode = msgspec.msgpack.Decoder(ext_hook=self._read).decode
+        self._items = msgspec.msgpack.Decoder(list, ext_hook=self._read).decode  # an empty array can have 2**60 rows
 
     def _read(self, code: int, data: memoryview) -> Any:
         if code == layout.TUPLE:
-            return tuple(self.decode(data))
+            return tuple(self._items(data))
         if (read := _READERS.get(code)) is not None:
             return read(data)
         if code == layout.ARRAY:
@@ -75,10 +76,10 @@ class _Reader:
         if code == layout.REFERENCE:
             return self._reference(*layout.REFERENCE_ID.unpack(data))
         if code == layout.PAIRS:
-            parts = iter(self.decode(data))
+            parts = iter(self._items(data))
             return dict(zip(parts, parts, strict=True))
         if code in (layout.SET, layout.FROZENSET):
-            return (set if code == layout.SET else frozenset)(self.decode(data))
+            return (set if code == layout.SET else frozenset)(self._items(data))
         raise ValueRefused(f"the bytes contain a value of unknown kind {code}; use the same plesio version everywhere")
 
     def _reference(self, id: int) -> Any:

@@ -34,6 +34,7 @@ DATETIME, DATE, TIMEDELTA, DECIMAL, UUID_BYTES, COMPLEX_NUMBER, TIME = range(16,
 
 MALFORMED = (
     msgspec.MsgspecError, struct.error, ValueError, TypeError, ArithmeticError, LookupError, RuntimeError, MemoryError,
+    SystemError,
 )  # fmt: skip  # what reading arbitrary bytes can raise; RuntimeError includes RecursionError
 
 NaturalInt = Annotated[int, msgspec.Meta(ge=0)]

@@ -370,3 +370,11 @@ def test_another_librarys_time_zone_is_refused_only_if_its_offset_changes() -> N
     assert decode(encode(datetime(2026, 1, 1, tzinfo=tz.tzoffset("", 3600)))) == datetime(2026, 1, 1, tzinfo=HOUR_AHEAD)
     with pytest.raises(CannotSend, match="daylight saving time"):
         encode([datetime(2026, 1, 1, tzinfo=tz.tzstr("EST5EDT"))])
+
+
+@pytest.mark.parametrize("code", [layout.TUPLE, layout.PAIRS, layout.SET, layout.FROZENSET])
+@pytest.mark.parametrize("array", [("|S0", [100_000], b""), ("<U1", [2], b"\xff" * 8)])
+def test_an_array_cannot_pose_as_the_items_of_a_container(code: int, array: tuple[Any, ...]) -> None:
+    pack, extension = msgspec.msgpack.encode, msgspec.msgpack.Ext
+    with pytest.raises(ValueRefused, match="Expected `array`"):
+        decode(pack(extension(code, pack(extension(layout.ARRAY, pack([0, *array]))))))

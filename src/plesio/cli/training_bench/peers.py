@@ -15,6 +15,7 @@ import re
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -66,12 +67,22 @@ def with_hook(model: nn.Module, hook: str) -> nn.Module:
     parallel = DistributedDataParallel(model, bucket_cap_mb=ONE_BUCKET_MB, init_sync=False)
     # By default, PowerSGD would compress nothing in the first 1000 steps.
     rank, _, half = hook.removeprefix("powersgd").partition("-")
-    state = powerSGD_hook.PowerSGDState(
-        None, int(rank), start_powerSGD_iter=2, orthogonalization_epsilon=1e-6 if half else 0
-    )
-    compress = powerSGD_hook.powerSGD_hook
-    parallel.register_comm_hook(state, default_hooks.fp16_compress_wrapper(compress) if half else compress)
+    state = powerSGD_hook.PowerSGDState(HalfPrecisionGroup() if half else None, int(rank), start_powerSGD_iter=2)
+    parallel.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return parallel
+
+
+class HalfPrecisionGroup:
+    """A process group for PowerSGD that sends fp16. torch's own wrapper also computes in fp16, which many CPUs do slowly."""
+
+    def size(self) -> int:
+        return torch.distributed.get_world_size()
+
+    def allreduce(self, tensors: list[Tensor], options: object) -> Any:
+        (tensor,) = tensors
+        work: Any = torch.distributed.all_reduce(tensor.half(), async_op=True)
+        summed = work.get_future().then(lambda done: [tensor.copy_(done.value()[0])])
+        return SimpleNamespace(get_future=lambda: summed)
 
 
 class CheckpointWriter:

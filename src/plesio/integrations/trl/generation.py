@@ -60,7 +60,7 @@ def sample(
 ) -> list[dict[str, Any]]:
     """Sample `count` completions. `reported`: how many of the most likely tokens to report at each position.
 
-    `model.generate` would apply the checkpoint's own settings, and keep the whole vocabulary's scores for every position.
+    This avoids `model.generate`, which applies the checkpoint's settings and keeps all tokens' scores at every position.
     """
     generator = torch.Generator(model.device).manual_seed(seed)
     turns: list[dict[str, Any]] = [{"output_ids": [], "output_log_probs": []} for _ in range(count)]

@@ -56,10 +56,10 @@ class UnreadRefusals:
                         del task.refused[id]
 
     def raise_first(self, others: set[int]) -> None:
-        """Raise the first refusal, which then stands for all. A task of the pool gets only its own refusals.
+        """Raise the oldest unread refusal, with a count of the rest. A refusal caused in a task is raised only in that task.
 
-        A refusal that another thread has caused is raised, too, unless that thread is in `others`. The refusal then stays
-        for that thread, which may be about to ack.
+        Refusals of other threads count too, except those of the threads in `others`. The caller's refusals are then
+        forgotten. Another thread's are kept, so that it still gets the error before it acknowledges a message.
         """
         thread, tasks = threading.get_ident(), submitted.current()
         with self._lock:

@@ -95,7 +95,7 @@ def use_current_folder() -> None:
 
 
 def become_gateway() -> None:
-    """Name the current folder in submitted tasks. Do not import from it, because tasks may be able to write there."""
+    """Let workers import from this process's current folder. This process must not, because tasks may write there."""
     global is_gateway, _task_folders
     is_gateway = True
     with contextlib.suppress(FileNotFoundError):  # the folder was deleted

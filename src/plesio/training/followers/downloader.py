@@ -137,7 +137,7 @@ class Downloader(threading.Thread):
                     raise reason from None
                 return self._say(str(reason))
             unknown = self.followed.folder is None and not self._accepted
-            advice = "; it may have ended; name the address of a live run, and open the next port, too" if unknown else ""
+            advice = "; it may have ended; check its HOST:PORT, and that the firewall also allows PORT+1" if unknown else ""
             self._say(f"the run does not answer ({str(error) or 'timeout'}){advice}")
             if unknown and not self._probed:
                 with contextlib.suppress(OSError, WireError):  # a busy pool may answer the next probe

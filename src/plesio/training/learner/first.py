@@ -17,7 +17,7 @@ TOO_LATE = (
 NOT_SAVED = (
     "the script of the first learner (`run.first`) ended before the training did, so its files and results lack this "
     "learner's last {} steps; model.safetensors in the run's folder has them. If the script counts its steps itself, this "
-    "learner's counter and schedule began anew, which can make that model worse; compare both, and count with `run.step`"
+    "learner's counter and schedule began anew, which can make that model worse; compare the two models, and use `run.step`"
 )
 
 

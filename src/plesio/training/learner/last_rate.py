@@ -17,9 +17,10 @@ class LastRate:
         self._done = self._calls = 0  # at the last change of the rate
 
     def since(self, optimizer: Optimizer, done: int, calls: int, follows_steps: bool) -> int | None:
-        """Return the schedule's step since which it has had its last rate, if any. For the numbers, see `Following`.
+        """Return the step at which the schedule reached its final rate, or None if it does not seem to have ended.
 
-        `follows_steps`: whether the script counts with `run.step`. In other scripts, a constant rate is probably intended.
+        `done`: the scheduler's steps so far. `calls`: how often the script has called the scheduler.
+        `follows_steps`: whether the script counts with `run.step`. If it does not, only a rate of 0 counts as final.
         """
         rate = float(sum(group["lr"] or 0 for group in optimizer.param_groups))
         self._zero_since = (self._zero_since or done) if not rate and done > calls else None

@@ -21,7 +21,7 @@ HOOKS = "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
 
 
 class StepArguments(dict[str, Any]):
-    """The keyword arguments of a step. Torch drops them after the step, so a weak reference tells whether it still runs."""
+    """The keyword arguments of `optimizer.step`. A weak reference to them is alive only while that call runs."""
 
 
 def as_settings(kwargs: Mapping[str, Any]) -> dict[str, Any]:

@@ -117,8 +117,8 @@ def read_epoch(loader: DataLoader[Any], sampler: Any) -> list[Any]:
         if len(batches) > 10 * length + SPARE_BATCHES and samples > most_samples:
             raise UserError(
                 f"len(loader) is {length}, but the loader's sampler has not ended after {len(batches)} batches. plesio "
-                "reads all batches of an epoch in advance, so let the sampler end after one epoch, and use an ordinary "
-                "DataLoader; `persistent_workers=True` keeps its workers"
+                "reads all batches of an epoch in advance, so the sampler must end after one epoch. If it repeats to keep "
+                "the workers alive, use an ordinary DataLoader with `persistent_workers=True` instead"
             )
     return batches
 
