@@ -425,7 +425,8 @@ def test_errors_of_paths_and_methods_have_the_same_form(up: Up) -> None:
     assert up.call("GET", "/v1/tasks/no-id").json["where"] == "path.id"
     assert up.call("GET", "/v1/tasks?limit=0").json["where"] == "query.limit"
     assert "takes state and limit" in up.call("GET", "/v1/tasks?status=dead").json["message"]
-    assert up.call("GET", "/health?probe=1").status == 200
+    paths = "/health?probe=1", "/v1/counts?queue=mail", "/v1/tasks?state=done&state=dead"
+    assert [up.call("GET", path).status for path in paths] == [200, 422, 422]
     colliding = up.call("POST", "/v1/tasks", {"fn": "builtins:dict", "args": [[[1, "a"], ["1", "b"]]]}).json["id"]
     assert "keys of one type" in up.call("GET", f"/v1/tasks/{colliding}/result?wait_s=60").json["message"]
 

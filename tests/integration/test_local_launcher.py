@@ -447,3 +447,23 @@ def test_a_process_that_outlives_its_kill_counts_as_ended(
         assert launcher.poll() == [Exit(id, "stuck", -signal.SIGKILL)]
 
     play(scene)
+
+
+def test_a_zygote_that_hangs_in_its_import_is_replaced_after_a_cancelled_start(
+    play: Callable[[Play], None], hollow_torch: Path, tmp_path: Path
+) -> None:
+    mark, script = tmp_path / "hangs", tmp_path / "empty.py"
+    script.touch()
+    hang = f"import os, time\nif not os.path.exists({str(mark)!r}): os.mkdir({str(mark)!r}); time.sleep(600)\n"
+    hollow_torch.write_text(hang + hollow_torch.read_text())
+
+    async def scene(launcher: Launcher) -> None:
+        assert isinstance(launcher, LocalLauncher)
+        first = asyncio.ensure_future(launcher.start(spec := ProcessSpec(name="a", script=str(script))))
+        while not (mark.exists() and launcher._running):
+            await asyncio.sleep(0.01)
+        first.cancel()
+        await launcher.start(spec)
+        assert (await launcher.wait_exit()).code == 0
+
+    play(scene)

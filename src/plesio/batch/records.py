@@ -75,6 +75,10 @@ def explain_encoding(error: UnicodeDecodeError) -> str:
 def _read_json(raw: bytes) -> Any:
     try:
         return _decode_json(raw.removeprefix(BOM_UTF8))
+    except msgspec.DecodeError as error:
+        if raw.lstrip().startswith((b"{", b"[")):
+            raise
+        raise ValueError(f"{error}; if the lines are plain text, choose the format 'text', as with --format text") from error
     except UnicodeDecodeError as error:
         raise ValueError(explain_encoding(error)) from error
 

@@ -19,6 +19,7 @@ import msgspec
 
 from plesio.errors import PlesioError
 from plesio.processes.child import ProcessJob
+from plesio.processes.launcher import UNKILLABLE_S
 from plesio.processes.zygote import LENGTH_BYTES, ChildExited, Fork, Forked, Notice, Request, Signal, frame
 
 _END_S = 10.0  # how long `close` waits for the zygote before it kills it
@@ -39,13 +40,20 @@ class ZygoteLink:
         self._buffer = bytearray()
         self._starting: dict[str, asyncio.Future[int]] = {}
         self._running: set[str] = set()
+        self._has_answered = False
 
     async def fork(self, id: str, job: ProcessJob) -> int:
         """Fork a child and return its pid. Raises PlesioError if that fails or the zygote ends meanwhile."""
         started: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._starting[id] = started
         self._send(Fork(id, job), list(job.spec.sockets.values()))
-        return await started
+        try:
+            return await started
+        except asyncio.CancelledError:
+            if self.alive and not self._has_answered:  # its imports may hang, so the next start gets a new zygote
+                self._close()
+                self._kill()
+            raise
 
     def signal(self, id: str, signum: int) -> None:
         """Send a child a signal. Does nothing if the child or the zygote has ended."""
@@ -59,11 +67,14 @@ class ZygoteLink:
             self._close()  # the zygote reads the end of the stream, then kills and reaps its children
             if idle:
                 self._kill()  # the zygote has no children to end, and may still be busy with the import of torch
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_END_S):
-                await self._process.wait()
+        await self._wait(_END_S)
         self._kill()
-        await self._process.wait()
+        await self._wait(UNKILLABLE_S)
+
+    async def _wait(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._process.wait()
 
     async def was_killed(self) -> bool:
         """Return whether a signal has ended the zygote."""
@@ -105,6 +116,7 @@ class ZygoteLink:
             self._handle(msgspec.msgpack.decode(body, type=Notice))
 
     def _handle(self, notice: Notice) -> None:
+        self._has_answered = True
         if isinstance(notice, ChildExited):
             self._running.remove(notice.id)
             self._on_ended(notice.id, notice.code)

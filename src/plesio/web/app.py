@@ -39,7 +39,6 @@ def build(client: Client, token: str, folder: Path) -> Guard:
     problems.install(app)
     app.state.routes = []
     for router in (tasks.router, queues.router, runs.router, pool.router, events.router):
-        is_monitored = router is pool.router  # monitors add their own parameters to /health
-        app.include_router(router, dependencies=[] if is_monitored else [Depends(problems.check_parameters)])
+        app.include_router(router, dependencies=[Depends(problems.check_parameters)])
         app.state.routes += router.routes
     return Guard(app, token, lambda peer, reason: app.state.gateway.on_refused(peer, reason))

@@ -67,11 +67,14 @@ def documented(*statuses: int) -> dict[int | str, dict[str, Any]]:
 
 
 async def check_parameters(request: Request) -> None:
-    """Refuse an unknown query parameter. Otherwise a misspelled filter would return unfiltered rows."""
-    known = [field.alias for field in request.scope["route"].dependant.query_params]
-    if unknown := [name[:100] for name in request.query_params if name not in known]:
-        message = f"the query parameter {unknown[0]!r} is unknown; this path takes {' and '.join(known) or 'none'}"
-        raise Refusal(422, "invalid", message, where=f"query.{unknown[0]}")
+    """Refuse an unknown or repeated query parameter. Otherwise a misspelled filter would return unfiltered rows."""
+    route, given = request.scope["route"], request.query_params
+    known = [field.alias for field in route.dependant.query_params]
+    for name in () if route.path == "/health" else given:  # monitors add parameters of their own
+        if name not in known or len(given.getlist(name)) > 1:
+            takes = " and ".join(known) or "none"
+            problem = "repeated; give it once" if name in known else f"unknown; this path takes {takes}"
+            raise Refusal(422, "invalid", f"the query parameter {name[:100]!r} is {problem}", where=f"query.{name[:100]}")
 
 
 def install(app: FastAPI) -> None:

@@ -19,6 +19,7 @@ from plesio.pool import protocol
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.failures import CANCELLED, TIMED_OUT
+from plesio.pool.worker import context
 from plesio.pool.worker.concurrent import ConcurrentTasks
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.pool.worker.settings import QueuedTask, SlotSettings
@@ -252,3 +253,17 @@ def test_coroutines_go_on_while_the_slot_downloads_an_argument(monkeypatch: pyte
     slot.queue.append(item(2, "f"))
     ConcurrentTasks(slot).run(QueuedTask(1, "f", 0.0, encode_call((value,), {}, slot.shares)[0], (), 1))
     assert sizes == [0, len(value)]
+
+
+def test_a_plain_tasks_failure_does_not_count_for_the_threads_of_an_earlier_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    slot, executions = LocalSlot(), []
+    monkeypatch.setattr(context, "_status", slot.status)
+
+    def fails_the_second_time() -> None:
+        executions.append(context.execution())
+        assert len(executions) == 1
+
+    monkeypatch.setattr(slot.functions, "get", lambda _: fails_the_second_time)
+    for id in (1, 2):
+        slot.run_item(item(id, "f"))
+    assert [execution.has_failed for execution in executions] == [False, True]

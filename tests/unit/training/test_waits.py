@@ -194,3 +194,11 @@ def test_a_guest_that_leaves_without_a_further_step_causes_no_warning() -> None:
     wait = parts_wait.PartsWait(BOTH)
     assert wait.update(status(parts=(("laptop", True, 5),)), 0.0)
     assert not wait.update(status(), 1.0) and not wait.warnings
+
+
+def test_a_second_stall_is_named_as_early_as_the_first_although_learners_often_wait_briefly() -> None:
+    run, both = Waiting(), (learner(0, "waiting"), learner(1, "waiting"))
+    first = run.printed(100.0, *both, round=1)[0][1]
+    for number in range(2, 400):
+        run.printed(1.0, *both, round=number)
+    assert first in [line for _, line in run.printed(12.0, *both, round=400)]

@@ -182,6 +182,8 @@ class MessageQueue:
         If a timeout between 0 and 0.5 s expires, the call waits up to 0.5 s more for a message that is on its way.
         On a slow link, the call also waits for messages that have begun to arrive.
         """
+        if timeout is True:  # the first argument of `queue.Queue.get` is `block`
+            raise UserError("get(True) would wait for only one second; write get() to wait without a limit")
         messages = self.get_many(1, timeout)
         return messages[0] if messages else None
 

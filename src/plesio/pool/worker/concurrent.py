@@ -26,7 +26,7 @@ from plesio.errors import AccessRefused, CannotSend, TransferFailed, WireError
 from plesio.pool import traces
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
-from plesio.pool.worker import context, culprits, leftovers, submitted
+from plesio.pool.worker import context, culprits, leftovers, modules, submitted
 from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.interrupts import interrupt
 from plesio.pool.worker.settings import QueuedTask
@@ -76,6 +76,7 @@ class ConcurrentTasks:
         self._begun: set[int] = set()  # ids of the running tasks whose `_call` has begun
         self._cancelled: set[int] = set()  # ids of the running tasks that this slot has cancelled
         self._downloader = TaskThreads(1, "download")
+        self._downloading = asyncio.Lock()  # otherwise the thread would fill the memory while a task blocks the loop
         self._connector = TaskThreads(1, "connect")  # the tasks may occupy all other threads
         self._alarm_is_set = False
         self._wake = asyncio.Event()
@@ -204,6 +205,8 @@ class ConcurrentTasks:
     def _start_queued(self) -> None:
         while self.slot.queue and not self.slot.leaving:
             item = self.slot.queue.popleft()
+            if item.origin.helpers != next(iter(self._items.values()), item).origin.helpers:
+                modules.check_later_imports()
             if not self.slot.load(item):
                 continue
             if self.slot.is_concurrent(item):
@@ -275,7 +278,8 @@ class ConcurrentTasks:
             return decode_call(item.args, self.slot.shares, self.slot.inputs_of(item))
 
         if not self.slot.settings.pool and (segments(item.args) or any(segments(data) for _, data in item.inputs)):
-            return await self.loop.run_in_executor(self._downloader, decode)
+            async with self._downloading:
+                return await self.loop.run_in_executor(self._downloader, decode)
         return decode()
 
     def _begin_timeout(self, item: QueuedTask) -> float:

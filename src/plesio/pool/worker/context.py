@@ -66,7 +66,7 @@ _pid = 0  # the slot's own process, as opposed to its forks
 on_progress: Callable[[int, bytes], None] | None = None  # the slot's function that sends the progress of a task
 concurrent_task: ContextVar[tuple[int, int]] = ContextVar("task")  # (id, depth) of a coroutine's or thread's task
 concurrent_execution: ContextVar[TaskExecution] = ContextVar("execution")
-_plain_execution = TaskExecution()  # plain tasks share this object until one of them fails
+plain_execution = TaskExecution()  # of the slot's latest plain task
 plain_task = (0, 0)  # (id, depth) of the slot's latest plain task; the threads that it starts see it, too
 slot_loop: object = None  # the event loop of the slot's coroutines, which can also run a plain task
 _seen: dict[int, int] = {}  # see SlotUp.seen
@@ -111,13 +111,7 @@ def calling_task() -> tuple[int, bool]:
 
 def execution() -> TaskExecution | None:
     """Return the calling task's execution; None if the caller belongs to no known task."""
-    return concurrent_execution.get(_plain_execution if _status is not None and _status.running()[0] else None)
-
-
-def fail_plain_execution() -> None:
-    """Record that the running plain task has failed."""
-    global _plain_execution
-    _plain_execution.has_failed, _plain_execution = True, TaskExecution()
+    return concurrent_execution.get(plain_execution if _status is not None and _status.running()[0] else None)
 
 
 def in_coroutine() -> bool:

@@ -98,6 +98,8 @@ class Functions:
                 return
         module, _, path = item.fn.rpartition(":")
         folders = item.origin.folders
+        if any("\0" in name for name in (module, *folders)):
+            raise NotImportable(f"the function {item.fn!r}, or one of its folders, has a null character in its name")
         if module.endswith(".py"):
             if digest and not os.path.exists(module) and os.path.exists(Path(module).name):
                 module = Path(module).name  # another machine has a copy of the script in the worker's folder

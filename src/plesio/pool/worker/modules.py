@@ -11,6 +11,7 @@ that all slots run the same code for it. Each message repeats this list, so a he
 from __future__ import annotations
 
 import ast
+import builtins
 import contextlib
 import functools
 import hashlib
@@ -24,7 +25,7 @@ from contextvars import ContextVar
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from plesio import permissions
 from plesio.errors import UserError
@@ -35,6 +36,10 @@ DIFFERS = (
     "{} on this worker differs from the file that submitted the task; if you have edited it, start the program again, "
     "and run these tasks with the new code: `plesio tasks retry --matching 'differs from the file'`; "
     "otherwise copy the file to the worker's machine, or restart the worker"
+)
+REPLACED = (
+    "while this task ran, another task has loaded its own module {!r}, from {}; import the module at the top of the "
+    "task's file, and not inside of a function"
 )
 
 
@@ -290,6 +295,23 @@ def _unload() -> None:
             _loaded[name] = _loaded[name]._replace(stamp=_stamp(_loaded[name].path))
     for clear in on_unload:
         clear()
+
+
+@functools.cache
+def check_later_imports() -> None:
+    """Refuse to give a running coroutine or thread another task's module. No import hook sees a module that is loaded."""
+    original = builtins.__import__
+
+    def checked(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> ModuleType:
+        module = original(name, globals, locals, fromlist, level)
+        if helpers := task_helpers.get():
+            base = getattr(module, "__name__", "") if level else name
+            for full in (base, *(f"{base}.{item}" for item in fromlist or ())):
+                if (file := _loaded.get(full)) is not None and _differs(full, file, helpers):
+                    raise UserError(REPLACED.format(full, file.path))
+        return module
+
+    builtins.__import__ = checked
 
 
 def import_script(path: str) -> ModuleType:

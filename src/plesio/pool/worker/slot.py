@@ -258,7 +258,7 @@ class WorkerSlot:
         if self._stopped:  # the same task may run again, and the request to stop was for its last execution
             self._stopped = 0
             self.status.ask_to_stop(0)
-        context.plain_task = (id, item.depth)
+        context.plain_task, context.plain_execution = (id, item.depth), context.TaskExecution()
         if submitted.of_plain_task.unstored:
             submitted.of_plain_task = submitted.TaskSubmissions()
         if self.result_ids and not self.flush_soon.is_set():
@@ -286,8 +286,7 @@ class WorkerSlot:
                 self.status.begin(0)
                 if item.timeout_s > 0:
                     signal.setitimer(signal.ITIMER_REAL, 0.0)
-                if failed:
-                    context.fail_plain_execution()
+                context.plain_execution.has_failed = failed
                 if leftovers.of_plain_task:
                     leftovers.undo(leftovers.of_plain_task, failed)
             self.add_result(id, encode(value, self.shares, "result"))

@@ -61,7 +61,7 @@ class WaitReporter:
         self.region = region  # of this machine's learners
         self._since: dict[tuple[str, str, int], float] = {}  # (learner, kind, progress) -> since when
         self._next_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> print at this many seconds of waiting
-        self._seen_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> when this reason last held
+        self._seen_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> when this reason last held for long
         self._waits_since: dict[tuple[str, int], int] = {}  # (learner, steps) -> the run's version when its wait began
         self._stuck: dict[str, bool] = {}  # learners whose stack is printed; True: the run goes on without the learner
 
@@ -89,8 +89,9 @@ class WaitReporter:
             key = reason.learner, reason.kind
             if reason.kind in FAULTS and now_s - self._seen_s.get(key, now_s) > FORGET_S:
                 self._next_s.pop(key, None)
-            self._seen_s[key] = now_s
             lasted_s = now_s - self._since[reason.learner, reason.kind, reason.progress]
+            if lasted_s >= reason.after_s:  # a healthy run has shorter waits all the time
+                self._seen_s[key] = now_s
             if lasted_s >= self._next_s.get(key, reason.after_s):
                 self._next_s[key] = AGAIN * lasted_s
                 due[reason.text].append((reason.learner, lasted_s))

@@ -12,13 +12,14 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
+from plesio.training.protocol import TOO_LONG
 
 INPUT_STEPS = 4  # how many first steps `FirstInputs` compares
 OWN_SEED = (
@@ -33,6 +34,11 @@ SAME_INPUTS = (
 REPEATED_INPUTS = (
     "this learner was restarted, and its model got the same inputs as after an earlier start, so it trains on the same "
     f"batches again. To prevent this, use {OWN_SEED}"
+)
+NOT_PREPARED = (
+    "the script trains with a DataLoader that run.prepare(...) did not get. So each learner trains on all of its batches, "
+    f"and a restarted learner begins again: the learners {TOO_LONG}. Give the loader to run.prepare(...). If a library's "
+    "`fit` hides the loader, write the loop yourself. Ignore this warning if each learner has its own data"
 )
 
 
@@ -56,10 +62,13 @@ class FirstInputs:
                     flat = value.reshape(-1)
                     self._checksum = crc32(repr(flat[:: len(flat) // 256 + 1].tolist()).encode(), self._checksum)
 
-    def end_step(self) -> None:
+    def end_step(self, follows_run: bool) -> None:
+        """`follows_run`: whether a prepared loader, `run.step` or `run.finished` can end the script's loop."""
         if self._active:
             self._checksums.append(self._checksum)
             self._checksum, self._active = 0, len(self._checksums) < INPUT_STEPS
+            if not (self._active or follows_run or self._index) and (self._learners > 1 or self._late):
+                _warn_of_unprepared()
 
     def compare(self) -> None:
         """Warn if another learner had the same inputs. Call this after each step, because it handles messages."""
@@ -119,10 +128,19 @@ def _tensors(batch: Any) -> Iterator[Tensor]:
 def refuse_undivided(loaders: list[DataLoader[Any]]) -> None:
     """Raise UserError if the script loops over a loader that it gave to `run.prepare`, instead of the returned one."""
     samplers = {id(loader._index_sampler) for loader in loaders}
-    # A DataLoader has no hook for the start of a loop, so search for its iterator.
-    iterators = (found for found in gc.get_objects() if issubclass(type(found), _BaseDataLoaderIter))
-    if any(id(getattr(iterator, "_index_sampler", None)) in samplers for iterator in iterators):
+    if any(id(sampler) in samplers for sampler in _samplers_in_use()):
         raise UserError(
             "the script trains with its original DataLoader, so every learner would train on all batches; use the loader "
             "that run.prepare returns: model, optimizer, loader = run.prepare(model, optimizer, loader)"
         )
+
+
+def _warn_of_unprepared() -> None:
+    """Warn if the script loops over a whole data set. Another kind of sampler may divide the data among the learners."""
+    if any(type(getattr(x, "sampler", x)) in (RandomSampler, SequentialSampler) for x in _samplers_in_use()):
+        logs.warn(NOT_PREPARED)
+
+
+def _samplers_in_use() -> list[Any]:
+    """Return the sampler or batch sampler of each open loop. A DataLoader has no hook for the start of a loop."""
+    return [getattr(x, "_index_sampler", None) for x in gc.get_objects() if issubclass(type(x), _BaseDataLoaderIter)]

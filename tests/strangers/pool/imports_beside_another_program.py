@@ -1,0 +1,39 @@
+# prints: ...another task has loaded its own module 'util'...
+# never: a has got b
+"""Two programs have their own `util.py`. A coroutine imports it after the other program's task has run in its slot."""
+
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import plesio
+
+PROGRAM = """
+import asyncio, os, sys, plesio
+
+async def name(waits):
+    if waits:
+        os.mkdir("runs-now")
+        while not os.path.exists("go"):  # during a wait for the pool, a spare slot could get the other task
+            await asyncio.sleep(0.01)
+    import util
+    return util.NAME
+
+if __name__ == "__main__":
+    future = plesio.connect().submit(name, sys.argv[1] == "a", retries=0, timeout_s=120)
+    print(sys.argv[1], "has got", future.exception(120) or future.result())
+"""
+
+for program in "ab":
+    Path(program).mkdir()
+    Path(program, "util.py").write_text(f"NAME = {program!r}")
+    Path(program, f"{program}_main.py").write_text(PROGRAM)
+
+with plesio.connect(workers=1):
+    first = subprocess.Popen([sys.executable, "a/a_main.py", "a"])
+    while first.poll() is None and not Path("runs-now").exists():
+        time.sleep(0.01)
+    subprocess.run([sys.executable, "b/b_main.py", "b"], timeout=120)
+    Path("go").touch()
+    first.wait(120)
