@@ -21,7 +21,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 run = plesio.join()
 data = torch.ones(40 if case == "random" else 4, 1)  # a learner compares only after an epoch with several of its steps
 model, optimizer, loader = run.prepare(model, optimizer, DataLoader(data, 1, shuffle=True))
-torch.nn.init.constant_(model.weight, 100 + run.index * (case == "different"))
+torch.nn.init.constant_(model.weight, 100 + run.index * {"different": 1, "alike": 1e-5}.get(case, 0))  # 1e-5: rounding
 for epoch in range(3):
     for batch in loader:
         if case == "dies" and epoch == 2 and not (folder / "died").exists():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import sys
 from typing import NamedTuple
-from zlib import crc32
 
 import torch
 
@@ -34,7 +33,28 @@ NOT_ALIKE = (
     f"{MODELS_DIFFER}, and the training gets worse. If the change is random, make it in `with torch.random.fork_rng():`, "
     "after `torch.manual_seed(epoch)`. If it depends on data, give each learner the same data. Then start a new run"
 )
-SHARED_NAME = "early edits"
+
+
+class WeightChange(NamedTuple):
+    """A change by the script. `total`: the sum of the changed weights. Other hardware can round it differently."""
+
+    name: str  # of one changed parameter
+    key: str  # the same for all learners that have changed this version
+    total: float
+    tolerance: float
+
+    @classmethod
+    def of(cls, engine: LearnerEngine, names: list[str], key: str, precision: float) -> WeightChange:
+        """Describe a change of these parameters. `precision`: the tolerance, as a share of their norm."""
+        values = [engine.replica.parameters[engine.replica.layout.names.index(x)].detach() for x in names]
+        tolerance = max(precision, _eps(values[0])) * math.hypot(*(float(x.float().norm()) for x in values))
+        return cls(names[0], key, sum(float(x.float().sum()) for x in values), tolerance)
+
+    def differs(self, engine: LearnerEngine) -> bool:
+        """Return whether another learner has reported another change. This handles messages."""
+        engine.share(self.key, (self.total,))
+        first = engine.ask_part(self.key, 1)
+        return first is not None and bool(first.sums) and abs(first.sums[0] - self.total) > self.tolerance
 
 
 class EarlyEdits:
@@ -44,7 +64,7 @@ class EarlyEdits:
         self._engine, self._edits = engine, engine.participant.edits
         self._late = engine.participant.came_late
         self._sums: dict[str, float] = {}  # the checksums after plesio's last change; empty after the first step
-        self._found: tuple[str, int] | None = None  # a changed parameter, and a checksum of the whole model
+        self._found: WeightChange | None = None
         if not engine.replica.layout.places:  # the ranks of a learner could disagree
             self._mark()
             engine.replica.on_written, self._edits.on_resume = self._mark, self._check
@@ -57,12 +77,12 @@ class EarlyEdits:
 
     def _check(self) -> None:
         replica, now = self._engine.replica, self._edits.checksums()
-        name = next((x for x in replica.layout.names if now.get(x) != self._sums.get(x)), None)
-        if name is not None and self._late:
+        names = [x for x in replica.layout.names if now.get(x) != self._sums.get(x)]
+        if names and self._late:
             replica.layout.scatter(replica.anchor, replica.parameters)
-            print(f"plesio: {UNDONE.format(name)}", file=sys.stderr)
-        elif name is not None and replica.kind == "replicated":
-            self._found = self._found or (name, crc32(repr([now.get(x) for x in replica.layout.names]).encode()))
+            print(f"plesio: {UNDONE.format(names[0])}", file=sys.stderr)
+        elif names and replica.kind == "replicated":
+            self._found = self._found or WeightChange.of(self._engine, names, "edits before the first step", 1e-5)
 
     def end(self) -> None:
         """Call this before each step of the script."""
@@ -73,21 +93,9 @@ class EarlyEdits:
 
     def compare(self) -> None:
         """Warn if another learner has made other changes. Call this after each step, because it handles messages."""
-        if self._found is not None:
-            (name, checksum), self._found = self._found, None
-            self._engine.share(SHARED_NAME, (float(checksum),))
-            first = self._engine.ask_part(SHARED_NAME, 1)
-            if first is not None and first.part is None and first.sums != (checksum,):
-                logs.warn(DIFFERENT.format(name))
-
-
-class EpochChange(NamedTuple):
-    """A change between two epochs. `total`: the sum of the changed weights. Other hardware can round it differently."""
-
-    name: str  # of one changed parameter
-    key: str  # the same for all learners that have changed this version
-    total: float
-    tolerance: float
+        found, self._found = self._found, None
+        if found is not None and found.differs(self._engine):
+            logs.warn(DIFFERENT.format(found.name))
 
 
 class EpochEdits:
@@ -101,7 +109,7 @@ class EpochEdits:
         self._engine, self._replica, self._warned = engine, engine.replica, False
         self._norms: dict[str, torch.Tensor] = {}  # at the end of the last pass; empty if plesio has written since
         self._steps = 0
-        self._found: EpochChange | None = None
+        self._found: WeightChange | None = None
 
     def _measure(self) -> dict[str, torch.Tensor]:
         layout, parameters = self._replica.layout, self._replica.parameters
@@ -121,20 +129,14 @@ class EpochEdits:
             self._warned = True
             logs.warn(BETWEEN_EPOCHS.format(changed[0]))
         elif changed:
-            values = [self._replica.parameters[self._replica.layout.names.index(x)].detach() for x in changed]
-            total, tolerance = sum(float(x.float().sum()) for x in values), max(1e-3, _eps(values[0]))
-            tolerance *= math.hypot(*(float(x.float().norm()) for x in values))
-            self._found = EpochChange(changed[0], f"edits of {self._engine.push_log.base}", total, tolerance)
+            self._found = WeightChange.of(self._engine, changed, f"edits of {self._engine.push_log.base}", 1e-3)
 
     def compare(self) -> None:
         """Warn if another learner has made another change. Call this after each step, because it handles messages."""
-        if (found := self._found) is not None:
-            self._found = None
-            self._engine.share(found.key, (found.total,))
-            first = self._engine.ask_part(found.key, 1)
-            if first is not None and first.sums and abs(first.sums[0] - found.total) > found.tolerance:
-                self._warned = True
-                logs.warn(NOT_ALIKE.format(found.name))
+        found, self._found = self._found, None
+        if found is not None and found.differs(self._engine):
+            self._warned = True
+            logs.warn(NOT_ALIKE.format(found.name))
 
 
 def _eps(tensor: torch.Tensor) -> float:
