@@ -17,8 +17,8 @@ async def name(waits):
         os.mkdir("runs-now")
         while not os.path.exists("go"):  # during a wait for the pool, a spare slot could get the other task
             await asyncio.sleep(0.01)
-    import util
-    return util.NAME
+    import settings
+    return settings.NAME
 
 if __name__ == "__main__":
     future = plesio.connect().submit(name, sys.argv[1] == "a", retries=0, timeout_s=120)
@@ -28,6 +28,7 @@ if __name__ == "__main__":
 for program in "ab":
     Path(program).mkdir()
     Path(program, "util.py").write_text(f"NAME = {program!r}")
+    Path(program, "settings.py").write_text("from util import NAME")
     Path(program, f"{program}_main.py").write_text(PROGRAM)
 
 with plesio.connect(workers=1):

@@ -38,8 +38,8 @@ DIFFERS = (
     "otherwise copy the file to the worker's machine, or restart the worker"
 )
 REPLACED = (
-    "while this task ran, another task has loaded its own module {!r}, from {}; import the module at the top of the "
-    "task's file, and not inside of a function"
+    "while this task ran, another task has loaded its own module {!r}, from {}; that is an edited file, or another "
+    "program's. Import and unpickle at the top of the task's file, or make the task a plain function with run='process'"
 )
 
 
@@ -306,8 +306,8 @@ def check_later_imports() -> None:
         module = original(name, globals, locals, fromlist, level)
         if helpers := task_helpers.get():
             base = getattr(module, "__name__", "") if level else name
-            for full in (base, *(f"{base}.{item}" for item in fromlist or ())):
-                if (file := _loaded.get(full)) is not None and _differs(full, file, helpers):
+            for full, file in with_imports((base, *(f"{base}.{item}" for item in fromlist or ()))).items():
+                if _differs(full, file, helpers):
                     raise UserError(REPLACED.format(full, file.path))
         return module
 

@@ -36,9 +36,9 @@ REPEATED_INPUTS = (
     f"batches again. To prevent this, use {OWN_SEED}"
 )
 NOT_PREPARED = (
-    "the script trains with a DataLoader that run.prepare(...) did not get. So each learner trains on all of its batches, "
+    "the script uses a DataLoader that run.prepare(...) did not get. So each learner trains on all of its batches, "
     f"and a restarted learner begins again: the learners {TOO_LONG}. Give the loader to run.prepare(...). If a library's "
-    "`fit` hides the loader, write the loop yourself. Ignore this warning if each learner has its own data"
+    "`fit` hides the loader, write the loop yourself. Ignore this warning for held-out data, or if each learner has its own"
 )
 
 
