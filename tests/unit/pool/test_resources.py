@@ -141,3 +141,17 @@ def test_a_client_hears_that_replicas_or_learners_have_all_slots() -> None:
     pool.slot_up("y")
     pool.submit(3, 1000)
     assert answer(pool.state, Query(1, "unmet", "1"), False).body == b"[]"
+
+
+def test_the_children_of_a_task_run_although_the_pool_has_removed_its_silent_slot() -> None:
+    bench, parent = Bench(), task_id(1, 1)
+    bench.slot_up("w.0", node="w")
+    bench.submit(1)
+    for _ in range(120):
+        bench.wait(0.5)
+    assert not bench.state.durable.slots
+    bench.submit(2, depth=1)
+    heartbeat = s.NodeUp("w", (("w.0", "1"), ("w.0+", "1")), (parent, 0), ("w.0",))
+    assert runs(bench.handle(heartbeat, s.SlotUp("w.0+", "w", "1"), heartbeat)) == {"w.0+": [2]}
+    bench.handle(s.SlotLost("w.0+", "1"), s.NodeLost("w"))
+    assert not bench.state.volatile.waiting

@@ -41,6 +41,8 @@ def explain_stall(volatile: VolatilePool) -> str:
 def _is_deeper(tx: PoolTransaction, spare: SlotSchedule, recipe: Recipe) -> bool:
     name = spare.name.removesuffix(SPARE)
     running, leases = tx.volatile.waiting.get(name), tx.tasks.leases.get(name, {})
+    if name not in tx.durable.slots and running in tx.tasks.records:  # a removed slot still runs its requeued task
+        leases = {running: tx.tasks.records[running]}
     depths = (task.recipe.depth for task in leases.values() if running in (0, task.id))
     return any(recipe.depth >= min(depth + 1, MAX_DEPTH) for depth in depths)
 

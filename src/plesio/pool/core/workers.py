@@ -10,7 +10,7 @@ from plesio.pool.core import failures, spares
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, lacks, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
-from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES, RESERVED, TERMS_SEEN, Recipe, with_defaults
+from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES, RESERVED, SPARE, TERMS_SEEN, Recipe, with_defaults
 from plesio.pool.core.schedule import LONG_S
 from plesio.pool.core.state import SlotRecord
 from plesio.pool.core.submissions import find_recipe_problem
@@ -48,6 +48,15 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
         task = tx.tasks.records.get(id)
         if id and (task is None or task.ended):  # the slot still runs an ended task: repeat the order to stop it
             tx.order(e.StopTask(stimulus.node, name, incarnation, id))
+    _note_removed_waiting(tx, stimulus)
+
+
+def _note_removed_waiting(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
+    """Let the spare of a removed slot work. That slot joins again only after its task, which may wait for children."""
+    running = {name: id for (name, _), id in zip(stimulus.slots, stimulus.running, strict=False)}
+    for record in _slots_of(tx, stimulus.node):
+        if (name := record.name.removesuffix(SPARE)) not in tx.durable.slots:
+            spares.set_waiting(tx, name, running.get(name) if name in stimulus.waiting else None)
 
 
 def _note_absent(tx: PoolTransaction, record: SlotRecord, running: int) -> None:
@@ -150,6 +159,8 @@ def end_slot(tx: PoolTransaction, record: SlotRecord, reason: str, blameless: bo
     tx.volatile.absent.pop(name, None)
     tx.volatile.slot_heartbeats.pop(name, None)
     spares.set_waiting(tx, name, None)
+    if name.removesuffix(SPARE) not in tx.durable.slots:
+        spares.set_waiting(tx, name.removesuffix(SPARE), None)
     _forget_copies(tx, name)
     tx.volatile.not_importable.clear()  # perhaps only the removed slot could import a function: try all nodes again
     held = list(tx.tasks.leases.get(name, {}).values())
