@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
@@ -32,15 +32,16 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     runs = [file["kills"] for file in load("churn*.json")]
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
-    assert len(runs) == 12 and f"In twelve runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert len(runs) == 13
+    assert f"In thirteen runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
 
 
 def test_readme_says_how_often_one_machine_wins_on_the_slowest_link() -> None:
-    lost = [time_s > max(seconds("script:alone", 0)) for time_s in seconds("default", 5)]
-    assert (sum(lost), len(lost)) == (12, 13)
-    assert "twelve of its thirteen runs took longer than one machine's slowest" in README
+    lost = [time_s > median(seconds("script:alone", 0)) for time_s in seconds("default", 5)]
+    assert (sum(lost), len(lost)) == (13, 14)
+    assert "only one of its fourteen runs took less than one machine's median" in README
     tuned = seconds("script:averaging75", 5)
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
 
