@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
@@ -39,9 +39,9 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
 
 
 def test_readme_says_how_often_one_machine_wins_on_the_slowest_link() -> None:
-    lost = [time_s > median(seconds("script:alone", 0)) for time_s in seconds("default", 5)]
+    lost = [time_s > max(seconds("script:alone", 0)) for time_s in seconds("default", 5)]
     assert (sum(lost), len(lost)) == (13, 14)
-    assert "only one of its fourteen runs took less than one machine's median" in README
+    assert "13 of its 14 runs took longer than one machine's slowest" in README
     tuned = seconds("script:averaging75", 5)
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
 
