@@ -38,7 +38,7 @@ LOAD_S = 300.0  # see LoadLimit
 
 
 class LoadLimit:
-    """Decides whether a replica hangs in its start: it then takes LOAD_S, and far longer than any replica before it."""
+    """Limits the time for a replica's restart: LOAD_S, or SILENT_FACTOR times the longest load so far if that is more."""
 
     def __init__(self) -> None:
         self._limit_s = LOAD_S

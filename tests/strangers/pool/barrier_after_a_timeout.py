@@ -1,9 +1,10 @@
 # prints: meet: ...longer than its timeout of 2 s...
-# prints: helper: ...longer than its timeout of 2 s...
+# prints: helper: ...timed out after 2 s...
 # prints: ...only the task's retry may wait at a barrier
 # never: passed alone
-"""A thread runs on after its task's timeout. It must neither count beside its retry, nor wait in the retry's place."""
+"""A thread runs on after its task's failure. It must neither count beside its retry, nor wait in the retry's place."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import plesio
@@ -24,9 +25,16 @@ def meet():
     return wait("both")
 
 
-@plesio.task(timeout_s=2, retries=1)
+@plesio.task(timeout_s=100, retries=1)
 def helper():
-    return ThreadPoolExecutor(1).submit(wait, "helpers").result()
+    client = plesio.connect()
+    if client.counter("attempts").add() > 1:
+        client.barrier("helpers", 2).wait(2)
+        return "passed alone"
+    ThreadPoolExecutor(1).submit(wait, "helpers")
+    while "helpers" not in str(client.ask("locks")):
+        time.sleep(0.01)
+    raise ValueError("the first attempt fails while its thread waits")
 
 
 if __name__ == "__main__":

@@ -271,7 +271,7 @@ class Acquire(Stimulus, frozen=True):
     `wait`: if False, the pool rejects a request that it cannot grant at once.
     `task`: the id of the pool's task that makes the request, or 0 if the request does not come from such a task.
     `blocks_task`: whether that task stands still until the pool grants the request.
-    `execution`: tells this execution of the task from its others; '' if it is unknown.
+    `execution`: a name for this execution of the task; '' if it is unknown.
     """
 
     session: str

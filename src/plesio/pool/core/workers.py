@@ -52,7 +52,7 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
 
 
 def _note_removed_waiting(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
-    """Let the spare of a removed slot work. That slot joins again only after its task, which may wait for children."""
+    """Record which removed slots wait, so that their spares run child tasks. A slot rejoins only after its task ends."""
     running = {name: id for (name, _), id in zip(stimulus.slots, stimulus.running, strict=False)}
     for record in _slots_of(tx, stimulus.node):
         if (name := record.name.removesuffix(SPARE)) not in tx.durable.slots:

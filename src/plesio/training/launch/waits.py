@@ -61,7 +61,7 @@ class WaitReporter:
         self.region = region  # of this machine's learners
         self._since: dict[tuple[str, str, int], float] = {}  # (learner, kind, progress) -> since when
         self._next_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> print at this many seconds of waiting
-        self._seen_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> when this reason last held for long
+        self._seen_s: dict[tuple[str, str], float] = {}  # (learner, kind) -> when this reason last lasted its `after_s`
         self._waits_since: dict[tuple[str, int], int] = {}  # (learner, steps) -> the run's version when its wait began
         self._stuck: dict[str, bool] = {}  # learners whose stack is printed; True: the run goes on without the learner
 
