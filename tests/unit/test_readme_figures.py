@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
@@ -22,26 +23,39 @@ def percent_range(shares: list[float]) -> str:
 
 
 def seconds(method: str, mbps: float) -> list[float]:
-    """Return the seconds to a loss of 2.6 for each run of a method on a link."""
-    cells = [cell for file in load("links_text*/*.json") for cell in file["cells"]]
+    """Return the seconds to a loss of 2.6 for each run of a method on a link. The files `longer*` do not count."""
+    cells = [cell for file in load("links_text*/[!l]*.json") for cell in file["cells"]]
     curves = [cell["points"] for cell in cells if (cell["method"], cell["mbps"]) == (method, mbps)]
-    return [next(point["seconds"] for point in curve if point["loss"] <= 2.6) for curve in curves]
+    return [next((point["seconds"] for point in curve if point["loss"] <= 2.6), math.inf) for curve in curves]
 
 
 def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     runs = [file["kills"] for file in load("churn*.json")]
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
-    assert len(runs) == 13
-    assert f"In thirteen runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert len(runs) == 14
+    assert f"In fourteen runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
 
 
-def test_readme_says_how_often_one_machine_wins_on_the_slowest_link() -> None:
-    lost = [time_s > max(seconds("script:alone", 0)) for time_s in seconds("default", 5)]
-    assert (sum(lost), len(lost)) == (13, 14)
-    assert "13 of its 14 runs took longer than one machine's slowest" in README
+def cell(method: str, mbps: float) -> str:
+    times = seconds(method, mbps)
+    middle, least, most = ("> 70" if x > 70.5 else f"{x:.0f}" for x in (median(times), min(times), max(times)))
+    return middle if least == most else f"{middle} ({least} to {most})"
+
+
+def test_the_table_has_the_median_and_the_range_of_all_runs() -> None:
+    for row in (
+        [cell("default", mbps) for mbps in (100, 20, 5, 0)],
+        [cell(f"ddp:powersgd{rank}-fp16", mbps) for rank, mbps in ((16, 100), (8, 20), (4, 5))],
+        [cell("script:averaging30", mbps) for mbps in (100, 20, 5)],
+        [cell("script:alone", 0)] * 4,
+        [cell("ddp", 0)],
+    ):
+        assert f"| {' | '.join(row)} |" in README
+    assert median(seconds("default", 5)) > median(seconds("script:alone", 0))
+    assert "At 5 Mbit/s, **plesio is slower than one machine alone**" in README
     tuned = seconds("script:averaging75", 5)
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
 
