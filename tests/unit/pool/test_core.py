@@ -296,6 +296,37 @@ def test_a_task_can_be_retried_without_limit(attempts: int) -> None:
     assert pool.task(1).failures == attempts
 
 
+def with_a_broken_machine() -> Bench:
+    """Return a pool whose slot `good` runs task 1, while the tasks 2 to 5 have failed on `full`."""
+    pool = Bench("good")
+    pool.submit(1, 5, retries=1)
+    pool.slot_up("full")
+    for n in range(2, 6):
+        pool.fail("full", n)
+    return pool
+
+
+def started_within(pool: Bench, seconds: int) -> dict[str, list[int]]:
+    effects: list[e.Effect] = []
+    for _ in range(2 * seconds):
+        effects += pool.handle(*(s.NodeUp(f"node of {x}", ((x, "1"),)) for x in ("good", "full"))) + pool.wait(0.5)
+    return runs(effects)
+
+
+def test_a_machine_that_fails_at_once_does_not_use_up_the_retries_of_a_backlog() -> None:
+    pool = with_a_broken_machine()
+    assert started_within(pool, 30) == {}
+    assert [runs(pool.finish("good", n, busy_s=30)) for n in range(1, 5)] == [{"good": [n]} for n in range(2, 6)]
+
+
+def test_a_machine_that_has_failed_gets_retries_again_after_a_minute_or_if_no_other_is_left() -> None:
+    pool = with_a_broken_machine()
+    assert started_within(pool, 61) == {"full": [2]}
+    pool = with_a_broken_machine()
+    started_within(pool, 10)
+    assert runs(pool.handle(s.SlotLeaves("good", "1"))) == {"full": [2]}
+
+
 def test_a_retry_prefers_a_machine_on_which_the_task_has_not_failed() -> None:
     pool = Bench("x", "y", "z")
     pool.state.volatile.slots["x"].speed = 2.0

@@ -11,7 +11,7 @@ import math
 
 from plesio.pool.core import effects as e
 from plesio.pool.core import resources
-from plesio.pool.core.schedule import cost_s, fits, may_start, rank
+from plesio.pool.core.schedule import cost_s, fits, may_start, rank, without_broken
 from plesio.pool.core.tasks import ReadyQueue, TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule
 
@@ -33,9 +33,9 @@ def ask_to_yield(tx: PoolTransaction) -> None:
         if head is None or tx.now_s - max(head.queued_s, head.due_s) < MIN_WAIT_S:
             continue
         able = [
-            name
-            for name, task in yielding.items()
-            if task.recipe.priority < ready.priority and fits(tx, slots[name], head.recipe)
+            slot.name
+            for slot in without_broken(tx, [slots[name] for name in yielding], head)
+            if yielding[slot.name].recipe.priority < ready.priority and fits(tx, slot, head.recipe)
         ]
         if able and head.recipe.requires:
             able = _with_resources(tx, {name: yielding[name] for name in able}, head)

@@ -24,6 +24,8 @@ SHORT_S = 0.02  # a slot with one task receives a second task if each of the two
 WELL_KNOWN = 8  # after this many measurements, the cost of a function is considered reliable
 BURST = 4096  # a transaction stops leasing after this many tasks, so that the coordinator can read new messages
 UNCONFIRMED_S = 5.0  # a stuck slot loses its queued tasks after this time, even if its node names no slow task
+STREAK = 3  # a node seems broken for a function if so many tasks in a row have failed their first attempt there
+AVOID_S = 60.0  # retries avoid such a node until this long after its last failure
 Rank = tuple[float, int]  # (rank by the ordering policy, order of submission); the lowest rank starts first
 
 
@@ -39,7 +41,7 @@ def schedule(tx: PoolTransaction) -> None:
         ready = queues[0]
         head = ready.head()
         assert head is not None
-        suitable = _suitable(tx, slots, head.recipe, claimed)
+        suitable = _suitable(tx, without_broken(tx, slots, head), head.recipe, claimed)
         count = _lease_next(tx, ready, suitable, rank(tx, queues[1]) if len(queues) > 1 else None)
         leased += count
         if not count:  # keep less urgent tasks away from the slots and the resources that this task waits for
@@ -49,6 +51,32 @@ def schedule(tx: PoolTransaction) -> None:
         queues = [ready for ready in queues[not count :] if may_start(tx, ready)]
     for key in [key for key, ready in tx.tasks.ready_queues.items() if ready.head() is None]:
         del tx.tasks.ready_queues[key]
+
+
+def note_failure(tx: PoolTransaction, task: TaskRecord, slot: SlotSchedule) -> None:
+    """Remember where an attempt has failed, so that retries can avoid that node. Call this before the failure is counted."""
+    slot.failed.append(task.id)
+    streaks = tx.volatile.failure_streaks.setdefault(task.recipe.fn, {})
+    count, _ = streaks.get(slot.node, (0, 0.0))
+    streaks[slot.node] = count + (task.failures == 0), tx.now_s
+
+
+def without_broken(tx: PoolTransaction, slots: list[SlotSchedule], task: TaskRecord) -> list[SlotSchedule]:
+    """For a retry, leave out nodes where its function keeps failing, if another one is free or runs that function.
+
+    A node with a full disk fails at once, and so it is always free. It would use up the retries of a whole backlog.
+    """
+    recipe = task.recipe
+    if not task.failures or recipe.yields_s > 0:
+        return slots
+    streaks = tx.volatile.failure_streaks.get(recipe.fn, {})
+    broken = {node for node, (count, last_s) in streaks.items() if count >= STREAK and tx.now_s - last_s < AVOID_S}
+    for slot in tx.volatile.slots.values() if broken else ():
+        can_help = slot.node not in broken and slot.name not in tx.volatile.waiting and _stays(tx, slot)
+        leased = tx.tasks.leases.get(slot.name, {}).values()
+        if can_help and fits(tx, slot, recipe) and (not slot.tasks or any(x.recipe.fn == recipe.fn for x in leased)):
+            return [slot for slot in slots if slot.node not in broken]
+    return slots
 
 
 def _suitable(

@@ -58,7 +58,7 @@ class SlotSchedule:
         self.copied_in_vain = 0  # id of this slot's task whose second copy hung, too
         self.asked: set[str] = set()  # the functions about which the pool has asked this slot; see hangs.py
         self.slow = 0  # the task that occupies the slot, as its node has reported; see NodeUp
-        self.failed: deque[int] = deque(maxlen=256)  # the newest tasks that have raised here, and are retried
+        self.failed: deque[int] = deque(maxlen=256)  # the newest tasks with `retries` that have raised here
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks
         self.exited = ""  # how the slot's process has ended, although its connection is still open; see failures.py
@@ -144,6 +144,8 @@ class VolatilePool:
         self.receivers: dict[str, dict[str, ReceiverActivity]] = {}  # session -> queue -> activity, for connected clients
         self.measurements: dict[str, int] = {}  # function -> how often its cost was measured
         self.not_importable: dict[tuple[str, str], tuple[int, float]] = {}  # (node, function) -> (failed task, when)
+        # function -> node -> (how many first attempts have failed there since a success, when any attempt last failed)
+        self.failure_streaks: dict[str, dict[str, tuple[int, float]]] = {}
         self.concurrent: set[str] = set()  # functions whose tasks can run concurrently in one slot
         # slot -> (id of the task that was asked to free the slot, time of this request)
         self.yield_requests: dict[str, tuple[int, float]] = {}

@@ -11,7 +11,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, lacks, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
 from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES, RESERVED, SPARE, TERMS_SEEN, Recipe, with_defaults
-from plesio.pool.core.schedule import LONG_S
+from plesio.pool.core.schedule import LONG_S, note_failure
 from plesio.pool.core.state import SlotRecord
 from plesio.pool.core.submissions import find_recipe_problem
 from plesio.pool.core.tasks import TaskRecord
@@ -194,8 +194,10 @@ def finished(tx: PoolTransaction, stimulus: s.Finished) -> None:
             slot.drop(id)
     if not new:
         return
-    copies = tx.volatile.copies
+    copies, streaks = tx.volatile.copies, tx.volatile.failure_streaks
     for id in new:
+        if streaks and slot is not None:
+            streaks.get(records[id].recipe.fn, {}).pop(slot.node, None)
         if records[id].owner != stimulus.slot or (copies and id in copies):
             stop_running(tx, records[id], stimulus.slot)
     dependents = tx.tasks.dependents
@@ -287,6 +289,8 @@ def fail(
 ) -> None:  # fmt: skip
     """Handle a failed attempt of a leased task: requeue the task, or end it as a dead letter."""
     kind = kind if kind in failures.KINDS else failures.RAISED
+    if kind in failures.BY_RETRIES and task.recipe.retries and slot in tx.volatile.slots:
+        note_failure(tx, task, tx.volatile.slots[slot])
     if task.recipe.yields_s > 0 and kind in PREEMPTED:
         asked, _ = tx.volatile.yield_requests.pop(slot, (0, 0.0))
         tx.emit(f.TaskYielded(task.id, slot, tx.now_s if asked == task.id else task.queued_s))
@@ -297,8 +301,6 @@ def fail(
         spread = 0.5 + draw(task.id, task.failures) / (1 << 64)
         pause_s = min(max(MAX_BACKOFF_S, MAX_GROWTH * first_s), first_s * 2.0 ** min(task.failures, 20)) * spread
         tx.emit(f.AttemptFailed(task.id, slot, kind, message, tx.now_s + pause_s))
-        if slot in tx.volatile.slots:
-            tx.volatile.slots[slot].failed.append(task.id)
     elif kind in failures.BY_CRASHES and task.crashes + 1 < failures.CRASHES:
         tx.emit(f.AttemptFailed(task.id, slot, kind, message, 0.0))
     elif kind == failures.LOST and task.losses + 1 < failures.LOSSES:
