@@ -210,6 +210,13 @@ class LockRequests:
         if release is not None:
             self._link.send(release)
 
+    def abandon(self, number: int) -> None:
+        """Release the lock of this request, after Ctrl-C has interrupted its acquisition or its release at any point."""
+        with self._lock:
+            release = self._requests.abandon(number)
+            self._unreported.pop(number, None)
+        self._link.send(release)
+
     def _withdraw_failed(self) -> None:
         """End the waits of failed tasks at barriers. Otherwise a thread that runs on could pass in place of the retry."""
         for number in [number for number, execution in self._at_barriers.copy().items() if execution.has_failed]:

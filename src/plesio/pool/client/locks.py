@@ -70,8 +70,12 @@ class HeldLock:
     def release(self) -> None:
         """Release the lock and wait for the pool's confirmation. Raises LeaseLost if the program has lost the lock."""
         self._lock.requests.refuse_in_callback()  # before `forget`, so that another thread can still release the lock
-        self._forget()
-        self.send_release()
+        try:
+            self._forget()
+            self.send_release()
+        except KeyboardInterrupt:
+            self._lock.abandon(self.number)
+            raise
 
     async def release_async(self) -> None:
         self._forget()
@@ -130,9 +134,21 @@ class Lock:
         With `blocking=False`, return False if the lock is not free now, as `threading.Lock` does.
         """
         owner, (timeout, blocking) = this_thread(), _read_wait(timeout, blocking)
-        with contextlib.nullcontext() if blocking else contextlib.suppress(TimeoutError):
-            outcome = self.requests.call(self._acquire(owner, timeout, timeout is None), timeout or None)
-            return self._hold(owner, outcome, this_generator() or owner, threading.current_thread())
+        make, number = self._acquire(owner, timeout, timeout is None), 0
+
+        def make_and_note(requests: ClientLocks) -> Acquire:
+            nonlocal number
+            number = (request := make(requests)).number
+            return request
+
+        try:
+            with contextlib.nullcontext() if blocking else contextlib.suppress(TimeoutError):
+                outcome = self.requests.call(make_and_note, timeout or None)
+                return self._hold(owner, outcome, this_generator() or owner, threading.current_thread())
+        except KeyboardInterrupt:
+            if number:
+                self.abandon(number)
+            raise
         return False
 
     @overload
@@ -166,12 +182,30 @@ class Lock:
         await self._take(this_task(), None, None, ends_block=False).send_release_async()
 
     def _release(self, ends_block: bool) -> None:
-        self.requests.refuse_in_callback()  # before `_take`, so that another thread can still release the lock
-        self._take(this_thread(), this_generator(), threading.current_thread(), ends_block).send_release()
+        tried: list[HeldLock] = []
+        try:
+            self.requests.refuse_in_callback()  # before `_take`, so that another thread can still release the lock
+            self._take(*_caller(), ends_block, tried.append).send_release()
+        except KeyboardInterrupt:
+            if held := tried[-1] if tried else next(self._candidates(*_caller(), ends_block), None):
+                self.released_by_call |= not ends_block
+                self.abandon(held.number)
+            raise
 
-    def _take(self, owner: str, generator: object, thread: object, ends_block: bool) -> HeldLock:
+    def abandon(self, number: int) -> None:
+        # After Ctrl-C, releases the lock of this request without a wait, because a notebook goes on.
+        for held in self._all_held():
+            if held.number == number:
+                self.forget(held)
+        self.requests.abandon(number)
+
+    def _take(
+        self, owner: str, generator: object, thread: object, ends_block: bool,
+        on_try: Callable[[HeldLock], None] = lambda held: None,
+    ) -> HeldLock:  # fmt: skip
         """Forget and return the acquisition that the caller means. Raises UserError if there is none."""
         for held in self._candidates(owner, generator, thread, ends_block):
+            on_try(held)
             if self.forget(held):  # another thread may have been faster
                 self.released_by_call |= not ends_block
                 return held
@@ -196,7 +230,7 @@ class Lock:
         return [held for some in tuple(self._held.values()) for held in tuple(some)]
 
     def forget(self, held: HeldLock) -> bool:
-        """Only for `HeldLock`: record that its release begins. Return False if it is already released."""
+        # Records that the release of `held` begins. Returns False if it is already released.
         held.own_token()
         key = held.key
         mine = self._held.get(key, [])
@@ -229,6 +263,11 @@ class Lock:
         except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
+
+
+def _caller() -> tuple[str, object, object]:
+    """Return the owner's name, the generator and the thread of the calling code."""
+    return this_thread(), this_generator(), threading.current_thread()
 
 
 def _read_wait(timeout: float | None, blocking: bool) -> tuple[float | None, bool]:

@@ -58,8 +58,8 @@ class ClientLocks:
         return self._newest
 
     def _await(self, request: R) -> R:
-        self._unanswered[request.number] = request
         self._awaited.add(request.number)
+        self._unanswered[request.number] = request  # last, so that Ctrl-C leaves no request that its caller does not know
         return request
 
     def arrived(self, number: int) -> bool:
@@ -79,6 +79,12 @@ class ClientLocks:
         if waits:
             del self._unanswered[number]
         return self._release_unawaited(number) if waits or isinstance(outcome, GrantLock) else None
+
+    def abandon(self, number: int) -> Release:
+        """Return a `Release` for this `Acquire`, whatever its state. The pool ignores a release that is not needed."""
+        self.give_up(number)
+        begun = (x for x in self._unanswered.values() if isinstance(x, Release) and x.request == number)
+        return next(begun, None) or self._release_unawaited(number)
 
     def withdraw(self, number: int, reason: str) -> Release | None:
         """End a wait that has no outcome yet. Its caller gets the error text `reason`. Return the request for the pool."""
