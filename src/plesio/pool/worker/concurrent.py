@@ -205,7 +205,8 @@ class ConcurrentTasks:
     def _start_queued(self) -> None:
         while self.slot.queue and not self.slot.leaving:
             item = self.slot.queue.popleft()
-            if item.origin.helpers != next(iter(self._items.values()), item).origin.helpers:
+            running = next(iter(self._items.values()), item).origin
+            if (item.origin.helpers, item.origin.folders) != (running.helpers, running.folders):
                 modules.check_later_imports()
             if not self.slot.load(item):
                 continue

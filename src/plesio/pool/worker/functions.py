@@ -69,6 +69,7 @@ class Functions:
         if item.origin is not self._last_origin or item.id != self._last_id + 1 or item.fn not in self._known:
             self._last_id = 0
             modules.task_helpers.set(b"")  # a module might catch a refused import, and then serve other programs
+            modules.task_search.set(())
             command_line.begin_task(False)  # the import serves all programs
             self._select(item)  # only once for the tasks of one client in one batch
             self.get(item.fn)
@@ -76,6 +77,7 @@ class Functions:
             command_line.begin_task(item.origin.has_arguments)
             self._check_command_line(item.fn)
         modules.task_helpers.set(item.origin.helpers)
+        modules.task_search.set(modules.user_folders() if item.origin.folders else ())
         self._last_origin, self._last_id = item.origin, item.id
 
     def _check_helpers(self, item: QueuedTask) -> None:

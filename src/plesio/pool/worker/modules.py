@@ -33,9 +33,9 @@ from plesio.errors import UserError
 SCRIPT = "plesio_script_"  # a script is imported as a module whose name begins with this text
 INSTALLED = (Path(os.__file__).parent, Path(sys.executable).parent, Path(__file__).parents[2])
 DIFFERS = (
-    "{} on this worker differs from the file that submitted the task; if you have edited it, start the program again, "
-    "and run these tasks with the new code: `plesio tasks retry --matching 'differs from the file'`; "
-    "otherwise copy the file to the worker's machine, or restart the worker"
+    "{} on this worker differs from the file that submitted the task; if you have edited it, restart your program. "
+    "Then `plesio tasks retry --matching 'differs from the file'` runs the failed tasks with the new code. "
+    "If you have not edited it, copy the file to the worker's machine, or restart the worker"
 )
 REPLACED = (
     "while this task ran, another task has loaded its own module {!r}, from {}; that is an edited file, or another "
@@ -54,6 +54,7 @@ class LoadedFile(NamedTuple):
 
 on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
 task_helpers: ContextVar[bytes] = ContextVar("task_helpers", default=b"")  # those of the running task
+task_search: ContextVar[tuple[str, ...]] = ContextVar("task_search", default=())  # the folders of the running task
 is_gateway = False  # whether this process only submits tasks for others; a deployment can leave its folder outdated
 _loaded: dict[str, LoadedFile] = {}  # by module name
 _own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
@@ -300,18 +301,35 @@ def _unload() -> None:
 @functools.cache
 def check_later_imports() -> None:
     """Refuse to give a running coroutine or thread another task's module. No import hook sees a module that is loaded."""
-    original = builtins.__import__
+    bootstrap: Any = sys.modules["importlib._bootstrap"]
+    statement, by_name = builtins.__import__, bootstrap._gcd_import
 
     def checked(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> ModuleType:
-        module = original(name, globals, locals, fromlist, level)
-        if helpers := task_helpers.get():
-            base = getattr(module, "__name__", "") if level else name
-            for full, file in with_imports((base, *(f"{base}.{item}" for item in fromlist or ()))).items():
-                if _differs(full, file, helpers):
-                    raise UserError(REPLACED.format(full, file.path))
+        module = statement(name, globals, locals, fromlist, level)
+        base = getattr(module, "__name__", "") if level else name
+        _refuse_replaced(base, *(f"{base}.{item}" for item in fromlist or ()))
         return module
 
-    builtins.__import__ = checked
+    def checked_by_name(name: str, package: str | None = None, level: int = 0) -> Any:
+        module = by_name(name, package, level)
+        _refuse_replaced(getattr(module, "__name__", "") if level else name)
+        return module
+
+    # Modules may have their own reference to `importlib.import_module`, so replace the function that it calls.
+    builtins.__import__, bootstrap._gcd_import = checked, checked_by_name
+
+
+def _refuse_replaced(*names: str) -> None:
+    helpers, folders = task_helpers.get(), task_search.get()
+    for name, file in with_imports(names).items() if helpers or folders else ():
+        if _differs(name, file, helpers) or (folders != _task_folders and _is_foreign(name, file, folders)):
+            raise UserError(REPLACED.format(name, file.path))
+
+
+def _is_foreign(name: str, file: LoadedFile, folders: tuple[str, ...]) -> bool:
+    """Do these folders have another version of this module?"""
+    own = next(_places(name, folders), None)
+    return own is not None and str(own) != file.path and file_digest(str(own)) != file.digest
 
 
 def import_script(path: str) -> ModuleType:
