@@ -148,7 +148,7 @@ def test_a_replica_that_never_connects_is_replaced_unless_it_lacks_a_slot(
     reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "SAY_S", 0.0)
-    placement = Mock(waits_for=AsyncMock(side_effect=[reason, EOFError]))
+    placement = Mock(waits_for=AsyncMock(side_effect=[(reason, reason == STARTS), EOFError]))
     served = service.ModelService(ReplicaSettings(model="m"), 1, placement, print)
     served.was_ready.set()
     (replica := served.replicas["replica-0"]).restarts = 1

@@ -44,6 +44,7 @@ MISTAKES: list[tuple[str, Any, dict[str, str], int, str]] = [
     ("/predict", {"do": "raise"}, {}, 500, "this record is bad"),
     ("/chat/completions", {}, {}, 404, "/v1/chat/completions"),
     ("/v1/embeddings", {"model": "ada", "input": "a"}, {}, 404, "this server has 'Words'"),
+    ("/v1/embeddings", {"input": [[15339, 1917]]}, {}, 400, "not token ids"),
     ("/v1/embeddings", {"input": []}, {}, 400, "input"),
     ("/v1/embeddings", {"input": "a", "dimensions": 1}, {}, 400, "'dimensions'"),
     ("/v1/completions", {"prompt": "a"}, {}, 400, "use /predict"),

@@ -155,8 +155,8 @@ class Output:
             )
         if dated:
             logs.warn(
-                f"{header.input} was written again after this map began, and plesio has not compared all of it. If its "
-                f"records have changed, {self.folder} has results of the old ones; replace them with --restart"
+                f"{header.input} was written again after this map began, and it is remote or too large to compare. If its "
+                f"records have changed, {self.folder} has outdated results; add --restart to compute all results again"
             )
         if self.completed.parts:
             manifest = (self.folder / MANIFEST).read_bytes()[: self.completed.size_bytes]

@@ -89,7 +89,10 @@ def _stop(command: subprocess.Popen[bytes]) -> None:
 
 
 def _from_spans(run_dir: Path, parameters: int, tokens: int, learners: int) -> ScriptMeasurement:
-    """A cycle lasts from one push of learner-0 to its next one. The first cycle is left out, because it may compile code."""
+    """Estimate the times of a step and of a push from the run's spans.
+
+    A cycle lasts from one push of learner-0 to its next one. The first cycle is left out, because it may compile code.
+    """
     lines = (line for line in read_spans(run_dir) if line.process in ("learner-0", "synchronizer"))
     spans = sorted((x.unix_s + at / 1e6, name, us / 1e6, detail) for x in lines for name, at, us, detail in x.spans)
     cycles: list[dict[str, float]] = [defaultdict(float)]

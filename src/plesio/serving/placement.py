@@ -53,8 +53,8 @@ class ReplicaPlacement(Protocol):
     async def run(self, index: int, name: str, port: int) -> str:
         """Run one replica until it ends, and describe its end. After a cancellation, it ends by the next call."""
 
-    async def waits_for(self, name: str) -> str:
-        """Tell the user what a replica does that has not connected yet."""
+    async def waits_for(self, name: str) -> tuple[str, bool]:
+        """For a replica that has not connected yet, return what it does, and whether its process has started."""
 
     def log_of(self, name: str) -> str:
         """Tell the user where a replica's output is."""
@@ -87,8 +87,8 @@ class LocalReplicas:
         finally:
             await self._launcher.stop(id, 0.0)
 
-    async def waits_for(self, name: str) -> str:
-        return f"{STARTS}; see {self.log_of(name)}"
+    async def waits_for(self, name: str) -> tuple[str, bool]:
+        return f"{STARTS}; see {self.log_of(name)}", True
 
     def log_of(self, name: str) -> str:
         return str(self._logs / f"{name}.log")
@@ -137,13 +137,13 @@ class PoolReplicas:
             with contextlib.suppress(PlesioError, TimeoutError):
                 return await asyncio.to_thread(self._client.ask, what, task.name, ANSWER_S)
 
-    async def waits_for(self, name: str) -> str:
+    async def waits_for(self, name: str) -> tuple[str, bool]:
         row = await self._ask("task", self._tasks[name][-1]) if name in self._tasks else None
         if row is None:
-            return "waits for an answer of the pool"
+            return "waits for an answer of the pool", False
         if row["worker"]:
-            return f"{STARTS} on {row['worker']}; see {self.log_of(name)}"
-        return f"waits for a worker: {row['message']}" if row["message"] else NO_SLOT
+            return f"{STARTS} on {row['worker']}; see {self.log_of(name)}", True
+        return f"waits for a worker: {row['message']}" if row["message"] else NO_SLOT, False
 
     def log_of(self, name: str) -> str:
         return f"{name}.log among the logs of its worker"

@@ -18,7 +18,7 @@ from plesio.processes.restarts import RestartPolicy
 from plesio.serving import messages as m
 from plesio.serving.chains import StageChain
 from plesio.serving.contents import RUN, Contents, difference, has_other_code
-from plesio.serving.placement import STARTS, ReplicaPlacement
+from plesio.serving.placement import ReplicaPlacement
 from plesio.serving.router import SILENT_S, LoadLimit, RequestRouter
 from plesio.wire import server
 from plesio.wire.channel import QUEUE_BYTES, Channel
@@ -299,8 +299,7 @@ class ModelService:
         for turn in itertools.count():
             await asyncio.sleep(SAY_S * 4**turn)
             if replica.state == "starting":
-                reason = await self.placement.waits_for(replica.name)
-                replica.has_process = reason.startswith(STARTS)
+                reason, replica.has_process = await self.placement.waits_for(replica.name)
                 self.say(f"{replica.name} still {reason}")
             elif replica.state == "loading":
                 self.say(f"{replica.name} still {loads}; see {self.placement.log_of(replica.name)}")

@@ -196,7 +196,7 @@ class Run(StateKeeper):
     def _joined(self, name: str) -> LearnerEngine:
         if self._engine is None:
             advice = "start the script with `plesio run`" if self.alone else "call run.prepare(...) first"
-            raise UserError(f"run.{name} is only known in a learner of a run; {advice}")
+            raise UserError(f"run.{name} needs a connection to a run, but this process has none; {advice}")
         return self._engine
 
     def shared(self, name: str, initial: Any = None, *, consistency: str = "strong", merge: str | None = None) -> Any:

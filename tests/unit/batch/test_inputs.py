@@ -339,3 +339,9 @@ def test_an_older_pyarrows_times_before_1970_are_read_right(tmp_path: Path) -> N
     new, old = struct.pack("<qi", half_day_ns, 2436935), struct.pack("<qi", -half_day_ns, 2436936)  # with the Julian day
     file.write_bytes(re.sub(rb"version \d\d", b"version 21", file.read_bytes().replace(new, old)))
     assert old in file.read_bytes() and list(find(str(file)).read(START, 5)) == [[row]]
+
+
+def test_plain_text_that_is_read_as_json_gets_advice_on_the_format(tmp_path: Path) -> None:
+    (tmp_path / "b.jsonl").write_text("a line of text\n")
+    with pytest.raises(ValueError, match="--format text"):
+        read(find(str(tmp_path)))

@@ -1,8 +1,11 @@
 """The training script of `plesio bench training`. It uses plesio or, if RANK is set, peers.py.
 
-Arguments: FOLDER STEP_S PEER TASK SEED. Each learner writes into FOLDER when its first step began. STEP_S: how long each
-step computes. If the processor needs less time, the script waits, as if a GPU computed. PEER: see peers.py.
-SEED: the seed for the model and for the order of the data, which are the same for all methods.
+Arguments, in this order:
+FOLDER: where each learner records the start time of its first step.
+STEP_S: the shortest time for a step. If the processor is faster, the script waits, as if a GPU computed.
+PEER: the method to use instead of plesio; see peers.py.
+TASK: a key of `task.WORKLOADS`.
+SEED: determines the initial weights and the order of the data, so that they are the same for all methods.
 """
 
 from __future__ import annotations

@@ -393,7 +393,7 @@ class PoolConnection:
         self.submitter.failures.close(quiet=keep_results or self.block_has_failed)
 
     def _end_all(self, error: PlesioError) -> None:
-        """End all open futures and requests with this error, because the pool will not answer them."""
+        """Fail all open futures and lock requests. Requests for messages end only if the client is no longer usable."""
         self.submitter.end_all(error)
         if not self.is_usable:  # otherwise the client sends its requests for messages again
             self.consumer.end_all()

@@ -72,7 +72,7 @@ def explain_hung_tasks(state: PoolState) -> Iterator[tuple[TaskRecord, str]]:
 
 
 def requeue_hung_messages(tx: PoolTransaction) -> None:
-    """Requeue a client's messages if it has not used that queue for too long, and another client waits on the queue."""
+    """Requeue the messages that a client holds from a queue if it has been idle there too long, and another client waits."""
     volatile = tx.volatile
     for session in sorted(volatile.online) if volatile.message_requests else ():
         owner = owner_of(tx.durable.clients[session].number)

@@ -31,8 +31,9 @@ ADVICE = {  # words in an error of ssh or of the host -> what the user can do
 class SshPlacer:
     """A Placer that owns one `ssh` process for each host.
 
-    `slots`: host -> its number of slots; 0: one per core. `ssh`: the command and its options.
-    `python`: the hosts' Python; '': the path of this Python if a host has it, otherwise python3.
+    `slots`: the number of slots for each host; 0 means one per core. `ssh`: the command and its options.
+    `python`: the Python to run on the hosts. If it is empty, a host uses our `sys.executable` if that path exists there,
+    and otherwise python3.
     """
 
     def __init__(self, slots: Mapping[str, int], ssh: Sequence[str], python: str) -> None:

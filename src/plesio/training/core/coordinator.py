@@ -204,7 +204,7 @@ def _other_optimizers(tx: RunTransaction, name: str, optimizers: str) -> str:
 
 
 def _admit(tx: RunTransaction, stimulus: s.Join, former: Member | None) -> Member:
-    """Start a new generation of a learner that joins. `former`: its last generation, which ends now if still live."""
+    """Start a new generation for a joining learner. If its previous generation, `former`, is still live, end it first."""
     durable, name = tx.durable, stimulus.name
     same = former is not None and process_of(former.incarnation) == process_of(stimulus.incarnation)
     if former is not None and former.live:

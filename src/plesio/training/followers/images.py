@@ -29,7 +29,11 @@ _DIFFERENCE = struct.Struct("<QQ")  # bytes of one value, size of the compressed
 
 
 def pack(layout: Layout, flat: Tensor, others: Mapping[str, Tensor], frozen: str) -> bytes:
-    """Return an image. `flat`: (n,). `others`: buffers and files. `frozen`: the digest of the frozen parameters."""
+    """Return the weights of one version as an image.
+
+    `flat`: the parameters as one vector. `others`: the buffers and configuration files.
+    `frozen`: the digest of the frozen parameters.
+    """
     text = layout.to_json().encode()
     text += b" " * (-(_HEAD.size + len(text)) % ALIGN)
     rest = save({name: tensor for name, tensor in others.items() if not name.startswith(buffers.FROZEN)})

@@ -21,8 +21,8 @@ SAMPLE = 1024  # the most numbers of one parameter that go into its sum
 TOLERANCE = 0.01  # as a part of the norm of these numbers; other hardware can round each step differently
 DRIFTED = (
     f"this learner has other values in {{!r}} than another learner. They exchange only gradients, so {MODELS_DIFFER}. "
-    "The run saves one of them. Probably the script changes the weights or the optimizer's state, and that change depends "
-    "on a batch, a counter or random numbers. Make the change alike in all learners, or use `--strategy localsgd`"
+    "The run saves only one model. The script probably changes the weights or the optimizer's state in a way that depends "
+    "on a batch, a counter or random numbers. Make the same change in all learners, or use `--strategy localsgd`"
 )
 
 

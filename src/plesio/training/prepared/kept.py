@@ -66,9 +66,11 @@ def check_objects(objects: Sequence[Any]) -> None:
 
 
 class KeptState:
-    """The registered objects of a script. Owned by the main thread.
+    """The objects that a script has given to `run.register_for_checkpointing`. Owned by the main thread.
 
-    `addresses`: where their tensors are in memory. `due`: whether a pass has begun, or a step was ignored, since `update`.
+    `addresses`: where their tensors are in memory.
+    `due`: makes the next `update` save the objects sooner than usual, or restore them during a replay.
+    It is set when a pass begins, or when a step is ignored.
     """
 
     def __init__(self, script: KeepingScript) -> None:

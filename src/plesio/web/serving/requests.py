@@ -121,6 +121,8 @@ def read_body(data: bytes, kind: type[Body], model: str) -> Body:
             mend = f"write {similar[0]!r}" if similar else "omit it"
             raise invalid(f"plesio does not support the parameter {key[:60]!r}; {mend}")
         del fields[key]
+    if kind is EmbeddingBody and isinstance(given := fields.get("input"), list) and given and type(given[0]) in (int, list):
+        raise invalid("`input` must have texts, not token ids; with LangChain, pass check_embedding_ctx_length=False")
     body: Body = _convert(fields, kind)
     check_model(body.model or model, model)
     return body
