@@ -493,3 +493,18 @@ def test_a_late_learner_warns_if_a_library_counts_its_batches(base: int, reads_s
             learner.train()
         assert not reads_step or learner.script.step
     assert capsys.readouterr().err.count("more epochs than planned") == warns
+
+
+@pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+@pytest.mark.parametrize("base", [0, 1], ids=["slow", "restarted"])
+@pytest.mark.parametrize(("group", "overflows"), [(1, {0, 1, 2, 3}), (1, {1, 3, 5}), (2, set()), (2, {1, 3})])
+def test_batches_without_a_step_do_not_multiply_a_schedules_position(base: int, group: int, overflows: set[int]) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers()), base=base)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(learner.optimizer, lambda step: 1.0)
+    learner.script.engine.arrivals.steps = 2000  # 1000 for each learner
+    for number, _ in enumerate(learner.loaders[0]):
+        learner.model(torch.ones(1, 1)).sum().backward()
+        if (number + 1) % group == 0 and number not in overflows:  # GradScaler skips a step after an overflow
+            learner.train()
+        scheduler.step()
+    assert scheduler.last_epoch == pytest.approx(1000 * group, abs=10)

@@ -1,5 +1,7 @@
 """Computes a schedule's position from how often the script calls `scheduler.step()`."""
 
+FEWEST_SAMPLES, MOST_SAMPLES = 5, 64  # for `Rhythm.usual_calls`
+
 
 def position(steps: int, own_steps: int, calls: int, early: int) -> int:
     """Return how often a schedule must have been stepped when the run has taken `steps` optimizer steps.
@@ -19,10 +21,31 @@ class Rhythm:
     def __init__(self, own_steps: int) -> None:
         self.count = self.gap = 0  # `gap`: the learner's steps between the last two calls, or before the first one
         self.first = self.last = own_steps, 0  # (the learner's steps, the run's steps) at a call
+        self.first_calls = self._last_calls = 0  # the number of calls so far, at `first` and `last`
+        self._samples: list[int] = []  # the calls in one step, in ascending order
 
-    def add(self, own_steps: int, steps: int) -> None:
+    def add(self, own_steps: int, steps: int, calls: int) -> None:
         self.count, self.gap, self.last = self.count + 1, own_steps - self.last[0], (own_steps, steps)
-        self.first = self.last if self.count == 1 else self.first
+        if self.count == 1:
+            self.first, self.first_calls = self.last, calls
+        elif len(self._samples) < MOST_SAMPLES:
+            self._samples = sorted([*self._samples, max(1, (calls - self._last_calls) // self.gap)])
+        self._last_calls = calls
+
+    @property
+    def usual_calls(self) -> int:
+        """The calls in a usual step. A schedule cannot go back, so this begins low, and approaches the median."""
+        further = len(self._samples) - FEWEST_SAMPLES
+        return self._samples[further // 2] if further >= 0 else 1
+
+    def dense_position(self, steps: int, own_steps: int, calls: int, most_factor: float) -> int:
+        """Do what `position` does, for more calls than steps. Unusual calls count at most `most_factor` times.
+
+        Unusual calls come from steps that GradScaler skips, mostly when a process starts. A late or slow learner must
+        not assume that all steps of the run had such calls.
+        """
+        unusual = calls - self.usual_calls * own_steps
+        return self.usual_calls * steps + int(unusual * min(steps, own_steps * most_factor) // max(1, own_steps))
 
     @property
     def is_sparse(self) -> bool:

@@ -121,6 +121,8 @@ class Following:
             return 1  # the script steps its schedule once an epoch
         if self._is_older and self.for_share and self.script.passes and self.calls <= self.early:
             self.scale, self.for_share = 1, False  # the script has prepared its training data in a later call
+        if self.script.replaying and self.anchor[0] == self.script.own_steps and self.epoch_now is None:
+            return 0  # a replay has batches without a step, so it does not show how many calls a step has
         self.calls, self.used = self.calls + 1, not self.script.replaying
         self._by_run_step = self.script.follows_steps
         if self.script.own_steps == 0:
@@ -128,7 +130,7 @@ class Following:
         if self.anchor[0] != self.script.own_steps:
             self.anchor = self.script.own_steps, self.calls
             if self.used:
-                self.rhythm.add(self.script.own_steps, self.script.steps)
+                self.rhythm.add(self.script.own_steps, self.script.steps, self.calls)
         if self.epoch_now is not None and self._epoch != (epoch := self.epoch_now()):
             self._epoch, self.done = epoch, self.done + 1
             return 1
@@ -183,11 +185,16 @@ class Following:
             is_each = abs(script.steps - now.batches) < 0.2 * now.batches  # the newest batches have no known steps yet
             before = batches if is_each else script.steps * batches // max(1, now.batches)
             self.origin = self.origin if now.steps is None else self.origin._replace(steps=before)
+        steps, own = (script.steps - before) // self.scale, script.own_steps - own_before
         calls = self.anchor[1]  # further calls within one iteration must not be multiplied by the run's steps
         if self.rhythm.is_sparse:
             wanted = self._sparse_position(before, own_before, calls)
+        elif 0 < own < calls - self.early:
+            own_first, first = (self.rhythm.first[0], self.rhythm.first_calls) if self.late else (own_before, self.early)
+            seen = (script.own_steps - own_first, calls - first) if self.rhythm.count else (0, 0)
+            wanted = self.rhythm.dense_position(steps, *seen, script.learners / self.scale) + self.early
         else:
-            wanted = position((script.steps - before) // self.scale, script.own_steps - own_before, calls, self.early)
+            wanted = position(steps, own, calls, self.early)
         wanted += self.calls - calls
         # At its first call, a late learner may have wrongly assumed that the script calls in every step.
         too_far = self.rhythm.is_sparse and self.rhythm.count > 1 and self.start is not None and self.done > 2 * wanted + 1
