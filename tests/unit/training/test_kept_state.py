@@ -158,3 +158,17 @@ def test_the_next_first_learner_gets_what_only_the_dead_one_has_changed(then: st
     assert state["step"] == 30
     state["best"] = math.inf
     assert run.first and state["best"] == math.inf  # only once
+
+
+def test_other_names_of_a_dicts_entries_get_the_saved_values_unless_the_script_has_replaced_the_entry() -> None:
+    dealer = Dealer()
+    for base in (0, 3):
+        ema, state, constant = torch.nn.Linear(1, 1), new_state(), torch.zeros(1)
+        ema.bias.data.zero_()
+        epochs, state["center"] = state["epochs"], constant
+        (learner := started(dealer, base)).script.kept.register([ema.state_dict(), state])
+        if not base:
+            state["center"] = constant + 1
+            train(learner, 2, state, ema)
+            next(iter(learner.loaders[0]))
+    assert (ema.bias.item(), epochs, state["center"].item(), constant.item()) == (20, [0, 1], 1, 0)

@@ -12,10 +12,11 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -30,6 +31,7 @@ from plesio.training.tensors.optimizers import to_tensor
 
 SAVE_S = 1.0  # the shortest time between two saves within an epoch
 PAUSE, PAUSE_AT_EPOCH = 50, 5  # the time until the next save, as a multiple of the time that the last save took
+MUTABLE = dict, list, set, Tensor, np.ndarray
 
 
 class KeepingScript(Protocol):
@@ -51,6 +53,10 @@ class KeptObject:
     took_s: float = 0.0
     warned: frozenset[str] = frozenset()  # the problems that the user knows of
     digests: Any = None  # `_digests` of the state when this learner last loaded it, registered it or stopped being first
+    originals: dict[str, Any] = field(default_factory=dict)  # by path: a dict's parts that the script has not replaced
+
+    def forget_replaced(self) -> None:
+        self.originals = {path: x for path, x in _mutable_parts(self.value) if self.originals.get(path) is x}
 
 
 def check_objects(objects: Sequence[Any]) -> None:
@@ -98,6 +104,7 @@ class KeptState:
             kept = KeptObject(found, Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{run}-{len(self._objects)}"))
             self._objects.append(kept)
             self._encode(kept)  # refuse now what a later save would refuse
+            kept.originals = dict(_mutable_parts(found))
             kept.digests = _digests(_state_of(found))
             if script.replaying and (steps := self._restore(kept)) is not None:
                 print(
@@ -130,7 +137,7 @@ class KeptState:
             own = _state_of(kept.value)
             merged = _merged(own, saved[1], kept.digests)
             if _digests(merged) != _digests(own):
-                _load(kept.value, merged)
+                _load(kept, merged)
 
     def update(self) -> None:
         """Before a batch or a step that counts: undo the changes of a replay, or save the objects if it is time."""
@@ -139,6 +146,8 @@ class KeptState:
             return
         due, self.due = self.due, False
         for kept in self._objects:
+            if due and not self._script.replaying:
+                kept.forget_replaced()  # frees their memory
             pause_s = PAUSE_AT_EPOCH * kept.took_s if due else max(SAVE_S, PAUSE * kept.took_s)
             if self._script.replaying and due:
                 self._restore(kept)
@@ -153,8 +162,9 @@ class KeptState:
                 self._save(kept)
 
     def _encode(self, kept: KeptObject) -> Tensor:
+        steps = self._script.engine.arrivals.steps
         try:
-            return to_tensor([self._script.engine.arrivals.steps, type(kept.value).__name__, _state_of(kept.value)])
+            return to_tensor([steps, type(kept.value).__name__, _state_of(kept.value), *kept.originals])
         except CannotSend as error:
             raise UserError(f"plesio cannot save the state of the script's {type(kept.value).__name__}: {error}") from error
 
@@ -162,6 +172,7 @@ class KeptState:
         if self._script.replaying or not self._first:
             return
         began_s, part = time.monotonic(), kept.path.with_suffix(f".{self._script.engine.settings.name}.part")
+        kept.forget_replaced()
         try:
             part.parent.mkdir(parents=True, exist_ok=True)
             with part.open("wb") as file:
@@ -178,14 +189,14 @@ class KeptState:
         """Load the saved state. Returns the number of all learners' steps at that save; None if there is no such state."""
         if (saved := self._read(kept, "begins anew")) is None:
             return None
-        _load(kept.value, saved[1])
+        _load(kept, saved[1])
         kept.digests = _digests(_state_of(kept.value))
         return saved[0]
 
     def _read(self, kept: KeptObject, otherwise: str) -> tuple[int, Any] | None:
         """Return the steps and the state of the last save. `otherwise`: what the warning says if there is no such save."""
         try:
-            steps, kind, state = values.decode(bytearray(kept.path.read_bytes()))
+            steps, kind, state, *paths = values.decode(bytearray(kept.path.read_bytes()))
         except (OSError, PlesioError) as error:
             _warn_once(kept, f"{otherwise}, because this machine has no saved state of it", error)
             return None
@@ -194,15 +205,47 @@ class KeptState:
                 f"the run has saved a {kind} where the script now registers a {type(kept.value).__name__}; register the "
                 f"objects in the same order as before, or delete {kept.path.parent} to discard all their saved states"
             )
+        kept.originals = {path: kept.originals[path] for path in paths if path in kept.originals}
         return int(steps), state
 
 
-def _load(found: Any, state: Any) -> None:
-    if isinstance(found, dict):
+def _load(kept: KeptObject, state: Any) -> None:
+    if isinstance(found := kept.value, dict):
         devices = {key: x.device for key, x in found.items() if isinstance(x, Tensor)}
+        state = {key: _written_into(kept.originals, f"/{key!r}", x) for key, x in state.items()}
         found.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
     else:
         found.load_state_dict(state)
+
+
+def _mutable_parts(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    for key, part in state.items() if isinstance(state, dict) else enumerate(state) if isinstance(state, list) else ():
+        if isinstance(part, MUTABLE):
+            yield (inner := f"{path}/{key!r}"), part
+            yield from _mutable_parts(part, inner)
+
+
+def _written_into(originals: dict[str, Any], path: str, new: Any) -> Any:
+    """Give the original at this path the content of `new`, and return it. Without such an original, return `new`.
+
+    The script may have other names for the original, as with a registered `ema.state_dict()`.
+    """
+    old = originals.get(path)
+    if old is new or not any(isinstance(old, kind) and isinstance(new, kind) for kind in MUTABLE):
+        return new
+    if isinstance(old, list):
+        old[:] = [_written_into(originals, f"{path}/{index}", x) for index, x in enumerate(new)]
+    elif isinstance(old, dict | set):
+        new = {key: _written_into(originals, f"{path}/{key!r}", new[key]) for key in new} if isinstance(old, dict) else new
+        old.clear()
+        old.update(new)
+    elif isinstance(old, Tensor) and old.shape == new.shape and not (old.is_sparse or 0 in old.stride()):
+        old.data.copy_(new)
+    elif isinstance(old, np.ndarray) and old.shape == new.shape and old.flags.writeable:
+        old[...] = new
+    else:
+        return new
+    return old
 
 
 def _digests(state: Any) -> Any:
