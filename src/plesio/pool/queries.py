@@ -17,7 +17,17 @@ from plesio.pool.core import failures
 from plesio.pool.core.clients import revivable
 from plesio.pool.core.hangs import explain_blocked, explain_hung_tasks
 from plesio.pool.core.lock_table import BARRIER
-from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, RESERVED, SPARE, QueueSettings, client_of, id_of, name_of
+from plesio.pool.core.options import (
+    DEFAULT_QUEUE,
+    MESSAGE,
+    RESERVED,
+    SPARE,
+    QueueSettings,
+    client_of,
+    id_of,
+    name_of,
+    queue_of,
+)
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.spares import explain_stall
@@ -237,7 +247,10 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
     held = [leases.get(name, {}).values() for name, slot in state.durable.slots.items() if not _is_reserved(slot.tags)]
     endless = all(any(task.recipe.yields_s for task in tasks) for tasks in held)
     postponed = state.volatile.postponed.get(state.durable.sessions.get(client, ""))
-    full = {name for name, *_ in postponed.by_destination} if postponed is not None else set()
+    full: set[str] = set()
+    for name, is_topic in postponed.by_destination if postponed is not None else ():
+        subscriptions = (queue_of(name, x) for x in state.durable.topics.get(name, ()))
+        full |= {x for x in subscriptions if not state.durable.tasks.room(x)} if is_topic else {name}
     for ready in state.durable.tasks.ready_queues.values():
         if (head := ready.head()) is None:
             continue

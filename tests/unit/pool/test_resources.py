@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from plesio.pool.client.requirements import RequirementWatch
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, QueueChange, task_id
@@ -13,7 +14,7 @@ from plesio.pool.core.spares import MAX_SPARES
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from plesio.runs.storage import REQUESTS
-from tests.pool_by_hand import FN, Bench, runs
+from tests.pool_by_hand import ANN, FN, Bench, runs
 
 GPU = (("gpu", 1.0),)
 
@@ -91,6 +92,39 @@ def test_a_child_but_no_other_parent_gets_the_resources_of_a_waiting_task() -> N
     assert runs(pass_time(pool, 5, "a")) == {"a+": [3]}
 
 
+def test_a_child_gets_its_parents_resources_although_an_unrelated_task_works() -> None:
+    pool = node("a", "a+", "b", "b+")
+    pool.submit(1, requires=GPU)
+    pool.submit(2, 2)
+    pool.submit(4, requires=GPU, depth=1)
+    assert runs(pass_time(pool, 5, parent := pool.task(1).owner)) == {parent + "+": [4]}
+
+
+def test_a_child_gets_the_resources_of_two_waiting_parents() -> None:
+    pool = node("a", "a+", "b", "b+")
+    pool.submit(1, 2, requires=(("gpu", 0.5),))
+    pool.submit(3, 2, requires=GPU, depth=1)
+    assert not runs(pass_time(pool, 5, "a"))
+    assert list(runs(pass_time(pool, 5, "a", "b")).values()) == [[3]]
+
+
+def test_a_child_gets_its_parents_resources_while_its_sibling_waits() -> None:
+    pool = node("a", "a+", "a++")
+    pool.submit(1, requires=GPU)
+    pool.submit(2, depth=1)
+    pass_time(pool, 0.5, "a")
+    pool.submit(3, requires=GPU, depth=1)
+    assert runs(pass_time(pool, 5, "a", "a+")) == {"a++": [3]}
+
+
+def test_a_task_uses_its_resources_until_it_ends_even_if_the_pool_has_removed_its_slot() -> None:
+    pool, slots = node("a"), (("a", "1"), ("b", "1"))
+    pool.submit(1, requires=GPU)
+    pool.handle(s.NodeLost("n"), s.SlotLost("a", "1"))
+    assert not runs(pool.handle(s.NodeUp("n", slots, (task_id(1, 1), 0)), s.SlotUp("b", "n", "1", GPU)))
+    assert runs(pool.handle(s.NodeUp("n", slots, (0, 0)))) == {"b": [1]}
+
+
 def test_a_spare_slot_runs_an_unrelated_task_only_if_all_tasks_wait() -> None:
     pool = node("a", "a+", "b")
     pool.submit(1, 3)
@@ -121,6 +155,17 @@ def test_a_client_hears_that_the_pool_has_no_worker_or_that_nobody_empties_a_ful
     assert heard() == b"[]"
     pool.submit(3, fn=MESSAGE, queue="q")
     assert b"waiting for room in queue 'q'; no program has taken message 1-2" in heard() and heard(2) == b"[]"
+
+
+def test_a_publisher_hears_which_subscription_is_full(capsys: pytest.CaptureFixture[str]) -> None:
+    pool, watch = Bench(), RequirementWatch()
+    pool.handle(s.SubscribeTopic("t", "old"), s.SubscribeTopic("t", "new"), s.SetQueue("t/old", QueueChange(capacity=1)))
+    pool.handle(s.Publish(ANN, 1, "t", (b"x", b"y")))
+    watch.watch_room()
+    for now_s in range(20):
+        for query in watch.due(now_s, 1, False):
+            watch.receive(answer(pool.state, query, False).body)
+    assert "waiting for room in queue 't/old'" in (printed := capsys.readouterr().err) and "t/new" not in printed
 
 
 def test_the_list_of_tasks_omits_the_answered_questions_about_runs() -> None:

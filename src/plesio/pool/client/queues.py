@@ -327,6 +327,7 @@ class Topic:
         If the topic has no subscription, the pool drops the message.
         """
         check_type(int, priority=priority)
+        self._connection.requirements.watch_room()
         submitter = self._connection.submitter
         recipe = submitter.intern(Recipe(TOPIC, self.name, priority))
         return submitter.submit(recipe, encode(value, submitter.shares), block=block)

@@ -25,6 +25,7 @@ class RequirementWatch:
         self._printed: set[str] = set()
         self._lock_waits: dict[str, int] = {}  # by message: how many replies in a row have had it
         self._printed_locks: set[str] = set()
+        self._publishes = False
         self._asked_s = 0.0
         self._unanswered = 0  # the queries since the last reply, while the client waited for messages
 
@@ -38,9 +39,13 @@ class RequirementWatch:
         """From now on, tell the user if this queue is paused and not empty. None: any queue of tasks."""
         self._queues.add(paused_key(name))
 
+    def watch_room(self) -> None:
+        """From now on, tell the user if a full subscription delays this client's messages."""
+        self._publishes = True
+
     def due(self, now_s: float, client: int, consumes: bool) -> list[Query]:
         """Return the query that is due now, if any. `client`: its number. `consumes`: whether it waits for messages."""
-        if not self._queues or now_s - self._asked_s < ASK_S:
+        if not (self._queues or self._publishes) or now_s - self._asked_s < ASK_S:
             return []
         self._asked_s = now_s
         self._unanswered += consumes

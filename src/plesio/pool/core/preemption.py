@@ -46,7 +46,7 @@ def ask_to_yield(tx: PoolTransaction) -> None:
 
 def _with_resources(tx: PoolTransaction, yielding: dict[str, TaskRecord], urgent: TaskRecord) -> list[str]:
     """Return the slots in `yielding` whose node has resources for the urgent task, or whose task helps to free them."""
-    now, later = resources.in_use(tx.durable), resources.in_use(tx.durable, but=yielding)
+    now, later = resources.in_use(tx), resources.in_use(tx, but=yielding)
     tags, found = resources.counted(urgent.recipe).keys(), []
     for name, task in yielding.items():
         use = now if tags.isdisjoint(resources.counted(task.recipe)) else later

@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Collection
 
 from plesio.pool.core.options import RESERVED, Recipe
-from plesio.pool.core.state import DurablePool
-from plesio.pool.core.transaction import SlotSchedule, VolatilePool
+from plesio.pool.core.stimuli import NodeUp
+from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, VolatilePool
 
 ROUNDING = 1e-9  # tolerance for rounding errors, so that three tasks that require 0.1 fit into 0.3
 Use = dict[tuple[str, str], float]  # (node, tag) -> the amount in use
@@ -21,12 +21,23 @@ def counted(recipe: Recipe) -> dict[str, float]:
     return {tag: amount for tag, amount in recipe.requires if amount > 0 and not tag.startswith(RESERVED)}
 
 
-def in_use(durable: DurablePool, but: Collection[str] = ()) -> Use:
-    """Return what the leased tasks use, except the tasks on the slots `but`."""
+def note_unleased(tx: PoolTransaction, heartbeat: NodeUp) -> None:
+    """Record the tasks that work in slots that the pool has removed, as after a cut link. They still use resources."""
+    running = zip(heartbeat.slots, heartbeat.running, strict=False)
+    ids = (id for (name, _), id in running if name not in tx.durable.slots and name not in heartbeat.waiting)
+    recipes = (tx.tasks.records[id].recipe for id in ids if id in tx.tasks.records)
+    tx.volatile.unleased[heartbeat.node] = [x for x in recipes if not x.yields_s]  # such a task may never end by itself
+
+
+def in_use(tx: PoolTransaction, but: Collection[str] = ()) -> Use:
+    """Return what the tasks in all slots use, except the tasks on the slots `but`."""
     use: Use = defaultdict(float)
-    for name, slot in durable.slots.items():
+    for node, recipes in tx.volatile.unleased.items():
+        for tag, amount in (entry for recipe in recipes for entry in counted(recipe).items()):
+            use[node, tag] += amount
+    for name, slot in tx.durable.slots.items():
         if slot.tags and name not in but:
-            for task in durable.tasks.leases.get(name, {}).values():
+            for task in tx.tasks.leases.get(name, {}).values():
                 for tag, amount in counted(task.recipe).items() if task.recipe.requires else ():
                     use[slot.node, tag] += amount
     return use
@@ -44,7 +55,7 @@ def explain_unmet(volatile: VolatilePool, requires: tuple[tuple[str, float], ...
     tags = [f"{tag}={amount:g}" for tag, amount in requires if not tag.startswith(RESERVED)]
     nodes = {slot.node for slot in volatile.slots.values() if slot.offers(requires)} if tags or volatile.silent_nodes else ()
     if nodes and volatile.silent_nodes.issuperset(nodes):
-        return f"the `plesio worker` of {min(nodes)} is stopped or hangs; continue or restart that command"
+        return f"the `plesio worker` of {min(nodes)} is stopped or hangs, or its link is down; check both"
     if nodes or not tags:
         return ""
     return f"no worker has {' and '.join(tags)}; start one with `plesio worker --tag {' --tag '.join(tags)}`"

@@ -86,10 +86,10 @@ def _suitable(
     found = {slot: WINDOW for slot in slots if fits(tx, slot, recipe)}
     if not recipe.requires or not found:
         return found
-    use, tags = resources.in_use(tx.durable), resources.counted(recipe)
+    use, tags = resources.in_use(tx), resources.counted(recipe)
     for slot in list(found):
         lenders = spares.lenders(tx, slot, recipe)
-        room = resources.room(resources.in_use(tx.durable, lenders) if lenders else use, slot, recipe)
+        room = resources.room(resources.in_use(tx, lenders) if lenders else use, slot, recipe)
         # A spare slot ignores claims, because a waiting task frees its resources only after its children have run.
         if room >= 1 and (slot.spare or claimed.isdisjoint((slot.node, tag) for tag in tags)):
             found[slot] = int(min(WINDOW, room))

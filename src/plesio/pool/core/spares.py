@@ -5,6 +5,7 @@ tasks that are nested deeper than the waiting task. So a thousand waiting parent
 
 That is not enough if a task waits for an unrelated task, or for a child that needs the parent's GPU. So when all running
 tasks wait, the pool unblocks its spare slots: they accept any task, and deeper tasks may use the waiting tasks' resources.
+A busy pool may never get there. So while no nested task works, the pool unblocks its spare slots for nested tasks only.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from plesio.pool.core.options import MAX_DEPTH, SPARE, Recipe
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, VolatilePool
 
 STALL_S = 1.0  # the pool unblocks its spare slots when all running tasks have waited for this long
+NESTED_STALL_S = 3.0  # likewise, for nested tasks only
 MAX_SPARES = 32  # if this many spare slots of a node are waiting, its spare slots accept only more deeply nested tasks
 
 
@@ -20,9 +22,13 @@ def accepts(tx: PoolTransaction, spare: SlotSchedule, recipe: Recipe) -> bool:
     """May this spare slot start a task of this recipe now?"""
     if spare.name.removesuffix(SPARE) not in tx.volatile.waiting or recipe.yields_s > 0:
         return False
-    if _is_deeper(tx, spare, recipe):
+    if _is_deeper(tx, spare.name.removesuffix(SPARE), recipe):
         return True
-    return spare.name in tx.volatile.unblocked and not _at_limit(tx.volatile, spare.node)
+    return _is_unblocked(tx.volatile, spare.name, recipe) and not _at_limit(tx.volatile, spare.node)
+
+
+def _is_unblocked(volatile: VolatilePool, spare: str, recipe: Recipe) -> bool:
+    return spare in volatile.unblocked or (recipe.depth > 0 and spare in volatile.unblocked_for_nested)
 
 
 def _at_limit(volatile: VolatilePool, node: str) -> bool:
@@ -38,8 +44,8 @@ def explain_stall(volatile: VolatilePool) -> str:
     return ""
 
 
-def _is_deeper(tx: PoolTransaction, spare: SlotSchedule, recipe: Recipe) -> bool:
-    name = spare.name.removesuffix(SPARE)
+def _is_deeper(tx: PoolTransaction, name: str, recipe: Recipe) -> bool:
+    """Is a task of this recipe nested deeper than the task that waits in the slot `name`?"""
     running, leases = tx.volatile.waiting.get(name), tx.tasks.leases.get(name, {})
     if name not in tx.durable.slots and running in tx.tasks.records:  # a removed slot still runs its requeued task
         leases = {running: tx.tasks.records[running]}
@@ -49,9 +55,10 @@ def _is_deeper(tx: PoolTransaction, spare: SlotSchedule, recipe: Recipe) -> bool
 
 def lenders(tx: PoolTransaction, slot: SlotSchedule, recipe: Recipe) -> list[str]:
     """Return the waiting slots whose resources a task of this recipe may use on `slot`."""
-    if slot.name not in tx.volatile.unblocked or not _is_deeper(tx, slot, recipe):
+    if not _is_unblocked(tx.volatile, slot.name, recipe):
         return []
-    return [name for name in tx.volatile.waiting if slot.name.startswith(name + SPARE)]
+    near = (name for name in tx.volatile.waiting if name in tx.durable.slots and tx.durable.slots[name].node == slot.node)
+    return [name for name in near if _is_unblocked(tx.volatile, name + SPARE, recipe) and _is_deeper(tx, name, recipe)]
 
 
 def set_waiting(tx: PoolTransaction, slot: str, running: int | None) -> None:
@@ -59,22 +66,28 @@ def set_waiting(tx: PoolTransaction, slot: str, running: int | None) -> None:
     volatile = tx.volatile
     if volatile.waiting.get(slot) != running:
         volatile.unblocked.discard(slot + SPARE)
+        volatile.unblocked_for_nested.discard(slot + SPARE)
         volatile.active_s = tx.now_s
         if running is None:
-            del volatile.waiting[slot]
+            del volatile.waiting[slot], volatile.waiting_since_s[slot]
         else:
-            volatile.waiting[slot] = running
+            volatile.waiting[slot], volatile.waiting_since_s[slot] = running, tx.now_s
 
 
 def unblock(tx: PoolTransaction) -> None:
     """Unblock the spare slots if all tasks wait. Training runs do not count, because they may never end."""
     volatile = tx.volatile
+    if not volatile.waiting:
+        return
     working = (name for name in volatile.slots if name not in volatile.waiting)
-    tasks = (task for name in working for task in tx.tasks.leases.get(name, {}).values())
-    if not volatile.waiting or any(task.recipe.yields_s == 0 for task in tasks):
+    depths = {x.recipe.depth for name in working for x in tx.tasks.leases.get(name, {}).values() if not x.recipe.yields_s}
+    spares = {name: volatile.slots[name + SPARE] for name in volatile.waiting if name + SPARE in volatile.slots}
+    if depths:
         volatile.active_s = tx.now_s
-    elif (
-        tx.now_s - max([volatile.active_s, *(slot.progress_s for slot in volatile.slots.values() if slot.spare)])
-        > STALL_S
-    ):
-        volatile.unblocked.update(name + SPARE for name in volatile.waiting if name + SPARE in volatile.slots)
+    elif tx.now_s - max([volatile.active_s, *(x.progress_s for x in volatile.slots.values() if x.spare)]) > STALL_S:
+        volatile.unblocked.update(spare.name for spare in spares.values())
+    if any(depths):
+        volatile.nested_active_s = tx.now_s
+    for name, spare in spares.items():
+        if tx.now_s - max(volatile.nested_active_s, volatile.waiting_since_s[name], spare.progress_s) > NESTED_STALL_S:
+            volatile.unblocked_for_nested.add(spare.name)

@@ -195,9 +195,10 @@ def find_recipe_problem(recipe: Recipe, delay_s: float = 0.0) -> str:
         return f"a function's name must have 1 to {MAX_NAME} characters, for example package.module:function"
     if not 0 < len(recipe.queue) <= MAX_NAME:
         return f"the name of the task's queue has {len(recipe.queue)} characters; use 1 to {MAX_NAME}"
-    if not (recipe.timeout_s >= 0 and recipe.retries >= 0 and 0 <= delay_s < 1e9):
-        given = f"timeout_s={recipe.timeout_s:g}, retries={recipe.retries} and delay_s={delay_s:g}"
-        return f"the task has {given}; none of them may be negative, and delay_s must be less than 1e9"
+    if not (recipe.timeout_s >= 0 and recipe.retries >= 0):
+        return f"the task has timeout_s={recipe.timeout_s:g} and retries={recipe.retries}; neither may be negative"
+    if not 0 <= delay_s < 1e9:
+        return f"the task has delay_s={delay_s:g}; give the seconds from now, not negative and less than 1e9"
     if not 0 <= recipe.backoff_s < 1e9:
         return f"the task has backoff_s={recipe.backoff_s:g}; use a number from 0 to 1e9"
     if any(math.isnan(amount) for _, amount in recipe.requires):

@@ -14,7 +14,7 @@ from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core.lock_table import ReplyLog
-from plesio.pool.core.options import MESSAGE, RESERVED, SPARE, client_of
+from plesio.pool.core.options import MESSAGE, RESERVED, SPARE, Recipe, client_of
 from plesio.pool.core.postponed import PostponedGroups, RoomClaims
 from plesio.pool.core.state import ClientRecord, DurablePool, apply
 from plesio.pool.core.tasks import TaskRecord
@@ -152,6 +152,10 @@ class VolatilePool:
         self.waiting: dict[str, int] = {}  # slot -> id of its task that waits for the pool; 0: a concurrent task
         self.unblocked: set[str] = set()  # names of the spare slots that are unblocked; see spares.py
         self.active_s = 0.0  # when a task last ran without waiting
+        self.unblocked_for_nested: set[str] = set()  # like `unblocked`, but only for tasks that other tasks have submitted
+        self.nested_active_s = 0.0  # like `active_s`, for these tasks
+        self.waiting_since_s: dict[str, float] = {}  # for each slot in `waiting`
+        self.unleased: dict[str, list[Recipe]] = {}  # node -> the tasks that its removed slots still work on
         self.copies: dict[int, str] = {}  # task -> the slot that runs a second copy of it
         self.use_barriers: set[str] = set()  # functions whose tasks have waited at a barrier; they get no second copies
         self.buckets: dict[str, TokenBucket] = {}  # queue -> its rate limit, if it has one

@@ -6,7 +6,7 @@ from plesio.core.failure_detector import Heartbeats
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
-from plesio.pool.core import failures, spares
+from plesio.pool.core import failures, resources, spares
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, lacks, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
@@ -49,6 +49,7 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
         if id and (task is None or task.ended):  # the slot still runs an ended task: repeat the order to stop it
             tx.order(e.StopTask(stimulus.node, name, incarnation, id))
     _note_removed_waiting(tx, stimulus)
+    resources.note_unleased(tx, stimulus)
 
 
 def _note_removed_waiting(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
@@ -76,6 +77,7 @@ def _slots_of(tx: PoolTransaction, node: str) -> list[SlotRecord]:
 def node_lost(tx: PoolTransaction, stimulus: s.NodeLost) -> None:
     """Remove the slots of a node that disconnected, except slots whose own connection to the pool still exists."""
     tx.volatile.node_heartbeats.pop(stimulus.node, None)
+    tx.volatile.unleased.pop(stimulus.node, None)
     tx.volatile.silent_nodes.discard(stimulus.node)
     for record in _slots_of(tx, stimulus.node):
         if record.name not in tx.volatile.slots:
