@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from types import CodeType
 from typing import Any
 
@@ -25,6 +26,21 @@ def inner(model: Any) -> Named:
             if _is_module(member):
                 found[f"{name}[{key!r}]" if indexed else f"{name}.{key}"] = member
     return found
+
+
+def copies(modules: Sequence[Any]) -> list[Any]:
+    """Return deep copies of modules. They share locks, and the objects whose methods are their forward hooks."""
+    known: dict[int, Any] = {}  # the `memo` of deepcopy
+    for layer in (layer for module in modules for layer in module.modules()):
+        for hook in (*layer._forward_hooks.values(), *layer._forward_pre_hooks.values()):
+            if inspect.ismethod(hook) and not _is_module(hook.__self__):
+                known[id(hook)] = hook
+        for value in vars(layer).values():
+            if isinstance(value, sys.modules["torch"].Tensor) and not value.is_leaf:  # such as the weight of `weight_norm`
+                known[id(value)] = value.detach().clone()
+            elif type(value).__module__ == "_thread":
+                known[id(value)] = value
+    return copy.deepcopy(list(modules), known)
 
 
 def copy_version(new: Any, module: Any) -> None:

@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from threading import Lock
 from typing import Any
 
 import msgspec
@@ -118,6 +119,34 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
             follow(act=nn.Sigmoid(), models=own)
     finally:
         run.stop()
+
+
+class Towers:
+    def setup(self) -> None:
+        self.item, self.user = (nn.utils.weight_norm(nn.Linear(2, 2)) for _ in range(2))
+        self.lock = Lock()
+        self.user.register_forward_hook(self.hook)
+
+    def hook(self, *_: object) -> None: ...
+
+    def __call__(self, record: object) -> object:
+        return record
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+def test_follow_copies_modules_with_hooks_and_names_the_order_of_equal_ones(tmp_path: Path) -> None:
+    (trained := Towers()).setup()
+    run = HandRun(tmp_path, trained.item, trained.user)
+    try:
+        run.commit()
+        settings = ReplicaSettings(model=f"{__name__}:Towers", follow=run.address, follow_token=TOKEN)
+        versions = NewVersions(loaded := loading.load(settings), settings)
+        versions.start()
+        versions.close()
+    finally:
+        run.stop()
+    assert torch.equal(loaded.modules[1](torch.ones(2)), trained.user(torch.ones(2)))
+    assert "self.item is model 1, self.user is model 2" in versions.order_notice()
 
 
 @pytest.mark.slow

@@ -108,7 +108,7 @@ async def add(record: dict[str, Any], spec: bytes) -> None:
 async def set_task(run: str, task: str) -> None:
     """Store the id of the newest task that supervises a run."""
     record = read(run)
-    record.task = task
+    record.task = str(task)  # a member could pass another type, and so make the record unreadable
     write(record)
 
 

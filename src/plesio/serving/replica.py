@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 import hashlib
 import os
@@ -19,7 +18,7 @@ import msgspec
 
 from plesio import permissions, torch_modules
 from plesio.batch import work
-from plesio.errors import ModelMismatch, PlesioError, WireError
+from plesio.errors import ModelMismatch, PlesioError, UserError, WireError
 from plesio.serving import contents, loading, shrinking, sources, stage_loading
 from plesio.serving import messages as m
 from plesio.serving.engines.base import Engine, InvalidRequest
@@ -32,6 +31,7 @@ from plesio.wire.tls import Tls, from_environment
 STATUS_S = 1.0  # how often a replica sends its status
 READ_S = 0.1  # how long a replica reads and tokenizes new requests before its next step
 IDLE_S = 0.1  # how often an idle replica looks for a new version
+SAME_SHAPES = "two modules have the same shapes, so plesio cannot check that each gets the right weights"
 
 
 class NewVersions:
@@ -41,7 +41,11 @@ class NewVersions:
         self.loaded = loaded
         self.settings = settings
         self.ready: deque[tuple[str, Sequence[Any]]] = deque(maxlen=1)  # (version, its modules)
-        self._copies = copy.deepcopy(list(loaded.modules))
+        try:
+            self._copies = torch_modules.copies(loaded.modules)
+        except (TypeError, RuntimeError) as error:
+            mend = "keep the object that cannot be copied outside of the torch module"
+            raise UserError(f"--follow needs a copy of the model, but copy.deepcopy failed ({error}); {mend}") from error
         self._error = ""
 
     def start(self) -> str:
@@ -75,14 +79,21 @@ class NewVersions:
             if len(weighted) < len(self._copies):  # the script may have given such a module to `run.prepare`, too
                 with contextlib.suppress(ModelMismatch):
                     return attempt(*self._copies)
-            names = [name for name, x in zip(self.loaded.names, self._copies, strict=False) if x in weighted]
-            if len(names) < 2:
+            if len(weighted) < 2:
                 raise
-            order = ", ".join(f"{name} is model {number}" for number, name in enumerate(names, 1))
-            raise ModelMismatch(
-                f"{error}. In your class, {order}; assign them in the order of `run.prepare`, and keep modules that the "
-                "run does not train in a list"
-            ) from None
+            mend = f"{self._order()}, and keep modules that the run does not train in a list"
+            raise ModelMismatch(f"{error}. {mend}") from None
+
+    def order_notice(self) -> str:
+        """Return a message if two modules have the same shapes, because a wrong order then causes no error; otherwise ''."""
+        states = filter(None, (module.state_dict() for module in self._copies))
+        shapes = [frozenset((name, getattr(x, "shape", ())) for name, x in state.items()) for state in states]
+        return f"{SAME_SHAPES}. {self._order()}" if len(set(shapes)) < len(shapes) else ""
+
+    def _order(self) -> str:
+        names = [name for name, x in zip(self.loaded.names, self._copies, strict=True) if x.state_dict()]
+        order = ", ".join(f"{name} is model {number}" for number, name in enumerate(names, 1))
+        return f"In your class, {order}; assign them in the order of `run.prepare`"
 
     def _name(self) -> str:
         return f"{self._weights.lineage}.{self._weights.version}{shrinking.version_suffix(self.settings)}"
@@ -92,7 +103,7 @@ class NewVersions:
             while self._weights.wait():
                 self._weights.update()
                 if self._name() != newest:  # a run's result is usually its last committed version
-                    newest, modules = self._name(), copy.deepcopy(self._copies)
+                    newest, modules = self._name(), torch_modules.copies(self._copies)
                     shrinking.shrink(modules, self.settings)
                     self.ready.append((newest, modules))
             while not self._weights.replaced:  # the run is finished, but its user may train again under the same name
@@ -156,6 +167,8 @@ def _start(
     else:
         version = versions.start()
         checksums[contents.RUN] = versions.run_id
+        if notice := versions.order_notice():
+            say(notice)
     send(m.ReplicaContents(checksums))
     if settings.int8 or settings.prune:
         before = shrinking.measure(loaded.modules, loaded.run_samples)

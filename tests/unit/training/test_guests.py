@@ -90,12 +90,16 @@ def test_a_guests_clipping_applies_only_if_no_own_learner_steps(own_steps: bool)
     assert read_step(run.synchronizer.versions.history[-1][0].step).clips == (() if own_steps else clips)
 
 
-@pytest.mark.parametrize("settings", [[{"eps": 0.0}], [{}, {"amsgrad": True}]], ids=["NaN", "error of torch"])
-def test_a_guests_push_that_cannot_be_merged_does_not_end_the_run(settings: list[dict[str, Any]]) -> None:
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [(torch.optim.Adam, [{"eps": 0.0}]), (torch.optim.SGD, 2 * [{"momentum": 0.9, "dampening": 1e99}])],
+    ids=["NaN", "error of torch"],
+)  # fmt: skip
+def test_a_guests_push_that_cannot_be_merged_does_not_end_the_run(kind: Any, settings: list[dict[str, Any]]) -> None:
     def merged(name: str) -> list[Any]:
         run, parameter = HeldPushes("async"), torch.zeros(1, 2)
         for options in settings:
-            assert run.push(name, 0.0, rule=rule_of([torch.optim.Adam([parameter], **options)], [parameter]))
+            assert run.push(name, 0.0, rule=rule_of([kind([parameter], **options)], [parameter]))
         run.merge()
         return run.told
 

@@ -95,3 +95,10 @@ def test_an_invalid_rule_is_refused(rule: Any) -> None:
     assert read_rule(msgspec.msgpack.encode(["Adam", [[[1], ADAM]]]), 3).name == "Adam"
     with pytest.raises(CodecError):
         read_rule(msgspec.msgpack.encode(rule), 3)
+
+
+def test_a_step_without_amsgrad_does_not_make_a_later_one_with_it_fail() -> None:
+    server = ServedOptimizer(weights := [torch.zeros(2)], {})
+    for amsgrad in (False, True):
+        server.step(read_rule(rule_of([torch.optim.Adam(weights, 0.5, amsgrad=amsgrad)], weights), 1), [torch.ones(2)])
+    assert weights[0].tolist() == pytest.approx([-1, -1], abs=1e-4)

@@ -202,3 +202,10 @@ def test_a_second_stall_is_named_as_early_as_the_first_although_learners_often_w
     for number in range(2, 400):
         run.printed(1.0, *both, round=number)
     assert first in [line for _, line in run.printed(12.0, *both, round=400)]
+
+
+def test_a_second_stall_of_the_synchronizer_is_named_as_early_as_the_first() -> None:
+    run = Waiting()
+    first = run.printed(70.0, running=(), synchronizer=m.SynchronizerStatus(m.STORAGE_FULL, 1, 7))[0]
+    run.printed(400.0, learner(0, "done"), running=())
+    assert run.printed(12.0, running=(), synchronizer=m.SynchronizerStatus(m.STORAGE_FULL, 2, 7)) == [first]

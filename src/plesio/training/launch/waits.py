@@ -16,7 +16,7 @@ from plesio.training.core import hangs
 
 AGAIN = 4.0  # print a line again when the wait is this many times as long as when it was last printed
 FORGET_S = 300.0  # a fault that was last seen this long ago is printed again as early as the first time
-FAULTS = ("silent", "coordinator", "journal", "merge", "left out", "removed")  # kinds of Reason
+FAULTS = ("silent", "coordinator", "journal", "merge", "left out", "removed", "synchronizer")  # prefixes of `Reason.kind`
 SLOW = 5.0  # report a step when it takes this many times as long as usual
 STALE_S = 2.0  # the coordinator sends two statuses a second, so an older status says nothing about the present
 HUNG = (hangs.HANGS, hangs.STALLS, hangs.PAUSES)
@@ -87,7 +87,7 @@ class WaitReporter:
         due: dict[str, list[tuple[str, float]]] = defaultdict(list)
         for reason in reasons:
             key = reason.learner, reason.kind
-            if reason.kind in FAULTS and now_s - self._seen_s.get(key, now_s) > FORGET_S:
+            if reason.kind.startswith(FAULTS) and now_s - self._seen_s.get(key, now_s) > FORGET_S:
                 self._next_s.pop(key, None)
             lasted_s = now_s - self._since[reason.learner, reason.kind, reason.progress]
             if lasted_s >= reason.after_s:  # a healthy run has shorter waits all the time

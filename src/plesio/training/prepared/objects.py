@@ -66,6 +66,11 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
                     "keeps no state, give run.prepare the optimizer inside it. Otherwise make it a subclass, and keep its "
                     "state in `self.state`, so that a restarted learner gets that state back"
                 )
+            if hasattr(kind, "__iter__") and not (first or isinstance(found, list | tuple | dict)):  # as in GluonTS
+                raise UserError(
+                    f"plesio cannot divide the batches of a {kind.__name__}, because it is no DataLoader. Let an "
+                    "IterableDataset yield these batches, and train on DataLoader(dataset, batch_size=None)"
+                )
             raise UserError(
                 f"run.prepare(...) cannot use a {kind.__name__}; give it models, optimizers, DataLoaders and "
                 "learning-rate schedulers of torch, each one as an argument of its own"

@@ -203,3 +203,6 @@ class ServedOptimizer:
                     entries.clear()
             for parameter, entries in first.items():
                 optimizer.state[parameter] = entries | optimizer.state[parameter]
+            for parameter in (x for group in optimizer.param_groups if group.get("amsgrad") for x in group["params"]):
+                if "exp_avg_sq" in (entries := optimizer.state.get(parameter, {})):  # it may come from steps without amsgrad
+                    entries.setdefault("max_exp_avg_sq", entries["exp_avg_sq"].clone())
