@@ -15,7 +15,14 @@ from unittest.mock import Mock
 import pytest
 import torch
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, Trainer, TrainerControl, TrainerState, TrainingArguments
+from transformers import (
+    AutoModelForCausalLM,
+    EarlyStoppingCallback,
+    Trainer,
+    TrainerControl,
+    TrainerState,
+    TrainingArguments,
+)
 from transformers.optimization import GreedyLR
 
 from plesio.errors import UserError
@@ -272,8 +279,12 @@ def test_a_restarted_learner_ignores_lightnings_checkpoint_but_a_new_run_refuses
 
 def test_a_slow_trainer_that_takes_over_does_not_save_under_an_existing_name(tmp_path: Path) -> None:
     (tmp_path / "checkpoint-60").mkdir()
-    TrainerState(global_step=60, best_metric=1.0).save_to_json(str(tmp_path / "checkpoint-60/trainer_state.json"))
+    former, own = EarlyStoppingCallback(4), EarlyStoppingCallback(4)
+    former.early_stopping_patience_counter = 2
+    saved = TrainerState(global_step=60, best_metric=1.0, stateful_callbacks=[former])
+    saved.save_to_json(str(tmp_path / "checkpoint-60/trainer_state.json"))
     run, trainer = Mock(first=True, finished=False), Mock(_globalstep_last_logged=40)
+    trainer.callback_handler.callbacks = [own]
     run.script.ignores_steps, run.script.engine.arrivals.spec.started_unix_s = False, 0
     run.script.engine.ask_part.return_value = None
     arguments = TrainingArguments(str(tmp_path), report_to="none")
@@ -281,6 +292,7 @@ def test_a_slow_trainer_that_takes_over_does_not_save_under_an_existing_name(tmp
     RunFlow(run, trainer).on_step_end(arguments, state, control)
     assert (state.global_step, state.best_metric, control.should_save) == (61, 1.0, False)
     assert state.global_step - trainer._globalstep_last_logged == 10
+    assert own.early_stopping_patience_counter == 2
 
 
 def test_each_trainer_evaluates_for_a_greedy_schedule() -> None:

@@ -262,12 +262,19 @@ class RunFlow(DefaultFlowCallback):
         for _, path in sorted((x for x in files.items() if x[0] >= spec.started_unix_s), reverse=True):
             with contextlib.suppress(ValueError):  # the former learner may have died while it wrote this file
                 saved = json.loads(path.read_text())
+                if state.best_metric is None:  # otherwise this learner has evaluated, and has counted for itself
+                    self._adopt_patience(saved.get("stateful_callbacks", {}))
                 for name in ("best_metric", "best_global_step", "best_model_checkpoint"):
                     setattr(state, name, saved.get(name))
                 behind = max(0, saved["global_step"] + 1 - state.global_step)  # a checkpoint's name is its step
                 state.global_step += behind
                 self.trainer._globalstep_last_logged += behind  # the next logged loss is a mean since that step
                 return
+
+    def _adopt_patience(self, saved: dict[str, Any]) -> None:
+        for callback in self.trainer.callback_handler.callbacks:
+            if isinstance(callback, EarlyStoppingCallback) and isinstance(own := saved.get(type(callback).__name__), dict):
+                vars(callback).update(own["attributes"])
 
     def _in_last_epoch(self, state: Any) -> bool:
         return self.epochs >= int(state.num_train_epochs)

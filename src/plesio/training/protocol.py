@@ -311,6 +311,7 @@ WRONG_EPSILON = "the epsilon that Opacus reports is not valid for this run"  # l
 TOO_EARLY = "end too early"  # likewise, if a restarted script may skip epochs twice
 TOO_LONG = "train more epochs than planned"  # likewise
 MODELS_DIFFER = "their models stay different"  # likewise
+LOST_CHANGE = "the model may lack that change"  # likewise
 TRAINS_REST = "the model is also trained on the later batches"  # likewise
 OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise
 TRAINED_TWICE = "some samples were trained twice"  # likewise

@@ -172,3 +172,26 @@ def test_other_names_of_a_dicts_entries_get_the_saved_values_unless_the_script_h
             train(learner, 2, state, ema)
             next(iter(learner.loaders[0]))
     assert (ema.bias.item(), epochs, state["center"].item(), constant.item()) == (20, [0, 1], 1, 0)
+
+
+def test_a_replay_does_not_count_if_no_batch_is_left_after_it() -> None:
+    dealer = Dealer()
+    for base in (0, 3):  # the first script fails after its training
+        (learner := started(dealer, base)).script.kept.register([state := new_state()])
+        train(learner, 4, state)
+    assert state["epochs"] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("snapshot", "is_lost"), [(5, True), (15, False)])
+@pytest.mark.parametrize("is_buffer", [False, True])
+def test_a_roll_back_behind_a_change_of_the_model_warns(is_buffer: bool, snapshot: int, is_lost: bool, capsys: Any) -> None:
+    learner = started(Dealer())
+    engine: Any = learner.script.engine
+    engine.replica.layout.names, engine.replica.layout.untrained, engine.push_log.base.number = ("weight", "bias"), (), 10
+    engine.replica.buffers["mask"] = engine.replica.base_buffers["mask"] = mask = torch.ones(2)
+    train(learner, 1, new_state())
+    torch.nn.init.constant_(mask if is_buffer else learner.model.bias, 100)
+    train(learner, 1, new_state())
+    engine.push_log.base = SimpleNamespace(lineage=2, number=snapshot)
+    train(learner, 1, new_state())
+    assert capsys.readouterr().err.count("may lack that change") == is_lost

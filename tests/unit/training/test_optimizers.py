@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from plesio.errors import CodecError, UserError
+from plesio.training.learner.optimizer_objects import state_versions
 from plesio.training.tensors.optimizers import export_state
 from plesio.training.tensors.served import ServedOptimizer, read_rule, rule_of
 
@@ -102,3 +103,12 @@ def test_a_step_without_amsgrad_does_not_make_a_later_one_with_it_fail() -> None
     for amsgrad in (False, True):
         server.step(read_rule(rule_of([torch.optim.Adam(weights, 0.5, amsgrad=amsgrad)], weights), 1), [torch.ones(2)])
     assert weights[0].tolist() == pytest.approx([-1, -1], abs=1e-4)
+
+
+def test_a_replaced_state_does_not_count_as_one_that_was_changed_in_place() -> None:
+    optimizer, names = torch.optim.SGD(weights := parameters()), set()
+    for _ in range(20):
+        optimizer.state[weights[0]] = {"momentum_buffer": torch.zeros(3, 2)}
+        assert state_versions([optimizer]) == state_versions([optimizer])
+        names |= state_versions([optimizer]).keys()
+    assert len(names) == 20

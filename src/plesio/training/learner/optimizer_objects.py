@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
@@ -13,9 +14,13 @@ from zlib import crc32
 import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from plesio.training.tensors import seeds
 from plesio.training.tensors.models import can_have_gradient
+
+_serials: Any = WeakIdKeyDictionary()  # by tensor; a new tensor can get the `id` of one that a replay has replaced
+_counter = itertools.count()
 
 
 def with_inner(optimizer: Optimizer) -> list[Optimizer]:
@@ -50,7 +55,7 @@ def state_versions(optimizers: list[Optimizer]) -> dict[str, int]:
     """Return for each tensor in the optimizers' states how often it was changed in place."""
     states = (state for optimizer in optimizers for state in optimizer.state.values() if isinstance(state, dict))
     tensors = (x for state in states for x in state.values() if isinstance(x, Tensor) and not x.is_inference())
-    return {f"state {id(x)}": x._version for x in tensors}
+    return {f"state {_serials.setdefault(x, next(_counter))}": x._version for x in tensors}
 
 
 def seed_for(optimizer: Optimizer, steps: int) -> int:

@@ -10,10 +10,11 @@ import torch
 
 from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
-from plesio.training.protocol import MODELS_DIFFER
+from plesio.training.protocol import LOST_CHANGE, MODELS_DIFFER
 from plesio.training.tensors import buffers
 from plesio.training.tensors.optimizers import export_state, load_state
 
+LATE_VERSIONS = 3  # a change takes up to two versions to reach the run, and a step can make one more after a roll-back
 DIFFERENT = (
     "the script has changed {!r} between run.prepare(...) and its first step, and not alike in all learners. So "
     f"{MODELS_DIFFER}, and the training gets worse. Initialize the model before `prepare`. If a layer initializes "
@@ -32,6 +33,10 @@ NOT_ALIKE = (
     "the script has changed {!r} between two epochs, and not alike in all learners. So "
     f"{MODELS_DIFFER}, and the training gets worse. If the change is random, make it in `with torch.random.fork_rng():`, "
     "after `torch.manual_seed(epoch)`. If it depends on data, give each learner the same data. Then start a new run"
+)
+ROLLED_BACK = (
+    "the script has changed {!r} before an epoch, and then a fault has set the run back to an earlier snapshot. "
+    f"So {LOST_CHANGE}. Check the model, or start a new run for each stage"
 )
 
 
@@ -110,6 +115,13 @@ class EpochEdits:
         self._norms: dict[str, torch.Tensor] = {}  # at the end of the last pass; empty if plesio has written since
         self._steps = 0
         self._found: WeightChange | None = None
+        self._newest: tuple[str, int, int] | None = None  # the last changed tensor, and its version's lineage and number
+        self._buffers = {} if engine.participant.came_late else self._buffer_sums()  # at the end of the last pass
+
+    def _buffer_sums(self) -> dict[str, str]:
+        found = {} if self._replica.layout.places else self._replica.buffers
+        frozen = buffers.frozen(found)
+        return {name: str(buffers.measure(x)) for name, x in found.items() if name not in frozen}  # as text, NaN equals NaN
 
     def _measure(self) -> dict[str, torch.Tensor]:
         layout, parameters = self._replica.layout, self._replica.parameters
@@ -117,6 +129,7 @@ class EpochEdits:
 
     def after_pass(self, steps: int) -> None:
         """Call this after a pass in which the script has trained. `steps`: how often its optimizers have stepped so far."""
+        self._buffers = self._buffer_sums()
         if self._replica.kind != "served" and not (self._warned or self._replica.layout.places):
             self._norms, self._steps = self._measure(), steps
             self._replica.on_written = self._norms.clear
@@ -125,6 +138,10 @@ class EpochEdits:
         now = self._measure() if self._norms and steps == self._steps else {}
         changed = [x for x, norm in now.items() if (norm - self._norms[x]).abs() > max(1e-4, 2 * _eps(norm)) * norm]
         self._norms.clear()
+        before, self._buffers = self._buffers, {}
+        edited = [*changed, *(x for x, sum in (self._buffer_sums() if before else {}).items() if sum != before.get(x))]
+        if edited and (base := self._engine.push_log.base) is not None:
+            self._newest = edited[0], base.lineage, base.number
         if changed and self._replica.kind == "local":
             self._warned = True
             logs.warn(BETWEEN_EPOCHS.format(changed[0]))
@@ -137,6 +154,11 @@ class EpochEdits:
         if found is not None and found.differs(self._engine):
             self._warned = True
             logs.warn(NOT_ALIKE.format(found.name))
+        if self._newest is not None and (base := self._engine.push_log.base) is not None:
+            name, lineage, number = self._newest
+            if base.lineage != lineage and base.number <= number + LATE_VERSIONS:
+                self._newest = None
+                logs.warn(ROLLED_BACK.format(name))
 
 
 def _eps(tensor: torch.Tensor) -> float:

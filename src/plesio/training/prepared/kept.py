@@ -154,6 +154,15 @@ class KeptState:
             elif time.monotonic() - kept.saved_s >= pause_s:
                 self._save(kept)
 
+    def after_replayed_pass(self, batches_before: int, batches: int) -> None:
+        """Undo the replay's changes after the run's newest epoch, because no batch that counts may follow.
+
+        The arguments are the batches of all learners until the start and the end of this pass.
+        """
+        if batches_before < self._script.engine.participant.units.dealt <= batches:
+            for kept in self._objects:
+                self._restore(kept)
+
     def at_exit(self) -> None:
         """Save the objects, unless the script has failed."""
         self.follow_role()

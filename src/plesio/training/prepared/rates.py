@@ -27,7 +27,8 @@ DIFFERENT = (
 )
 WENT_BACK = (
     "the run has gone back to a snapshot from an earlier epoch. So this loop of the script also gets the lost batches. "
-    "Steps on them use the learning rates that this learner had then; the script's other variables keep their present values"
+    "Steps on them use the learning rates that this learner had then; the script's other variables keep their present "
+    "values. If the script has changed the model between these epochs, that change is lost"
 )
 UNKNOWN = (
     "this learner has replayed the finished epochs, but the run no longer knows the state of ReduceLROnPlateau. So the "

@@ -206,9 +206,9 @@ class PreparedScript:
             self.passes -= 1
             self.resumption.end_pass(loader_number, self.own_steps - steps)
             if not self.passes:
-                self.between_passes = True
-                self.engine.meter.phase = "between epochs"
+                self.between_passes, self.engine.meter.phase = True, "between epochs"
                 if self.replaying and self.passed > passed and not self.equal_parts:
+                    self.kept.after_replayed_pass(passed, self.passed)
                     self.replayed_edits.after_pass()
                 elif self.own_steps > steps + 1 and not self.replaying:  # a pass for each step would make this too slow
                     self._epoch_edits.after_pass(self.optimizer_steps)
