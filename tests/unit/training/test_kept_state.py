@@ -178,7 +178,9 @@ def test_a_replay_does_not_count_if_no_batch_is_left_after_it() -> None:
     dealer = Dealer()
     for base in (0, 3):  # the first script fails after its training
         (learner := started(dealer, base)).script.kept.register([state := new_state()])
+        history = state.setdefault("history", [])
         train(learner, 4, state)
+    assert history is state["history"]
     assert state["epochs"] == [0, 1, 2, 3]
 
 

@@ -508,3 +508,19 @@ def test_batches_without_a_step_do_not_multiply_a_schedules_position(base: int, 
             learner.train()
         scheduler.step()
     assert scheduler.last_epoch == pytest.approx(1000 * group, abs=10)
+
+
+@pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+def test_a_schedule_with_a_call_in_each_batch_does_not_overtake_the_batches_after_a_restart() -> None:
+    dealer = Dealer()
+    for _ in range(3 * SAMPLES):  # these epochs had a step in each batch
+        dealer.take(None, SAMPLES)
+    learner = Learner(dealer, 0, DataLoader(numbers()), base=3 * SAMPLES // 2)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(learner.optimizer, lambda step: 1.0)
+    for epoch in range(4):
+        for number, _ in enumerate(learner.loaders[0], 1):
+            learner.model(torch.ones(1, 1)).sum().backward()
+            if epoch < 3 or number % 4 == 0:
+                learner.train()
+            scheduler.step()
+    assert scheduler.last_epoch == pytest.approx(4 * SAMPLES / 2, abs=4)

@@ -54,9 +54,11 @@ class KeptObject:
     warned: frozenset[str] = frozenset()  # the problems that the user knows of
     digests: Any = None  # `_digests` of the state when this learner last loaded it, registered it or stopped being first
     originals: dict[str, Any] = field(default_factory=dict)  # by path: a dict's parts that the script has not replaced
+    loaded: dict[str, Any] = field(default_factory=dict)  # in a replay, by path: a dict's parts after the last restore
 
     def forget_replaced(self) -> None:
         self.originals = {path: x for path, x in _mutable_parts(self.value) if self.originals.get(path) is x}
+        self.loaded = {}
 
 
 def check_objects(objects: Sequence[Any]) -> None:
@@ -134,6 +136,7 @@ class KeptState:
         if not (self._script.engine.arrivals.steps or kept.path.exists()):  # the run has only just begun
             return
         if (saved := self._read(kept, "lacks the changes of the former first learner")) is not None:
+            kept.forget_replaced()
             own = _state_of(kept.value)
             merged = _merged(own, saved[1], kept.digests)
             if _digests(merged) != _digests(own):
@@ -199,6 +202,7 @@ class KeptState:
         if (saved := self._read(kept, "begins anew")) is None:
             return None
         _load(kept, saved[1])
+        kept.loaded = dict(_mutable_parts(kept.value))  # the script can now give these parts other names
         kept.digests = _digests(_state_of(kept.value))
         return saved[0]
 
@@ -221,7 +225,8 @@ class KeptState:
 def _load(kept: KeptObject, state: Any) -> None:
     if isinstance(found := kept.value, dict):
         devices = {key: x.device for key, x in found.items() if isinstance(x, Tensor)}
-        state = {key: _written_into(kept.originals, f"/{key!r}", x) for key, x in state.items()}
+        targets = {path: x for path, x in _mutable_parts(found) if kept.loaded.get(path) is x} | kept.originals
+        state = {key: _written_into(targets, f"/{key!r}", x) for key, x in state.items()}
         found.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
     else:
         found.load_state_dict(state)

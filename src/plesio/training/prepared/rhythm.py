@@ -22,21 +22,21 @@ class Rhythm:
         self.count = self.gap = 0  # `gap`: the learner's steps between the last two calls, or before the first one
         self.first = self.last = own_steps, 0  # (the learner's steps, the run's steps) at a call
         self.first_calls = self._last_calls = 0  # the number of calls so far, at `first` and `last`
-        self._samples: list[int] = []  # the calls in one step, in ascending order
+        self._samples: list[int] = []  # the calls in each of the newest steps
 
     def add(self, own_steps: int, steps: int, calls: int) -> None:
         self.count, self.gap, self.last = self.count + 1, own_steps - self.last[0], (own_steps, steps)
         if self.count == 1:
             self.first, self.first_calls = self.last, calls
-        elif len(self._samples) < MOST_SAMPLES:
-            self._samples = sorted([*self._samples, max(1, (calls - self._last_calls) // self.gap)])
+        else:
+            self._samples = [*self._samples, max(1, (calls - self._last_calls) // self.gap)][-MOST_SAMPLES:]
         self._last_calls = calls
 
     @property
     def usual_calls(self) -> int:
         """The calls in a usual step. A schedule cannot go back, so this begins low, and approaches the median."""
         further = len(self._samples) - FEWEST_SAMPLES
-        return self._samples[further // 2] if further >= 0 else 1
+        return sorted(self._samples)[further // 2] if further >= 0 else 1
 
     def dense_position(self, steps: int, own_steps: int, calls: int, most_factor: float) -> int:
         """Do what `position` does, for more calls than steps. Unusual calls count at most `most_factor` times.
@@ -45,7 +45,8 @@ class Rhythm:
         not assume that all steps of the run had such calls.
         """
         unusual = calls - self.usual_calls * own_steps
-        return self.usual_calls * steps + int(unusual * min(steps, own_steps * most_factor) // max(1, own_steps))
+        weight = steps if unusual < -1 else min(steps, own_steps * most_factor)  # -1: the first call can count as `early`
+        return self.usual_calls * steps + int(unusual * weight // max(1, own_steps))
 
     @property
     def is_sparse(self) -> bool:

@@ -44,6 +44,8 @@ class RunProgress(Protocol):
 
     optimizers: list[Optimizer]
     own_steps: int
+    own_batches: int
+    equal_parts: bool
     between_passes: bool
     late: bool
     replaying: bool
@@ -190,9 +192,7 @@ class Following:
         if self.rhythm.is_sparse:
             wanted = self._sparse_position(before, own_before, calls)
         elif 0 < own < calls - self.early:
-            own_first, first = (self.rhythm.first[0], self.rhythm.first_calls) if self.late else (own_before, self.early)
-            seen = (script.own_steps - own_first, calls - first) if self.rhythm.count else (0, 0)
-            wanted = self.rhythm.dense_position(steps, *seen, script.learners / self.scale) + self.early
+            wanted = self._dense_position(steps, calls) + self.early
         else:
             wanted = position(steps, own, calls, self.early)
         wanted += self.calls - calls
@@ -200,6 +200,17 @@ class Following:
         too_far = self.rhythm.is_sparse and self.rhythm.count > 1 and self.start is not None and self.done > 2 * wanted + 1
         before, self.done = self.done, wanted if too_far else max(wanted, self.done)
         return self.done - before
+
+    def _dense_position(self, steps: int, calls: int) -> int:
+        """Return the position if some calls have no step. With one call in a batch, the run's batches are its limit."""
+        script, rhythm = self.script, self.rhythm
+        own_first, first = (rhythm.first[0], rhythm.first_calls) if self.late else (self.origin.own_steps, self.early)
+        own, calls = (script.own_steps - own_first, calls - first) if rhythm.count else (0, 0)
+        batches = (script.moment.batches - self.origin.batches) // self.scale
+        knows_batches = steps <= batches and not (script.equal_parts or script.resumption.resumed)
+        if own and knows_batches and calls <= script.own_batches:
+            return min(batches, steps * calls // own)
+        return rhythm.dense_position(steps, own, calls, script.learners / self.scale)
 
     def _sparse_position(self, before: int, own_before: int, calls: int) -> int:
         """Return the position at the last call. Intervals count `run.step` if the script reads it, else own steps."""

@@ -86,7 +86,7 @@ class PreparedScript:
         self.step_reads, self._known_steps = StepReads(), 0
         self.samples = 0  # number of samples (for texts: tokens) since the last optimizer step
         self.passes = 0  # how many loops over training data are under way: several, if the script zips loaders
-        self._activity_before = 0  # `activity` when the script got its last batch
+        self._activity_before = self.own_batches = 0  # `activity` at the last batch, and how many batches the script got
         self._stepped: list[Optimizer] = []  # the optimizers that have stepped in this iteration of the script's loop
         self._iterations, self._further = Iterations(len(optimizers)), LateOptimizers()
         self._batches_end_iterations = False
@@ -252,7 +252,7 @@ class PreparedScript:
         self.kept.update()
         if self._holds_ignored and not self._ignoring:
             self.ignore_next(0)
-        self._activity_before = self.activity
+        self._activity_before, self.own_batches = self.activity, self.own_batches + 1
         self._batches_end_iterations = True
         self._end_iteration()
 
