@@ -60,7 +60,7 @@ def problems(facts: list[f.AnyFact]) -> list[str]:
 
 def _order_problems(state: DurablePool, id: int) -> list[str]:
     call = state.tasks.records[id]
-    head = state.tasks.ready_queue(call.recipe).head()
+    head = state.tasks.ready_queue(call).head()
     if call.state is not TaskState.READY:
         return [f"task {id} is leased while it is {call.state}"]
     if head is not None and head.order < call.order:
@@ -70,7 +70,7 @@ def _order_problems(state: DurablePool, id: int) -> list[str]:
 
 def _priority_problems(state: DurablePool, call: TaskRecord) -> list[str]:
     """Describe each ready task that has a higher priority than the task `call`, which was leased before it."""
-    own, found = state.tasks.ready_queue(call.recipe), []
+    own, found = state.tasks.ready_queue(call), []
     for lane in state.tasks.ready_queues.values():
         head = lane.head()
         competes = lane.requires == own.requires and (own.for_slots or lane.queue == own.queue)

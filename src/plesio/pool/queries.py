@@ -30,6 +30,7 @@ from plesio.pool.core.options import (
 )
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.retention import explain_missing
+from plesio.pool.core.schedule import avoided_nodes
 from plesio.pool.core.spares import explain_stall
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState
@@ -259,10 +260,20 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
         elif held and endless and ready.for_slots and client_of(head.id) == client and not head.recipe.yields_s:
             mend = "see `plesio tasks workers`, and add a slot with `plesio worker`"
             yield "no slot", f"tasks wait, because long tasks, such as replicas or learners, have all slots; {mend}"
+        elif client_of(head.id) == client and (avoided := avoided_nodes(state.volatile, head, state.volatile.ticked_s)):
+            why = f"{head.recipe.fn} keeps failing on {min(avoided)}; `plesio tasks ls` shows the errors"
+            yield f"fails on {min(avoided)}", f"last retries wait for another worker, because {why}"
+        elif client_of(head.id) == client and ready.requires and (node := _with_unleased(state)):
+            why = f"{node} still runs a task from before its link failed; restart that worker if the task hangs"
+            yield f"unleased {node}", f"tasks may wait for resources, because {why}"
         elif ready.queue in full:
             taker = "no worker has started task" if ready.for_slots else "no program has taken message"
             mend = f"see `plesio queue ls`, or raise the capacity with `plesio queue set {shlex.quote(ready.queue)}`"
             yield f"full {ready.queue}", f"waiting for room in queue {ready.queue!r}; {taker} {name_of(head.id)}; {mend}"
+
+
+def _with_unleased(state: PoolState) -> str:
+    return next((node for node, recipes in state.volatile.unleased.items() if any(x.requires for x in recipes)), "")
 
 
 def _paused(state: PoolState) -> Iterator[tuple[Any, str]]:

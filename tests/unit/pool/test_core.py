@@ -13,6 +13,8 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, QueueChange, Recipe, task_id
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.state import freeze
+from plesio.pool.protocol import Query
+from plesio.pool.queries import answer
 from plesio.pool.task_waits import explain_lock_waits
 from tests.pool_by_hand import ANN, FN, Bench, encode, results, runs
 
@@ -317,6 +319,14 @@ def test_a_machine_that_fails_at_once_does_not_use_up_the_retries_of_a_backlog()
     pool = with_a_broken_machine()
     assert started_within(pool, 30) == {}
     assert [runs(pool.finish("good", n, busy_s=30)) for n in range(1, 5)] == [{"good": [n]} for n in range(2, 6)]
+
+
+def test_retries_that_avoid_a_machine_say_so_and_do_not_keep_other_tasks_from_it() -> None:
+    pool = with_a_broken_machine()
+    started_within(pool, 10)
+    assert b"m:f keeps failing on node of full" in answer(pool.state, Query(1, "unmet", "1"), False).body
+    assert runs(pool.submit(6)) == {"full": [6]}
+    assert runs(pool.finish("full", 6, busy_s=30)) == {"full": [2]}
 
 
 def test_a_machine_that_has_failed_gets_retries_again_after_a_minute_or_if_no_other_is_left() -> None:

@@ -9,7 +9,7 @@ import pytest
 from plesio.pool.client.requirements import RequirementWatch
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import MESSAGE, QueueChange, task_id
+from plesio.pool.core.options import MESSAGE, QueueChange, slot_number, task_id
 from plesio.pool.core.spares import MAX_SPARES
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
@@ -92,12 +92,24 @@ def test_a_child_but_no_other_parent_gets_the_resources_of_a_waiting_task() -> N
     assert runs(pass_time(pool, 5, "a")) == {"a+": [3]}
 
 
-def test_a_child_gets_its_parents_resources_although_an_unrelated_task_works() -> None:
+@pytest.mark.parametrize("is_own", [True, False])
+def test_while_an_unrelated_task_works_a_task_lends_only_to_its_own_child(is_own: bool) -> None:
     pool = node("a", "a+", "b", "b+")
     pool.submit(1, requires=GPU)
     pool.submit(2, 2)
-    pool.submit(4, requires=GPU, depth=1)
-    assert runs(pass_time(pool, 5, parent := pool.task(1).owner)) == {parent + "+": [4]}
+    parent, other = pool.task(1).owner, pool.task(2).owner
+    pool.submit(4, requires=GPU, depth=1, parent_slot=slot_number(parent if is_own else other))
+    assert runs(pass_time(pool, 5, parent)) == ({parent + "+": [4]} if is_own else {})
+
+
+@pytest.mark.parametrize(("parent_slot", "starts"), [(1, False), (2, True)])
+def test_while_an_unrelated_task_works_children_start_only_for_another_parent(parent_slot: int, starts: bool) -> None:
+    pool = node("a", "a+", "b", "b+")
+    pool.submit(1, depth=1, parent_slot=1)
+    pool.submit(2)
+    pool.submit(3, depth=1, parent_slot=1)
+    pool.submit(4, depth=1, parent_slot=parent_slot)
+    assert bool(runs(pass_time(pool, 5, pool.task(1).owner))) == starts
 
 
 def test_a_child_gets_the_resources_of_two_waiting_parents() -> None:

@@ -204,7 +204,7 @@ class Client(AsyncExecutor):
             if cache:
                 self._recipes[fn] = recipe
         if self._connection.address.in_task:
-            return self._submitter.intern(replace(recipe, depth=context.child_depth()))
+            return self._submitter.intern(replace(recipe, **context.child_options()))
         return recipe
 
     def put(self, value: Any, **options: Any) -> Future:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from enum import Enum
 from numbers import Real
 
@@ -55,6 +56,7 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     `depth`: 0 if a program submitted the task, 1 if such a task submitted it, and so on.
     `retry_for`: names of the exception classes after which the task is retried; (): all.
     `backoff_s`: the mean pause before the first retry. It doubles with each further retry.
+    `parent_slot`: the `slot_number` of the slot whose task has submitted this one; 0: none.
     """
 
     fn: str
@@ -68,10 +70,16 @@ class Recipe(msgspec.Struct, frozen=True, array_like=True):
     depth: int = 0
     retry_for: tuple[str, ...] = ()
     backoff_s: float = BACKOFF_S
+    parent_slot: int = 0
 
 
 RECIPE_OPTIONS = ("queue", "priority", "timeout_s", "retries", "retry_for", "backoff_s", "requires", "yields_s")
 NO_DEFAULTS = Recipe("")
+
+
+def slot_number(name: str) -> int:
+    """Return a number for a slot's name, which keeps recipes small."""
+    return zlib.crc32(name.encode())
 
 
 def with_defaults(recipe: Recipe, defaults: Recipe) -> Recipe:

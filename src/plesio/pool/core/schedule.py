@@ -15,7 +15,7 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import resources, spares
 from plesio.pool.core.options import MAX_PRIORITY, Recipe
 from plesio.pool.core.tasks import ReadyQueue, TaskRecord
-from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, TokenBucket
+from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, TokenBucket, VolatilePool
 
 WINDOW_S = 0.004  # a slot receives further tasks while all its tasks together take at most this many seconds
 WINDOW = 128  # the largest number of tasks that a slot has at once
@@ -24,8 +24,8 @@ SHORT_S = 0.02  # a slot with one task receives a second task if each of the two
 WELL_KNOWN = 8  # after this many measurements, the cost of a function is considered reliable
 BURST = 4096  # a transaction stops leasing after this many tasks, so that the coordinator can read new messages
 UNCONFIRMED_S = 5.0  # a stuck slot loses its queued tasks after this time, even if its node names no slow task
-STREAK = 3  # a node seems broken for a function if so many tasks in a row have failed their first attempt there
-AVOID_S = 60.0  # retries avoid such a node until this long after its last failure
+STREAK = 3  # a node seems broken for a function if so many different tasks in a row have failed there
+AVOID_S = 60.0  # last retries avoid such a node until this long after its last failure
 Rank = tuple[float, int]  # (rank by the ordering policy, order of submission); the lowest rank starts first
 
 
@@ -41,12 +41,13 @@ def schedule(tx: PoolTransaction) -> None:
         ready = queues[0]
         head = ready.head()
         assert head is not None
-        suitable = _suitable(tx, without_broken(tx, slots, head), head.recipe, claimed)
+        healthy = without_broken(tx, slots, head)
+        suitable = _suitable(tx, healthy, head.recipe, claimed)
         count = _lease_next(tx, ready, suitable, rank(tx, queues[1]) if len(queues) > 1 else None)
         leased += count
         if not count:  # keep less urgent tasks away from the slots and the resources that this task waits for
             for tag in resources.counted(head.recipe):
-                claimed.update((slot.node, tag) for slot in slots if fits(tx, slot, head.recipe))
+                claimed.update((slot.node, tag) for slot in healthy if fits(tx, slot, head.recipe))
             slots = [slot for slot in slots if slot not in suitable]
         queues = [ready for ready in queues[not count :] if may_start(tx, ready)]
     for key in [key for key, ready in tx.tasks.ready_queues.items() if ready.head() is None]:
@@ -54,29 +55,34 @@ def schedule(tx: PoolTransaction) -> None:
 
 
 def note_failure(tx: PoolTransaction, task: TaskRecord, slot: SlotSchedule) -> None:
-    """Remember where an attempt has failed, so that retries can avoid that node. Call this before the failure is counted."""
-    slot.failed.append(task.id)
+    """Remember where an attempt has failed, so that retries can avoid that node."""
     streaks = tx.volatile.failure_streaks.setdefault(task.recipe.fn, {})
     count, _ = streaks.get(slot.node, (0, 0.0))
-    streaks[slot.node] = count + (task.failures == 0), tx.now_s
+    streaks[slot.node] = count + (slot.node not in _tried_nodes(tx, task)), tx.now_s
+    slot.failed.append(task.id)
 
 
-def without_broken(tx: PoolTransaction, slots: list[SlotSchedule], task: TaskRecord) -> list[SlotSchedule]:
-    """For a retry, leave out nodes where its function keeps failing, if another one is free or runs that function.
+def _tried_nodes(tx: PoolTransaction, task: TaskRecord) -> set[str]:
+    return {slot.node for slot in tx.volatile.slots.values() if task.id in slot.failed} if task.failures else set()
+
+
+def avoided_nodes(volatile: VolatilePool, task: TaskRecord, now_s: float) -> set[str]:
+    """For a task's last retry, return the nodes where its function keeps failing, unless no other node can run it.
 
     A node with a full disk fails at once, and so it is always free. It would use up the retries of a whole backlog.
     """
-    recipe = task.recipe
-    if not task.failures or recipe.yields_s > 0:
-        return slots
-    streaks = tx.volatile.failure_streaks.get(recipe.fn, {})
-    broken = {node for node, (count, last_s) in streaks.items() if count >= STREAK and tx.now_s - last_s < AVOID_S}
-    for slot in tx.volatile.slots.values() if broken else ():
-        can_help = slot.node not in broken and slot.name not in tx.volatile.waiting and _stays(tx, slot)
-        leased = tx.tasks.leases.get(slot.name, {}).values()
-        if can_help and fits(tx, slot, recipe) and (not slot.tasks or any(x.recipe.fn == recipe.fn for x in leased)):
-            return [slot for slot in slots if slot.node not in broken]
-    return slots
+    if not task.is_last_retry or task.recipe.yields_s > 0:
+        return set()
+    streaks = volatile.failure_streaks.get(task.recipe.fn, {})
+    broken = {node for node, (count, last_s) in streaks.items() if count >= STREAK and now_s - last_s < AVOID_S}
+    able = {x.node for x in volatile.slots.values() if not x.leaving and x.offers(task.recipe.requires)}
+    others = able - broken - volatile.silent_nodes
+    return broken if any((node, task.recipe.fn) not in volatile.not_importable for node in others) else set()
+
+
+def without_broken(tx: PoolTransaction, slots: list[SlotSchedule], task: TaskRecord) -> list[SlotSchedule]:
+    avoided = avoided_nodes(tx.volatile, task, tx.now_s)
+    return [slot for slot in slots if slot.node not in avoided] if avoided else slots
 
 
 def _suitable(
@@ -145,8 +151,7 @@ def _lease_next(tx: PoolTransaction, ready: ReadyQueue, slots: dict[SlotSchedule
         able = [slot for slot in able if slot.reserved or not _may_run_coroutines(slot)]
     if not able:
         return 0
-    if head.failures:  # the machine may be the cause, as with a full disk
-        tried = {slot.node for slot in tx.volatile.slots.values() if head.id in slot.failed}
+    if tried := _tried_nodes(tx, head):  # the machine may be the cause, as with a full disk
         able = [slot for slot in able if slot.node not in tried] or able
     tx.volatile.placements += 1
     slot = able[tx.policies.placement.choose(able, each_s or 0.0, tx.volatile.placements)]

@@ -6,11 +6,12 @@ tasks that are nested deeper than the waiting task. So a thousand waiting parent
 That is not enough if a task waits for an unrelated task, or for a child that needs the parent's GPU. So when all running
 tasks wait, the pool unblocks its spare slots: they accept any task, and deeper tasks may use the waiting tasks' resources.
 A busy pool may never get there. So while no nested task works, the pool unblocks its spare slots for nested tasks only.
+A task then lends its resources only to its own children.
 """
 
 from __future__ import annotations
 
-from plesio.pool.core.options import MAX_DEPTH, SPARE, Recipe
+from plesio.pool.core.options import MAX_DEPTH, SPARE, Recipe, slot_number
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, VolatilePool
 
 STALL_S = 1.0  # the pool unblocks its spare slots when all running tasks have waited for this long
@@ -24,11 +25,17 @@ def accepts(tx: PoolTransaction, spare: SlotSchedule, recipe: Recipe) -> bool:
         return False
     if _is_deeper(tx, spare.name.removesuffix(SPARE), recipe):
         return True
-    return _is_unblocked(tx.volatile, spare.name, recipe) and not _at_limit(tx.volatile, spare.node)
+    helps = spare.name in tx.volatile.unblocked_for_nested and _has_other_parent(tx, recipe)
+    return (helps or spare.name in tx.volatile.unblocked) and not _at_limit(tx.volatile, spare.node)
 
 
-def _is_unblocked(volatile: VolatilePool, spare: str, recipe: Recipe) -> bool:
-    return spare in volatile.unblocked or (recipe.depth > 0 and spare in volatile.unblocked_for_nested)
+def _has_other_parent(tx: PoolTransaction, recipe: Recipe) -> bool:
+    """Is a child without a waiting sibling among the next tasks of this depth? Siblings would only add waiting processes."""
+    if not recipe.depth:
+        return False
+    parents = {task.recipe.parent_slot for name in tx.volatile.waiting for task in tx.tasks.leases.get(name, {}).values()}
+    queues = (ready for key, ready in tx.tasks.ready_queues.items() if key[3] == recipe.depth)
+    return any(task.recipe.parent_slot not in parents for ready in queues for task in ready.peek(MAX_SPARES))
 
 
 def _at_limit(volatile: VolatilePool, node: str) -> bool:
@@ -55,10 +62,11 @@ def _is_deeper(tx: PoolTransaction, name: str, recipe: Recipe) -> bool:
 
 def lenders(tx: PoolTransaction, slot: SlotSchedule, recipe: Recipe) -> list[str]:
     """Return the waiting slots whose resources a task of this recipe may use on `slot`."""
-    if not _is_unblocked(tx.volatile, slot.name, recipe):
-        return []
+    if slot.name not in tx.volatile.unblocked:
+        base = slot.name.removesuffix(SPARE)
+        return [base] if slot.name in tx.volatile.unblocked_for_nested and recipe.parent_slot == slot_number(base) else []
     near = (name for name in tx.volatile.waiting if name in tx.durable.slots and tx.durable.slots[name].node == slot.node)
-    return [name for name in near if _is_unblocked(tx.volatile, name + SPARE, recipe) and _is_deeper(tx, name, recipe)]
+    return [name for name in near if name + SPARE in tx.volatile.unblocked and _is_deeper(tx, name, recipe)]
 
 
 def set_waiting(tx: PoolTransaction, slot: str, running: int | None) -> None:

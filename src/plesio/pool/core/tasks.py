@@ -17,7 +17,8 @@ from plesio.core.task_states import TaskState, check_move
 from plesio.pool.core.options import LARGE_VALUE, MESSAGE, QueueSettings, Recipe
 
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
-ReadyKey = tuple[str, int, tuple[tuple[str, float], ...], int]  # (queue, priority, requirements, depth)
+# (queue, priority, requirements, depth, the function of last retries or ""); last retries must not block other tasks
+ReadyKey = tuple[str, int, tuple[tuple[str, float], ...], int, str]
 PENDING = (TaskState.READY, TaskState.WAITING)
 FAILED = (TaskState.DEAD, TaskState.CANCELLED)
 
@@ -53,6 +54,10 @@ class TaskRecord(msgspec.Struct, gc=False):
         return self.state in (TaskState.DONE, TaskState.DEAD, TaskState.CANCELLED)
 
     @property
+    def is_last_retry(self) -> bool:
+        return 0 < self.recipe.retries == self.failures
+
+    @property
     def may_run(self) -> bool:
         """Is the task unfinished, or a dead letter that a user can retry? Such a task keeps the results that it needs."""
         return not self.ended or (self.state is TaskState.DEAD and bool(self.recipe.fn))
@@ -67,7 +72,7 @@ class ReadyQueue:
     """Ready tasks in the order of submission. They have the same queue, priority, requirements and depth."""
 
     def __init__(self, key: ReadyKey) -> None:
-        self.queue, self.priority, self.requires, _ = key
+        self.queue, self.priority, self.requires, *_ = key
         self.for_slots = self.requires != FOR_CLIENTS
         self._new: deque[TaskRecord] = deque()
         self._requeued: list[tuple[int, TaskRecord]] = []  # a heap of (order, task)
@@ -182,11 +187,12 @@ class TaskTable:
         if task.due_s > 0:
             heapq.heappush(self.delayed, (task.due_s, task.id))
         else:
-            self.ready_queue(task.recipe).add(task)
+            self.ready_queue(task).add(task)
 
-    def ready_queue(self, recipe: Recipe) -> ReadyQueue:
-        """Return the ready queue for tasks of this recipe."""
-        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires, recipe.depth)
+    def ready_queue(self, task: TaskRecord) -> ReadyQueue:
+        """Return the ready queue for this task."""
+        recipe, last = task.recipe, task.recipe.fn if task.failures and task.is_last_retry else ""
+        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires, recipe.depth, last)
         ready = self.ready_queues.get(key)
         if ready is None:
             ready = self.ready_queues[key] = ReadyQueue(key)
@@ -198,7 +204,7 @@ class TaskTable:
             due_s, id = heapq.heappop(self.delayed)
             task = self.records.get(id)
             if task is not None and task.state is TaskState.READY and task.due_s == due_s:
-                self.ready_queue(task.recipe).add(task)
+                self.ready_queue(task).add(task)
 
     def lease(self, task: TaskRecord, owner: str) -> None:
         """Lease a ready task to a slot or a client."""

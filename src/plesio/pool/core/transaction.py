@@ -144,7 +144,7 @@ class VolatilePool:
         self.receivers: dict[str, dict[str, ReceiverActivity]] = {}  # session -> queue -> activity, for connected clients
         self.measurements: dict[str, int] = {}  # function -> how often its cost was measured
         self.not_importable: dict[tuple[str, str], tuple[int, float]] = {}  # (node, function) -> (failed task, when)
-        # function -> node -> (how many first attempts have failed there since a success, when any attempt last failed)
+        # function -> node -> (how many different tasks have failed there since a success, when any attempt last failed)
         self.failure_streaks: dict[str, dict[str, tuple[int, float]]] = {}
         self.concurrent: set[str] = set()  # functions whose tasks can run concurrently in one slot
         # slot -> (id of the task that was asked to free the slot, time of this request)

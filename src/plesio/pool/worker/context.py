@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from plesio.errors import CannotSend, UserError
-from plesio.pool.core.options import MAX_DEPTH, MAX_PROGRESS_BYTES, TERMS_SEEN
+from plesio.pool.core.options import MAX_DEPTH, MAX_PROGRESS_BYTES, TERMS_SEEN, slot_number
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.status import SlotStatus
 
@@ -98,9 +98,10 @@ def in_slot() -> bool:
     return _slot is not None
 
 
-def child_depth() -> int:
-    """Return the `Recipe.depth` of the tasks that the calling task submits."""
-    return min(MAX_DEPTH, concurrent_task.get(plain_task)[1] + 1)
+def child_options() -> dict[str, int]:
+    """Return the fields of `Recipe` that show that the calling task has submitted a task."""
+    depth = min(MAX_DEPTH, concurrent_task.get(plain_task)[1] + 1)
+    return {"depth": depth, "parent_slot": slot_number(_slot.slot) if _slot is not None else 0}
 
 
 def calling_task() -> tuple[int, bool]:

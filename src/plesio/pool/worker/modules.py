@@ -321,8 +321,9 @@ def check_later_imports() -> None:
 
 def _refuse_replaced(*names: str) -> None:
     helpers, folders = task_helpers.get(), task_search.get()
-    for name, file in with_imports(names).items() if helpers or folders else ():
-        if _differs(name, file, helpers) or (folders != _task_folders and _is_foreign(name, file, folders)):
+    for name, file in with_imports(names).items() if helpers else ((x, _loaded[x]) for x in names if x in _loaded):
+        is_foreign = name in names and folders != _task_folders and _is_foreign(name, file, folders)
+        if is_foreign or _differs(name, file, helpers):
             raise UserError(REPLACED.format(name, file.path))
 
 
