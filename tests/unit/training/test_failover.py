@@ -154,3 +154,11 @@ def test_a_standby_cannot_take_over_while_its_disk_hangs(tmp_path: Path, monkeyp
     wait_for(lambda: "hangs" in obstacle(tmp_path, 1, None), "the standby notices the hang", 60)
     thawed.set()
     wait_for(lambda: not obstacle(tmp_path, 1, None), "the standby can take over again", 60)
+
+
+@pytest.mark.parametrize(("total", "free", "is_refused"), [(1000, 0, True), (1000, 500, False), (0, 0, False)])
+def test_a_standby_needs_free_inodes_if_its_disk_counts_them(
+    total: int, free: int, is_refused: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9, 9, 9, total, free, free, 0, 255)))
+    assert ("inodes" in obstacle(tmp_path, 1, None)) == is_refused

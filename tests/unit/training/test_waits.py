@@ -15,6 +15,7 @@ from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
 from plesio.training.launch import parts_wait
 from plesio.training.launch.waits import WaitReporter
+from plesio.training.learner.bulk import BulkTransfer
 from plesio.training.learner.connection import LearnerConnection
 from plesio.training.learner.meter import Meter
 from plesio.training.reports.status import StatusBoard
@@ -209,3 +210,20 @@ def test_a_second_stall_of_the_synchronizer_is_named_as_early_as_the_first() -> 
     first = run.printed(70.0, running=(), synchronizer=m.SynchronizerStatus(m.STORAGE_FULL, 1, 7))[0]
     run.printed(400.0, learner(0, "done"), running=())
     assert run.printed(12.0, running=(), synchronizer=m.SynchronizerStatus(m.STORAGE_FULL, 2, 7)) == [first]
+
+
+def test_a_learner_that_gets_no_version_is_named_while_the_others_are_idle() -> None:
+    ((_, line),) = Waiting().printed(40.0, learner(0, "idle"), learner(1, "waiting"))
+    assert line.startswith("learner-1 has waited for a version")
+
+
+def test_connections_that_keep_breaking_count_as_one_cut_until_one_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{BulkTransfer.__module__}.time", clock := mock.Mock())
+    bulk, found = BulkTransfer(mock.Mock(), mock.Mock(return_value=None), mock.Mock()), []
+    for now_s in (0, 30, 60, 90):
+        clock.monotonic.return_value = now_s
+        bulk.on_lost()
+        bulk.on_connected(mock.Mock())
+        found.append(bulk.cut_s())
+    clock.monotonic.return_value = 200
+    assert [*found, bulk.cut_s()] == [0, 0, 0, 60, 0]

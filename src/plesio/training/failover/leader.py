@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import shutil
 import socket
@@ -32,6 +33,7 @@ from plesio.wire.handshake import Ticket
 from plesio.wire.tls import Tls, why_invalid
 
 NAME_VARIABLE = "PLESIO_CANDIDATE"  # the name under which a command's coordinators hold the lease
+FREE_FILES = 32  # a leader must be able to create this many files
 UNREACHABLE = "unreachable"  # a standby's working copy has this file while the shared folder is out of reach
 ROOM_VARIABLE = "PLESIO_ROOM_BYTES"  # how much free disk space a standby needs to take over
 NOTE = "leader"
@@ -70,6 +72,8 @@ def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
     if room_bytes and shutil.disk_usage(run_dir).free < room_bytes:
         needs = f"it needs {room_bytes / 2**20:.0f} MiB; free some space"
         return f"the disk of {run_dir} is too full for this standby to take over; {needs}"
+    if room_bytes and (disk := os.statvfs(run_dir)).f_files and disk.f_favail < FREE_FILES:
+        return f"this standby cannot take over: the disk of {run_dir} has too few free inodes; delete some files"
     if room_bytes and (run_dir / UNREACHABLE).exists():
         return "this standby cannot take over: it sees no snapshot in the folder of --dir; check that it can be reached"
     return f"this standby cannot take over: {why}" if (why := why_invalid(tls)) else ""

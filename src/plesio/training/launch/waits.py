@@ -34,6 +34,10 @@ LEFT_OUT = (
     "{names} {have} delivered nothing for over {for_s:.0f} s; "
     "check the link to the synchronizer with `plesio doctor` on the learner's machine"
 )
+HOLDS_UP = (
+    "{names} {have} waited for a version for {for_s:.0f} s, while other learners have no batches left. If that is unusual, "
+    "check the link with `plesio doctor` on that machine, or stop the learner, so that the others get its batches"
+)
 STORAGE_ADVICE = {  # a restart of the synchronizer would not help
     m.STORAGE_FULL: "; the disk of that folder is full, so free some space there",
     m.STORAGE_FAILS: "; check that its storage works and is mounted",
@@ -163,6 +167,8 @@ def _find(
     for x in rows:
         if x.state in STATES:
             yield Reason(x.name, x.state, *STATES[x.state])
+        elif x.state == "waiting" and idle:
+            yield Reason(x.name, "left out at the end", HOLDS_UP, 30.0, x.steps)
         elif x.state == "training":
             yield _no_step(x)
             if idle:

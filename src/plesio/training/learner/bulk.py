@@ -21,6 +21,7 @@ from plesio.wire import channel as wire
 from plesio.wire.resumable import Assembler, MessagePart, OutgoingMessage, PartialMessage
 
 POLL_S = 0.005  # seconds between two checks whether the synchronizer's machine has received a message
+STABLE_S = 90.0  # a connection counts as working when it has delivered a payload, or has lasted this long
 STATE_BYTES = 64 << 30  # the largest state file that a learner accepts
 # Tries to deliver a payload in another way. Returns the message to send instead, without a payload; None if it has failed.
 Detour = Callable[[], Awaitable[msgspec.Struct | None]]
@@ -43,6 +44,8 @@ class BulkTransfer:
         self.subscribe = subscribe
         self.channel: wire.Channel | None = None
         self._lost_s = math.inf  # when the connection broke; inf: it works, or it was never made
+        self._connected_s = -math.inf
+        self._losses = 0, 0.0  # how many connections have broken since one has worked, and when the first of them did
         self.unacknowledged: dict[str, OutgoingMessage] = {}  # key: the message's id; in the order of sending
         self.queue: list[str] = []  # ids of the messages that were not sent on this connection yet
         self.have: PartialMessage | None = None  # how much of an unfinished message the synchronizer has; None: unknown
@@ -55,16 +58,26 @@ class BulkTransfer:
     def on_connected(self, channel: wire.Channel) -> None:
         """Subscribe to versions. Send nothing else until the synchronizer has answered which messages it already has."""
         self.channel, self.have, self._lost_s = channel, None, math.inf
+        self._connected_s = time.monotonic()
         channel.receive_into(self.incoming.buffer_for)
         channel.send(m.encode(self.subscribe(self.incoming.arrived)))
 
     def on_lost(self) -> None:
         if self.channel is not None:
             self.channel, self._lost_s = None, time.monotonic()
+            count, first_s = self._losses
+            self._losses = (count + 1, first_s) if count and self._is_new() else (1, self._lost_s)
+
+    def _is_new(self) -> bool:
+        return time.monotonic() - self._connected_s < STABLE_S
 
     def cut_s(self) -> float:
-        """Return for how long the connection has been broken. Any thread may call this."""
-        return max(0.0, time.monotonic() - self._lost_s)
+        """Return for how long the connection has been broken. Any thread may call this.
+
+        A link that drops all large packets breaks each new connection. From the third loss on, that counts as one cut.
+        """
+        count, first_s = self._losses
+        return max(0.0, time.monotonic() - (first_s if count >= 3 and self._is_new() else self._lost_s))
 
     def send(self, id: str, message: msgspec.Struct, payload: bytes, detour: Detour | None = None) -> None:
         """Send a message, and resend it on each new connection until it is acknowledged. id: different for each message.
@@ -103,6 +116,8 @@ class BulkTransfer:
         if channel is not self.channel:
             return
         message = m.decode("bulk", body)
+        if payload:
+            self._losses = 0, 0.0
         if isinstance(message, MessagePart):
             whole = self.incoming.add(message, payload)
             if whole is not None:
