@@ -298,10 +298,11 @@ def test_a_task_can_be_retried_without_limit(attempts: int) -> None:
     assert pool.task(1).failures == attempts
 
 
-def with_a_broken_machine() -> Bench:
+def with_a_broken_machine(yields_s: float = 0.0) -> Bench:
     """Return a pool whose slot `good` runs task 1, while the tasks 2 to 5 have failed on `full`."""
     pool = Bench("good")
-    pool.submit(1, 5, retries=1)
+    pool.submit(1, yields_s=yields_s)
+    pool.submit(2, 4, retries=1)
     pool.slot_up("full")
     for n in range(2, 6):
         pool.fail("full", n)
@@ -335,6 +336,7 @@ def test_a_machine_that_has_failed_gets_retries_again_after_a_minute_or_if_no_ot
     pool = with_a_broken_machine()
     started_within(pool, 10)
     assert runs(pool.handle(s.SlotLeaves("good", "1"))) == {"full": [2]}
+    assert started_within(with_a_broken_machine(yields_s=5.0), 10) == {"full": [2]}
 
 
 def test_a_retry_prefers_a_machine_on_which_the_task_has_not_failed() -> None:

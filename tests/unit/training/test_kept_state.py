@@ -190,10 +190,20 @@ def test_a_roll_back_behind_a_change_of_the_model_warns(is_buffer: bool, snapsho
     learner = started(Dealer())
     engine: Any = learner.script.engine
     engine.replica.layout.names, engine.replica.layout.untrained, engine.push_log.base.number = ("weight", "bias"), (), 10
-    engine.replica.buffers["mask"] = engine.replica.base_buffers["mask"] = mask = torch.ones(2)
+    engine.replica.buffers["mask"] = engine.replica.base_buffers["mask"] = mask = torch.ones(2, dtype=torch.cfloat).conj()
     train(learner, 1, new_state())
     torch.nn.init.constant_(mask if is_buffer else learner.model.bias, 100)
     train(learner, 1, new_state())
     engine.push_log.base = SimpleNamespace(lineage=2, number=snapshot)
     train(learner, 1, new_state())
     assert capsys.readouterr().err.count("may lack that change") == is_lost
+
+
+def test_a_registered_sum_is_not_empty_after_a_replayed_epoch() -> None:
+    dealer = Dealer()
+    for base in (0, 3):
+        (learner := started(dealer, base)).script.kept.register([state := new_state()])
+        for _ in range(3):
+            state["step"] = 0
+            train(learner, 1, state)
+            assert state["step"] > 0

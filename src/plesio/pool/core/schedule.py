@@ -26,6 +26,7 @@ BURST = 4096  # a transaction stops leasing after this many tasks, so that the c
 UNCONFIRMED_S = 5.0  # a stuck slot loses its queued tasks after this time, even if its node names no slow task
 STREAK = 3  # a node seems broken for a function if so many different tasks in a row have failed there
 AVOID_S = 60.0  # last retries avoid such a node until this long after its last failure
+BUSY_S = 600.0  # last retries do not wait for a slot that has finished no task for this long
 Rank = tuple[float, int]  # (rank by the ordering policy, order of submission); the lowest rank starts first
 
 
@@ -75,7 +76,8 @@ def avoided_nodes(volatile: VolatilePool, task: TaskRecord, now_s: float) -> set
         return set()
     streaks = volatile.failure_streaks.get(task.recipe.fn, {})
     broken = {node for node, (count, last_s) in streaks.items() if count >= STREAK and now_s - last_s < AVOID_S}
-    able = {x.node for x in volatile.slots.values() if not x.leaving and x.offers(task.recipe.requires)}
+    soon = (x for x in volatile.slots.values() if not x.tasks or (x.backlog_s < LONG_S and now_s - x.progress_s < BUSY_S))
+    able = {x.node for x in soon if not (x.leaving or x.spare) and x.offers(task.recipe.requires)}
     others = able - broken - volatile.silent_nodes
     return broken if any((node, task.recipe.fn) not in volatile.not_importable for node in others) else set()
 

@@ -66,7 +66,9 @@ def lenders(tx: PoolTransaction, slot: SlotSchedule, recipe: Recipe) -> list[str
         base = slot.name.removesuffix(SPARE)
         return [base] if slot.name in tx.volatile.unblocked_for_nested and recipe.parent_slot == slot_number(base) else []
     near = (name for name in tx.volatile.waiting if name in tx.durable.slots and tx.durable.slots[name].node == slot.node)
-    return [name for name in near if name + SPARE in tx.volatile.unblocked and _is_deeper(tx, name, recipe)]
+    outer = [name for name in near if name + SPARE in tx.volatile.unblocked and _is_deeper(tx, name, recipe)]
+    chain = [name for name in tx.volatile.waiting if slot.name.startswith(name + SPARE)]
+    return outer + chain if _is_deeper(tx, slot.name.removesuffix(SPARE), recipe) else outer
 
 
 def set_waiting(tx: PoolTransaction, slot: str, running: int | None) -> None:

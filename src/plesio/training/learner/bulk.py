@@ -21,7 +21,7 @@ from plesio.wire import channel as wire
 from plesio.wire.resumable import Assembler, MessagePart, OutgoingMessage, PartialMessage
 
 POLL_S = 0.005  # seconds between two checks whether the synchronizer's machine has received a message
-STABLE_S = 90.0  # a connection counts as working when it has delivered a payload, or has lasted this long
+STABLE_S = 45.0  # a connection counts as working when it has delivered a payload, or has lasted this long
 STATE_BYTES = 64 << 30  # the largest state file that a learner accepts
 # Tries to deliver a payload in another way. Returns the message to send instead, without a payload; None if it has failed.
 Detour = Callable[[], Awaitable[msgspec.Struct | None]]
@@ -103,6 +103,7 @@ class BulkTransfer:
         self.reconnect()
 
     def reconnect(self) -> None:
+        self._losses = 0, 0.0  # the link is not to blame
         if self.channel is not None:
             self.channel.abort()
 

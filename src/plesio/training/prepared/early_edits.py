@@ -118,10 +118,10 @@ class EpochEdits:
         self._newest: tuple[str, int, int] | None = None  # the last changed tensor, and its version's lineage and number
         self._buffers = {} if engine.participant.came_late else self._buffer_sums()  # at the end of the last pass
 
-    def _buffer_sums(self) -> dict[str, str]:
+    def _buffer_sums(self) -> dict[str, tuple[float, float]]:
         found = {} if self._replica.layout.places else self._replica.buffers
         frozen = buffers.frozen(found)
-        return {name: str(buffers.measure(x)) for name, x in found.items() if name not in frozen}  # as text, NaN equals NaN
+        return buffers.byte_sums({name: x for name, x in found.items() if name not in frozen})
 
     def _measure(self) -> dict[str, torch.Tensor]:
         layout, parameters = self._replica.layout, self._replica.parameters

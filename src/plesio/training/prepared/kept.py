@@ -157,10 +157,11 @@ class KeptState:
             elif time.monotonic() - kept.saved_s >= pause_s:
                 self._save(kept)
 
-    def after_replayed_pass(self, batches_before: int, batches: int) -> None:
-        """Undo the replay's changes after the run's newest epoch, because no batch that counts may follow.
+    def before_replayed_batch(self, batches_before: int, batches: int) -> None:
+        """Undo the replay's changes in the run's newest epoch, because no batch that counts may follow.
 
-        The arguments are the batches of all learners until the start and the end of this pass.
+        The arguments are the batches of all learners before this pass, and with it.
+        After the pass would be too late: a sum over the epoch could then be empty.
         """
         if batches_before < self._script.engine.participant.units.dealt <= batches:
             for kept in self._objects:

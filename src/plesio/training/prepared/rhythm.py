@@ -44,9 +44,12 @@ class Rhythm:
         Unusual calls come from steps that GradScaler skips, mostly when a process starts. A late or slow learner must
         not assume that all steps of the run had such calls.
         """
-        unusual = calls - self.usual_calls * own_steps
+        usual = self.usual_calls
+        if 4 * sum(x > usual for x in self._samples) >= MOST_SAMPLES:  # so many are no exceptions
+            return steps * calls // own_steps
+        unusual = calls - usual * own_steps
         weight = steps if unusual < -1 else min(steps, own_steps * most_factor)  # -1: the first call can count as `early`
-        return self.usual_calls * steps + int(unusual * weight // max(1, own_steps))
+        return usual * steps + int(unusual * weight // max(1, own_steps))
 
     @property
     def is_sparse(self) -> bool:

@@ -207,7 +207,7 @@ class Following:
         own_first, first = (rhythm.first[0], rhythm.first_calls) if self.late else (self.origin.own_steps, self.early)
         own, calls = (script.own_steps - own_first, calls - first) if rhythm.count else (0, 0)
         batches = (script.moment.batches - self.origin.batches) // self.scale
-        knows_batches = steps <= batches and not (script.equal_parts or script.resumption.resumed)
+        knows_batches = max(steps, calls // self.scale) <= batches and not (script.equal_parts or script.resumption.resumed)
         if own and knows_batches and calls <= script.own_batches:
             return min(batches, steps * calls // own)
         return rhythm.dense_position(steps, own, calls, script.learners / self.scale)

@@ -208,7 +208,6 @@ class PreparedScript:
             if not self.passes:
                 self.between_passes, self.engine.meter.phase = True, "between epochs"
                 if self.replaying and self.passed > passed and not self.equal_parts:
-                    self.kept.after_replayed_pass(passed, self.passed)
                     self.replayed_edits.after_pass()
                 elif self.own_steps > steps + 1 and not self.replaying:  # a pass for each step would make this too slow
                     self._epoch_edits.after_pass(self.optimizer_steps)
@@ -259,8 +258,9 @@ class PreparedScript:
     def begin_untrained_batch(self) -> None:
         """Record a batch that does not count. In a replay, an iteration ends when an optimizer steps again."""
         if not self.replaying:
-            self.begin_batch()
-        elif self._stepped:  # the script has stepped on a batch of another loader
+            return self.begin_batch()
+        self.kept.before_replayed_batch(self.passed, self.moment.batches)
+        if self._stepped:  # the script has stepped on a batch of another loader
             self._batches_end_iterations = False
 
     def _end_iteration(self) -> None:

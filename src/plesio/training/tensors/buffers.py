@@ -151,6 +151,11 @@ def marks(buffers: Mapping[str, Tensor]) -> dict[str, float]:
     return dict(zip(last, found.tolist(), strict=True))
 
 
+def byte_sums(tensors: Mapping[str, Tensor]) -> dict[str, tuple[float, float]]:
+    """Return `measure` of each dense tensor's bytes. Unlike `checksums`, it notices if 512 ones of a mask become zeros."""
+    return {name: measure(_raw(x)) for name, x in tensors.items() if x.layout == torch.strided and x.numel()}
+
+
 def _raw(tensor: Tensor) -> Tensor:
     """Return the tensor's bytes."""
     return tensor.detach().resolve_conj().contiguous().reshape(-1).view(torch.uint8)
