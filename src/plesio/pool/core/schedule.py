@@ -72,7 +72,7 @@ def avoided_nodes(volatile: VolatilePool, task: TaskRecord, now_s: float) -> set
 
     A node with a full disk fails at once, and so it is always free. It would use up the retries of a whole backlog.
     """
-    if not task.is_last_retry or task.recipe.yields_s > 0:
+    if not task.is_last_retry:
         return set()
     streaks = volatile.failure_streaks.get(task.recipe.fn, {})
     broken = {node for node, (count, last_s) in streaks.items() if count >= STREAK and now_s - last_s < AVOID_S}

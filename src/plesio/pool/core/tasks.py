@@ -55,7 +55,8 @@ class TaskRecord(msgspec.Struct, gc=False):
 
     @property
     def is_last_retry(self) -> bool:
-        return 0 < self.recipe.retries == self.failures
+        """Would one more failure end the task? A task that yields does not count, because it needs a slot for long."""
+        return 0 < self.recipe.retries == self.failures and not self.recipe.yields_s
 
     @property
     def may_run(self) -> bool:

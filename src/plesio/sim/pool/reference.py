@@ -14,6 +14,7 @@ import msgspec
 
 from plesio.core.shared_facts import LeaderElected
 from plesio.pool.core import facts as f
+from plesio.pool.core.failures import BY_RETRIES
 from plesio.pool.core.options import QueueSettings, Recipe, task_id
 from plesio.pool.core.state import DurablePool, apply, freeze
 from plesio.pool.core.transaction import PoolState
@@ -37,6 +38,14 @@ class ReferenceTask(msgspec.Struct):
     lives: int = 1  # how often the task may end: once, and once more each time that a user retries it
     ends: int = 0
     failures: int = 0
+    used_retries: int = 0
+
+    @property
+    def line(self) -> tuple[Any, ...]:
+        """Tasks with the same line start in the order of submission. Each function has its own line for last retries."""
+        recipe = self.recipe
+        is_last = 0 < recipe.retries == self.used_retries and not recipe.yields_s
+        return recipe.queue, recipe.priority, recipe.requires, recipe.fn if is_last else ""
 
 
 class PoolReference:
@@ -54,6 +63,7 @@ class PoolReference:
         self.settings: dict[str, QueueSettings] = {}
         self.tokens: dict[str, tuple[float, float]] = {}  # queue -> (n, time): n tasks could start at this time
         self.slots: dict[str, f.SlotJoined] = {}
+        self.failed_s: dict[tuple[str, str], list[float]] = {}  # (node, function) -> its failures since its last success
         self.order = 0
         self.now_s = self.latest_s = 0.0
         self.fold = DurablePool()
@@ -101,8 +111,23 @@ class PoolReference:
             failed = {node for node, fn in volatile.not_importable if fn == head.recipe.fn}
             able = [slot for slot in idle if slot.offers(ready.requires) and slot.node not in failed]
             able = [slot for slot in able if self._has_resources(slot.name, head.recipe)]
+            able = [slot for slot in able if not self._may_avoid(self.tasks[head.id], slot.name)]
             assert not able, f"task {head.id} waits while {able[0].name} is idle"
         self._check_copies(state)
+
+    def _may_avoid(self, task: ReferenceTask, slot: str) -> bool:
+        """Is this a last retry, and has its function failed three times in a row on the slot's node, last within 60 s?"""
+        times_s = self.failed_s.get((self.slots[slot].node, task.recipe.fn), [])
+        return bool(task.line[-1]) and len(times_s) >= 3 and self.now_s - times_s[-1] < 60
+
+    def _note_failure(self, fact: f.AttemptFailed | f.TaskDied) -> None:
+        if fact.kind in BY_RETRIES and fact.slot in self.slots:
+            self.tasks[fact.id].used_retries += 1
+            self.failed_s.setdefault((self.slots[fact.slot].node, self.tasks[fact.id].recipe.fn), []).append(self.latest_s)
+
+    def _died(self, fact: f.TaskDied) -> None:
+        self._note_failure(fact)
+        self._end(fact.id, "dead", fact.kind)
 
     def _check_copies(self, state: PoolState) -> None:
         """Check new second copies. Beyond the allowed share, only the one task in which a slot hangs may get a copy."""
@@ -158,19 +183,17 @@ class PoolReference:
     def _check_order(self, task: ReferenceTask, slot: str) -> None:
         """Check that no other waiting task should have got the slot before `task`."""
         rank = (task.queued_s - task.recipe.priority * self.step_s, task.order)
-        key = (task.recipe.queue, task.recipe.priority, task.recipe.requires)
         heads: dict[tuple[Any, ...], ReferenceTask] = {}
         for other in self.tasks.values():
             if other.state == "waiting" and other is not task and self._may_start(other, self.now_s):
-                recipe = other.recipe
-                heads.setdefault((recipe.queue, recipe.priority, recipe.requires), other)
-        for other_key, other in heads.items():
-            if other_key == key:
+                heads.setdefault(other.line, other)
+        for line, other in heads.items():
+            if line == task.line:
                 assert other.order > task.order, f"{task.id} is leased before {other.id}, which was submitted earlier"
             settings = self.settings.get(other.recipe.queue, QueueSettings())
             if settings.paused or settings.rate_per_s or other.recipe.fn in self.scarce:
                 continue
-            if self._has_resources(slot, other.recipe):
+            if self._has_resources(slot, other.recipe) and not self._may_avoid(other, slot):
                 first = (other.queued_s - other.recipe.priority * self.step_s, other.order)
                 assert rank <= first, f"{task.id} overtakes {other.id}: {rank}, {first}"
 
@@ -198,6 +221,8 @@ class PoolReference:
         assert len(set(fact.ids)) == len(fact.ids)
         for id, result in zip(fact.ids, fact.results, strict=True):
             self._end(id, "done", "", result)
+            if fact.slot in self.slots:
+                self.failed_s.pop((self.slots[fact.slot].node, self.tasks[id].recipe.fn), None)
 
     def _cancelled(self, fact: f.TasksCancelled) -> None:
         for id in fact.ids:
@@ -206,7 +231,7 @@ class PoolReference:
     def _revived(self, fact: f.TaskRevived) -> None:
         task = self.tasks[fact.id]
         assert task.state == "dead"
-        task.state, task.due_s = "waiting", 0.0
+        task.state, task.due_s, task.used_retries = "waiting", 0.0, 0
         task.lives += 1
 
     def _requeue(self, id: int, slot: str, due_s: float = 0.0) -> None:
@@ -220,6 +245,7 @@ class PoolReference:
 
     def _failed(self, fact: f.AttemptFailed) -> None:
         self.tasks[fact.id].failures += 1
+        self._note_failure(fact)
         self._requeue(fact.id, fact.slot, fact.due_s)
 
     def _yielded(self, fact: f.TaskYielded) -> None:
@@ -251,7 +277,7 @@ class PoolReference:
         f.TasksSubmitted: _submitted,
         f.TasksLeased: _leased,
         f.TasksDone: _done,
-        f.TaskDied: lambda model, fact: model._end(fact.id, "dead", fact.kind),
+        f.TaskDied: _died,
         f.TasksCancelled: _cancelled,
         f.TaskRevived: _revived,
         f.TasksReturned: _returned,
