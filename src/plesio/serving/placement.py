@@ -54,7 +54,7 @@ class ReplicaPlacement(Protocol):
         """Run one replica until it ends, and describe its end. After a cancellation, it ends by the next call."""
 
     async def waits_for(self, name: str) -> tuple[str, bool]:
-        """For a replica that has not connected yet, return what it does, and whether its process has started."""
+        """Return why the replica has not connected yet, and whether the replica's process has started."""
 
     def log_of(self, name: str) -> str:
         """Tell the user where a replica's output is."""

@@ -23,7 +23,8 @@ def interrupt_at(turn):
 
 with plesio.connect(workers=0) as client:
     lock, interruptions = client.lock("file"), 0
-    for turn in range(80):
+    for turn in range(1000):  # a slow reply causes more calls
+        before = interruptions
         try:
             interrupt_at(turn)
             with lock:
@@ -32,5 +33,7 @@ with plesio.connect(workers=0) as client:
             interruptions += 1
         sys.setprofile(None)
         lock.acquire(timeout=60).release()
-    assert 30 < interruptions < 80, interruptions
+        if turn >= 80 and interruptions == before:
+            break
+    assert interruptions == before > 30, "the last turn must come after all calls"
     print("the lock was free after each interruption")

@@ -26,7 +26,7 @@ def note_unleased(tx: PoolTransaction, heartbeat: NodeUp) -> None:
     running = zip(heartbeat.slots, heartbeat.running, strict=False)
     ids = (id for (name, _), id in running if name not in tx.durable.slots and name not in heartbeat.waiting)
     recipes = (tx.tasks.records[id].recipe for id in ids if id in tx.tasks.records)
-    tx.volatile.unleased[heartbeat.node] = [x for x in recipes if not x.yields_s]  # such a task may never end by itself
+    tx.volatile.unleased[heartbeat.node] = [x for x in recipes if not x.yields_s]  # a task that yields may never end
 
 
 def in_use(tx: PoolTransaction, but: Collection[str] = ()) -> Use:
@@ -55,7 +55,7 @@ def explain_unmet(volatile: VolatilePool, requires: tuple[tuple[str, float], ...
     tags = [f"{tag}={amount:g}" for tag, amount in requires if not tag.startswith(RESERVED)]
     nodes = {slot.node for slot in volatile.slots.values() if slot.offers(requires)} if tags or volatile.silent_nodes else ()
     if nodes and volatile.silent_nodes.issuperset(nodes):
-        return f"the `plesio worker` of {min(nodes)} is stopped or hangs, or its link is down; check both"
+        return f"the `plesio worker` of {min(nodes)} is stopped or hangs, or its link is down; check that machine"
     if nodes or not tags:
         return ""
     return f"no worker has {' and '.join(tags)}; start one with `plesio worker --tag {' --tag '.join(tags)}`"

@@ -55,7 +55,7 @@ class TaskRecord(msgspec.Struct, gc=False):
 
     @property
     def is_last_retry(self) -> bool:
-        """Would one more failure end the task? A task that yields does not count, because it needs a slot for long."""
+        """Is the next attempt the last retry? A task that yields does not count, because it needs a slot for long."""
         return 0 < self.recipe.retries == self.failures and not self.recipe.yields_s
 
     @property
@@ -192,7 +192,7 @@ class TaskTable:
 
     def ready_queue(self, task: TaskRecord) -> ReadyQueue:
         """Return the ready queue for this task."""
-        recipe, last = task.recipe, task.recipe.fn if task.failures and task.is_last_retry else ""
+        recipe, last = task.recipe, task.recipe.fn if task.is_last_retry else ""
         key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires, recipe.depth, last)
         ready = self.ready_queues.get(key)
         if ready is None:

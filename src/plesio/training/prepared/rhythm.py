@@ -45,7 +45,7 @@ class Rhythm:
         not assume that all steps of the run had such calls.
         """
         usual = self.usual_calls
-        if 4 * sum(x > usual for x in self._samples) >= MOST_SAMPLES:  # so many are no exceptions
+        if 4 * sum(x > usual for x in self._samples) >= MOST_SAMPLES:  # such frequent extra calls are part of the loop
             return steps * calls // own_steps
         unusual = calls - usual * own_steps
         weight = steps if unusual < -1 else min(steps, own_steps * most_factor)  # -1: the first call can count as `early`
