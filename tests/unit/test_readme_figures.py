@@ -22,19 +22,19 @@ def percent_range(shares: list[float]) -> str:
     return f"{100 * min(shares):.0f} to {100 * max(shares):.0f} %"
 
 
-def seconds(method: str, mbps: float) -> list[float]:
-    """Return the seconds to a loss of 2.6 for each run of a method on a link. The files `longer*` do not count."""
-    cells = [cell for file in load("links_text*/[!l]*.json") for cell in file["cells"]]
+def seconds(method: str, mbps: float, files: str = "[!l]*", loss: float = 2.6) -> list[float]:
+    """Return the seconds to a loss for each run of a method on a link. By default, the files `longer*` do not count."""
+    cells = [cell for file in load(f"links_text*/{files}.json") for cell in file["cells"]]
     curves = [cell["points"] for cell in cells if (cell["method"], cell["mbps"]) == (method, mbps)]
-    return [next((point["seconds"] for point in curve if point["loss"] <= 2.6), math.inf) for curve in curves]
+    return [next((point["seconds"] for point in curve if point["loss"] <= loss), math.inf) for curve in curves]
 
 
 def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     runs = [file["kills"] for file in load("churn*.json")]
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
-    assert len(runs) == 14
-    assert f"In fourteen runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert len(runs) == 15
+    assert f"In fifteen runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
 
@@ -58,6 +58,12 @@ def test_the_table_has_the_median_and_the_range_of_all_runs() -> None:
     assert "At 5 Mbit/s, **plesio is slower than one machine alone**" in README
     tuned = seconds("script:averaging75", 5)
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
+
+
+def test_the_longer_run_has_the_medians_of_all_its_files() -> None:
+    peer, own = (seconds(method, 20, "longer*", 2.2) for method in ("ddp:powersgd8-fp16", "default"))
+    assert (len(peer), peer.count(math.inf), own.count(math.inf)) == (12, 2, 2)
+    assert f"a median of {median(peer):.0f} s in twelve runs, and plesio {median(own):.0f} s" in README
 
 
 def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
