@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import inspect
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -33,8 +34,9 @@ def copies(modules: Sequence[Any]) -> list[Any]:
     known: dict[int, Any] = {}  # the `memo` of deepcopy
     for layer in (layer for module in modules for layer in module.modules()):
         for hook in (*layer._forward_hooks.values(), *layer._forward_pre_hooks.values()):
-            if inspect.ismethod(hook) and not _is_module(hook.__self__):
-                known[id(hook)] = hook
+            function = hook.func if isinstance(hook, functools.partial) else hook
+            if inspect.ismethod(function) and not _is_module(function.__self__):
+                known[id(function)] = function
         for value in vars(layer).values():
             if isinstance(value, sys.modules["torch"].Tensor) and not value.is_leaf:  # such as the weight of `weight_norm`
                 known[id(value)] = value.detach().clone()

@@ -92,6 +92,8 @@ def test_a_trainer_that_takes_over_keeps_the_best_checkpoint_and_no_epoch_is_add
     kept = Path(json.loads((tmp_path / "1.json").read_text())["best"])
     assert json.loads((kept / "trainer_state.json").read_text())["epoch"] == 1
     assert json.loads((tmp_path / "runs/run/summary.json").read_text())["units"]["applied"] == 5 * 24
+    history = json.loads((tmp_path / "1.json").read_text())["history"]
+    assert [entry["epoch"] for entry in history if "eval_loss" in entry][:2] == [1, 2], "from the former first learner"
     assert "plesio: " not in restarted
     assert "eval_loss" in survivor and "train_runtime" in survivor
 

@@ -31,6 +31,10 @@ class Watch(TrainerCallback):
         self.out = Path(out)
         self.kill = kill
         self.saves: list[int] = []
+        self.log: list[dict[str, float]] = []  # only the entries of this process
+
+    def on_log(self, args, state, control, **kwargs) -> None:  # type: ignore[no-untyped-def]
+        self.log.append(state.log_history[-1])
 
     def on_save(self, args, state, control, **kwargs) -> None:  # type: ignore[no-untyped-def]
         self.saves.append(state.global_step)
@@ -85,8 +89,8 @@ def main(out: str, *words: str) -> None:
     trainer.save_model(f"{out}/model")
     with open(f"{out}/{run.index}.json", "w") as file:
         state = trainer.state
-        found = {"log": state.log_history, "saves": watch.saves, "step": run.step, "best": state.best_model_checkpoint}
-        json.dump(found, file)
+        found = {"log": watch.log, "saves": watch.saves, "step": run.step, "best": state.best_model_checkpoint}
+        json.dump(found | {"history": state.log_history}, file)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from typing import Any
@@ -126,6 +127,7 @@ class Towers:
         self.item, self.user = (nn.utils.weight_norm(nn.Linear(2, 2)) for _ in range(2))
         self.lock = Lock()
         self.user.register_forward_hook(self.hook)
+        self.item.register_forward_hook(partial(self.hook, "item"))
 
     def hook(self, *_: object) -> None: ...
 

@@ -23,7 +23,8 @@ QUEUE = ("name", "waiting", "running", "paused", "rate_per_s", "capacity")
 LOCK = ("kind", "name", "value", "holders", "waiting")
 STATES = ("waiting", "ready", "leased", "done", "dead", "cancelled")
 NOT_RETRIABLE = (
-    "another task has their key, or they need a failed task that was not retried, or a value that the pool has freed; "
+    "a task cannot be retried if another task has its key, if it needs a failed task that is not retried with it, "
+    "or if it needs a value that the pool has freed; "
     "`plesio tasks show NAME` lists the tasks that a task needs"
 )
 MOST_SHOWN_BYTES = 1 << 20  # `plesio tasks show` does not print a larger result

@@ -22,8 +22,8 @@ class StageFormat:
 
     A stage that `can_end` a chain turns values into bytes. It must define payload_bytes, write and read.
     A stage that `can_lead` computes an inner tensor, which the next stage encodes. It may define side_bytes, inner_shape
-    and split to add side information to the packet, such as indices of values. It must also define add, unless it is
-    `plain`: then the decoded inner tensor is already the result.
+    and split to add side information to the packet, such as indices of values. By default, a stage is `plain`: the decoded
+    inner tensor is already the result. Otherwise, set `plain` to False, and define add.
     """
 
     name: ClassVar[str]  # the name under which the codec is registered
@@ -41,7 +41,7 @@ class StageFormat:
 
     @property
     def stamp(self) -> Stamp:
-        """This stage's registered name and arguments, which packets contain. Raises UserError if one is not an int."""
+        """The name and arguments that identify this stage in a packet. Raises UserError if an argument is not an int."""
         arguments = {field.name: getattr(self, field.name) for field in fields(self)}  # type: ignore[arg-type]
         for name, value in arguments.items():
             if type(value) is not int:

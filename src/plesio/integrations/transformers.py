@@ -266,6 +266,8 @@ class RunFlow(DefaultFlowCallback):
                     self._adopt_patience(saved.get("stateful_callbacks", {}))
                 for name in ("best_metric", "best_global_step", "best_model_checkpoint"):
                     setattr(state, name, saved.get(name))
+                later = [entry for entry in state.log_history if entry.get("step", 0) > saved["global_step"]]
+                state.log_history[:] = saved.get("log_history", []) + later
                 behind = max(0, saved["global_step"] + 1 - state.global_step)  # a checkpoint's name is its step
                 state.global_step += behind
                 self.trainer._globalstep_last_logged += behind  # the next logged loss is a mean since that step

@@ -174,6 +174,19 @@ def test_other_names_of_a_dicts_entries_get_the_saved_values_unless_the_script_h
     assert (ema.bias.item(), epochs, state["center"].item(), constant.item()) == (20, [0, 1], 1, 0)
 
 
+def test_tensors_in_a_tuple_get_the_saved_values_in_place() -> None:
+    dealer = Dealer()
+    for base in (0, 3):
+        ema = torch.nn.Linear(1, 1).requires_grad_(False)
+        ema.bias.zero_()
+        state = new_state() | {"shadow": tuple(ema.state_dict().values())}
+        (learner := started(dealer, base)).script.kept.register([state])
+        if not base:
+            train(learner, 2, state, ema)
+            next(iter(learner.loaders[0]))
+    assert ema.bias.item() == state["shadow"][1].item() == 20
+
+
 def test_a_replay_does_not_count_if_no_batch_is_left_after_it() -> None:
     dealer = Dealer()
     for base in (0, 3):  # the first script fails after its training

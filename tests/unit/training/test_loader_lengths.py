@@ -135,6 +135,11 @@ def test_a_class_of_another_library_with_the_name_of_torchs_is_refused_with_its_
         sort([type("DataLoader", (), {"__module__": "fastai.data"})()], first=True)
 
 
+def test_batches_from_a_trainers_own_iterable_are_refused_with_a_way_out() -> None:
+    with pytest.raises(UserError, match=r"DataLoader\(dataset, batch_size=None\)"):
+        sort([iter(range(3))], first=False)
+
+
 def test_a_loss_gets_the_size_of_the_whole_data_set_and_a_progress_line_gets_the_share() -> None:
     learner = learners(lambda: [DataLoader(numbers(), BATCH)])[0]
     for index, _ in enumerate(loader := learner.loaders[0]):

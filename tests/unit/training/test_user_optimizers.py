@@ -422,6 +422,17 @@ def test_a_change_of_one_number_in_a_frozen_parameter_is_noticed(joined: Any) ->
         learner.replica.check_frozen()
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool])
+def test_pruning_half_of_a_frozen_mask_is_noticed(dtype: torch.dtype) -> None:
+    model = torch.nn.Linear(32, 32)
+    model.mask = torch.nn.Parameter(torch.ones(32, 32, dtype=dtype), requires_grad=False)
+    replica = Replica([model], [torch.optim.SGD([model.weight, model.bias])], None)
+    replica.keep_state()
+    model.mask[:16] = 0
+    with pytest.raises(UserError, match="changes the frozen parameter"):
+        replica.check_frozen()
+
+
 def test_a_frozen_parameter_that_drifts_slowly_is_noticed() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.Linear(2, 1))
     replica = Replica([model], [torch.optim.SGD(model[1].parameters())], None)

@@ -69,7 +69,10 @@ class RolloutDispatcher:
         self._events.put((self._weights.__setitem__, version, weights))
 
     def get(self, timeout: float) -> Any:
-        """Return the next sample, or the id of a group with equal rewards. Raises queue.Empty, or the first error."""
+        """Return the next sample. If a group has no samples because its rewards were equal, return its id instead.
+
+        Raises queue.Empty after `timeout` seconds. If the dispatcher's thread has caught errors, raises the first one.
+        """
         self._events.put((self._on_waiting,))
         if self._notice_s is None or time.monotonic() > self._notice_s:
             if self._notice_s is not None:

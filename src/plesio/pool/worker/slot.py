@@ -217,7 +217,7 @@ class WorkerSlot:
                     )
 
     def _return_tasks(self, ids: tuple[int, ...], requeued: bool = False) -> None:
-        """Return these tasks to the pool if they are still queued. Cancel those that run concurrently."""
+        """Drop these tasks if queued, and give them back unless the pool has `requeued` them. Cancel concurrent ones."""
         unwanted = set(ids)
         if self.concurrent is not None:
             self.concurrent.cancel(unwanted)

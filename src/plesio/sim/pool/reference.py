@@ -116,9 +116,13 @@ class PoolReference:
         self._check_copies(state)
 
     def _may_avoid(self, task: ReferenceTask, slot: str) -> bool:
-        """Is this a last retry, and has its function failed three times in a row on the slot's node, last within 60 s?"""
-        times_s = self.failed_s.get((self.slots[slot].node, task.recipe.fn), [])
-        return bool(task.line[-1]) and len(times_s) >= 3 and self.now_s - times_s[-1] < 60
+        """Is this a last retry whose function keeps failing on the slot's node, and could another node run it?"""
+        node, needs = self.slots[slot].node, task.recipe.requires
+        times_s = self.failed_s.get((node, task.recipe.fn), [])
+        if not (task.line[-1] and len(times_s) >= 3 and self.now_s - times_s[-1] < 60):
+            return False
+        others = (dict(x.tags) for x in self.slots.values() if x.node != node)
+        return any(all(tags.get(tag, 0.0) >= amount for tag, amount in needs) for tags in others)
 
     def _note_failure(self, fact: f.AttemptFailed | f.TaskDied) -> None:
         if fact.kind in BY_RETRIES and fact.slot in self.slots:

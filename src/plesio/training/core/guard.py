@@ -90,7 +90,7 @@ def _go_back(tx: RunTransaction) -> None:
 
 
 def awaits_last_loss(tx: RunTransaction) -> bool:
-    """Return whether a run that is over still waits for a learner that measures its last version."""
+    """Return whether the run must wait for its last version's held-out loss. If so, set when to check again."""
     assert tx.durable.merged is not None
     last = tx.durable.losses.candidates.get(tx.durable.merged.number)
     until_s = tx.volatile.closed_s + MEASURE_WAIT_S + 4 * tx.volatile.evaluation_cost_s

@@ -1,4 +1,7 @@
-"""Decides when a round closes, which pushes it accepts, and which learner uploads its state or measures the loss. Pure."""
+"""Decides when a round closes, which pushes it accepts, and how it weighs them. Pure.
+
+Also chooses the learners that upload their state or measure the loss.
+"""
 
 from __future__ import annotations
 
@@ -159,9 +162,10 @@ def _clocks(tx: RunTransaction, names: Iterable[str], pushes: Iterable[Contribut
 
 
 def _factors(tx: RunTransaction, held: list[Contribution], every: float) -> tuple[float, ...]:
-    """Return the factor of each push in the merge: its weight; for a delta, multiplied by `_share_of_round`.
+    """Weigh the pushes: return their factors from `merge.weights`. For deltas, multiply them by `_share_of_round`.
 
-    `every`: the mean number of local steps that a delta covers. `start.first_share` can reduce the first factors.
+    In the first round of each fragment, `start.first_share` can reduce the factors of deltas further.
+    `every`: the mean number of local steps that a delta covers.
     """
     durable, strategy = tx.durable, tx.strategy()
     assert durable.merged is not None

@@ -62,7 +62,7 @@ class WeightEdits:
         names = replica.layout.names
         own = {names[i]: shards.local(p).detach() for i, p in enumerate(replica.parameters) if i not in skipped}
         marks = {name: mark for name, mark in buffers.marks(replica.buffers).items() if mark == mark}  # without NaN
-        return {**buffers.checksums(own), **marks}
+        return {**buffers.checksums(own, wide_below=1 << 14), **marks}
 
     def _with_states(self) -> dict[str, float]:
         optimizers = self._replica.optimizers.steppers

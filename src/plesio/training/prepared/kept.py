@@ -234,10 +234,13 @@ def _load(kept: KeptObject, state: Any) -> None:
 
 
 def _mutable_parts(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    for key, part in state.items() if isinstance(state, dict) else enumerate(state) if isinstance(state, list) else ():
+    parts = state.items() if isinstance(state, dict) else enumerate(state) if isinstance(state, list | tuple) else ()
+    for key, part in parts:
         if isinstance(part, MUTABLE):
             yield (inner := f"{path}/{key!r}"), part
             yield from _mutable_parts(part, inner)
+        elif type(part) is tuple:
+            yield from _mutable_parts(part, f"{path}/{key!r}")
 
 
 def _written_into(originals: dict[str, Any], path: str, new: Any) -> Any:
@@ -245,6 +248,8 @@ def _written_into(originals: dict[str, Any], path: str, new: Any) -> Any:
 
     The script may have other names for the original, as with a registered `ema.state_dict()`.
     """
+    if type(new) is tuple:
+        return tuple(_written_into(originals, f"{path}/{index}", x) for index, x in enumerate(new))
     old = originals.get(path)
     if old is new or not any(isinstance(old, kind) and isinstance(new, kind) for kind in MUTABLE):
         return new

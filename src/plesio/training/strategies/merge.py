@@ -1,4 +1,4 @@
-"""Computes the weight of each push in a round. The synchronizer then merges the pushes with these weights. Pure."""
+"""Computes the weights of a round's pushes. `training.core.rounds._factors` turns them into the final factors. Pure."""
 
 from __future__ import annotations
 
@@ -15,11 +15,15 @@ def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[i
     For deltas, `training.core.rounds._factors` scales these factors down afterwards: if only some learners have pushed, and
     in the first round of a run with an adaptive outer optimizer and without synchronous rounds.
 
-    The rule gives each learner a weight. 'mean': 1. 'tokens': the learner's tokens. 'token-weighted' and 'radial':
-    tokens^2 / steps (arXiv 2604.21428). Then the weights are scaled, so that their sum is 1. If a learner sent several
-    pushes, each push gets the learner's whole weight, because deltas add up. A gradient's `weight` replaces its tokens.
-    'each': every factor is 1. 'age-weighted': the factors of 'mean', each divided by sqrt(1 + age).
-    `ages`: for each push, how many whole rounds were merged after its base.
+    Four rules give each learner a weight, and then scale the learners' weights so that their sum is 1:
+    - 'mean': the same weight for all learners.
+    - 'tokens': the learner's number of tokens.
+    - 'token-weighted' and 'radial': tokens^2 / steps (arXiv 2604.21428).
+    If a push's field `weight` is not 0, it counts instead of the push's tokens. If a learner sent several pushes, each
+    push gets the learner's whole weight, because deltas add up.
+
+    With 'each', every factor is 1. With 'age-weighted', each factor of 'mean' is divided by sqrt(1 + age).
+    `ages`: for each push, the merged steps that its base lacks, divided by (`strategy.every` * live learners), rounded down.
     """
     if rule == "each":
         return (1.0,) * len(contributions)

@@ -119,10 +119,15 @@ def mean(parts: Sequence[Mapping[str, Tensor]], weights: Sequence[float]) -> dic
     return found
 
 
-def checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return a number for each tensor, which changes with its values. Torch's own counters miss writes through `.data`."""
+def checksums(tensors: Mapping[str, Tensor], wide_below: int = 1 << 22) -> dict[str, int]:
+    """Return a number for each tensor, which changes with its values. Torch's own counters miss writes through `.data`.
+
+    A tensor with fewer than `wide_below` numbers gets a sum with 64 bits. A narrow sum is faster, but it overflows.
+    It stays the same if 512 ones become zeros, for example.
+    """
     real = (torch.view_as_real(x.detach()) if x.is_complex() else x.detach() for x in tensors.values())
-    sums = [x.view(kind := INTEGERS[x.element_size()]).sum(dtype=kind) for x in real]
+    bits = (x.view(INTEGERS[x.element_size()]) for x in real)
+    sums = [x.sum(dtype=torch.int64 if x.numel() < wide_below else x.dtype) for x in bits]
     return dict(zip(tensors, torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else [], strict=True))
 
 
@@ -152,7 +157,7 @@ def marks(buffers: Mapping[str, Tensor]) -> dict[str, float]:
 
 
 def byte_sums(tensors: Mapping[str, Tensor]) -> dict[str, tuple[float, float]]:
-    """Return `measure` of each dense tensor's bytes. Unlike `checksums`, it notices if 512 ones of a mask become zeros."""
+    """Return `measure` of each dense tensor's bytes. Unlike `checksums`, it never overflows."""
     return {name: measure(_raw(x)) for name, x in tensors.items() if x.layout == torch.strided and x.numel()}
 
 
