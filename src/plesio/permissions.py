@@ -64,10 +64,27 @@ def check_way(path: Path, *, must_exist: bool = False) -> None:
             raise
 
 
+def folders_with(file: str, place: Path) -> list[Path]:
+    """Return `place` if it has this file, or else its subfolders that have it. Skips what another user has planted there."""
+    if _has_own(place, file):
+        return [place]
+    return [folder for folder in sorted(place.glob("*")) if _has_own(place, folder.name, file)]
+
+
+def _has_own(path: Path, *names: str) -> bool:
+    try:
+        if not path.joinpath(*names).is_file():
+            return False
+        for name in names:
+            _check_owner(path := path.absolute() / name)
+    except (UserError, OSError):
+        return False
+    return True
+
+
 def import_from(folder: str) -> None:
-    """Search this folder first for modules. If it is public, importing another user's file from it raises UserError."""
-    if is_public(folder):
-        _FolderGuard(folder).install()
+    """Search this folder first for modules. From now on, importing another user's file from a public folder is refused."""
+    _FolderGuard([x for x in (folder, os.getcwd()) if is_public(x)]).install()
     sys.path.insert(0, folder)
 
 
@@ -137,13 +154,15 @@ class SourceOnlyLoader(SourceFileLoader):
 
 
 class _FolderGuard(ImportGuard):
-    """Checks the modules of a public folder, and their bytecode."""
+    """Checks the modules and the bytecode below these folders, and in each public folder of `sys.path`."""
 
-    def __init__(self, folder: str) -> None:
-        self.folder = folder
+    def __init__(self, folders: list[str]) -> None:
+        self.folders = folders
 
     def check(self, spec: ModuleSpec, file: Path) -> None:
-        if not file.is_relative_to(self.folder):
+        searched = str(file).rsplit("/", spec.name.count(".") + 1 + (spec.submodule_search_locations is not None))[0]
+        is_exposed = not searched.endswith("-packages") and is_public(searched)
+        if not (is_exposed or any(map(file.is_relative_to, self.folders))):
             return
         check_way(file, must_exist=True)
         try:

@@ -264,7 +264,7 @@ def test_values_that_json_does_not_have_travel_as_objects(up: Up) -> None:
 
 def test_a_result_too_large_for_json_gets_413_and_the_python_client_can_fetch_it(up: Up, client: Client) -> None:
     told = up.post("/v1/tasks", {"fn": "work:large", "wait_s": 60}, 201)
-    assert told["state"] == "done" and "result" not in told
+    assert told["state"] == "done" and "result" not in told and "16 MiB" in told["error"]["message"]
     answer = up.call("GET", f"/v1/tasks/{told['id']}/result")
     assert answer.status == 413 and "16 MiB" in answer.json["message"] and "Python" in answer.json["message"]
     assert len(client.follow([told["id"]])[0].result(WAIT_S)) == 20 << 20

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import os
 import py_compile
+import runpy
 import subprocess
 import sys
 from importlib.metadata import distributions
@@ -16,6 +17,7 @@ import pytest
 import plesio
 from plesio import permissions
 from plesio.cli.placers import PlacerOptions
+from plesio.cli.top import newest_run
 from plesio.errors import UserError
 from plesio.pool.placers.placed_worker import PlacedWorker, WorkerOrder
 from plesio.pool.worker import modules
@@ -23,6 +25,7 @@ from plesio.processes import child
 from plesio.processes.launcher import ProcessSpec
 from plesio.runs import code
 from plesio.serving import sources
+from plesio.web.page import views
 
 STRANGER = 60001
 OWN_MODULE = """
@@ -260,3 +263,31 @@ def test_the_slot_for_runs_and_the_gateway_import_nothing_from_the_current_folde
     gateway = "from plesio.pool.worker import modules; modules.become_gateway(); import numpy; print(modules.user_folders())"
     folders = subprocess.check_output([sys.executable, "-P", "-c", gateway], cwd=tmp_path, text=True, timeout=120)
     assert str(tmp_path) in folders and not (tmp_path / "ran").exists()
+
+
+@as_root
+@pytest.mark.parametrize(("current", "added"), [(".", "."), ("mine", ".."), (".", "theirs")])
+def test_a_learner_checks_a_public_folder_that_its_script_adds_to_the_path(
+    current: str, added: str, public: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("mine", "theirs"):
+        (public / name).mkdir()
+    plant(public / "theirs/bait.py")
+    os.chown(public / "theirs", STRANGER, STRANGER)
+    monkeypatch.chdir(public / current)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(sys, "path_importer_cache", {})
+    (script := public / "mine/train.py").write_text(f"import sys; sys.path.append({added!r}); import bait")
+    with pytest.raises(UserError, match="belongs to the user"):
+        permissions.import_from(str(script.parent))
+        runpy.run_path(str(script))
+
+
+@as_root
+def test_the_page_and_top_skip_a_planted_run(public: Path) -> None:
+    for name in ("mine", "theirs"):
+        (public / name).mkdir()
+        (public / name / "run.json").touch()
+    os.chown(public / "theirs", STRANGER, STRANGER)
+    plant(public / "run.json")
+    assert [*views._find([str(public)], "run.json").values()] == [newest_run(public)] == [public / "mine"]

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from plesio import permissions
 from plesio.cli.options import check_folder, missing_token, read_address
 from plesio.cli.output import print_json, say
 from plesio.cli.table import LiveTable
@@ -113,7 +114,7 @@ def show(
 
 def newest_run(runs: Path) -> Path:
     """Return the folder of the run that was started or resumed last. Raises UserError if there is none."""
-    found = [path.parent for path in runs.glob("*/run.json")]
+    found = permissions.folders_with("run.json", runs)
     if not found:
         raise UserError(f"there is no run in {runs}; give the folder of a run, or its HOST:PORT with --token-file")
     return max(found, key=lambda folder: ((folder / "run.json").stat().st_mtime, folder.name))

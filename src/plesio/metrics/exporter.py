@@ -12,6 +12,7 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, Metric, start_http_server
 
+from plesio import permissions
 from plesio.errors import AccessRefused, PlesioError, UserError, WireError
 from plesio.metrics.catalog import METRICS, PREFIX, Reading, of_pool, of_run
 from plesio.pool.client import Client
@@ -149,7 +150,7 @@ class RunsOnDisk:
 
     def _find(self) -> Iterator[tuple[Path, int]]:
         """Yield each run's folder and the time of its start, because a new run can get the name of a deleted one."""
-        for path in [*self.folder.glob("run.json")] or sorted(self.folder.glob("*/run.json")):
+        for folder in permissions.folders_with("run.json", self.folder):
             with contextlib.suppress(OSError):
-                if self._is_local(path.parent):
-                    yield path.parent, path.stat().st_mtime_ns
+                if self._is_local(folder):
+                    yield folder, (folder / "run.json").stat().st_mtime_ns

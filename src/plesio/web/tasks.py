@@ -65,7 +65,7 @@ async def result(id: TaskId, request: Request, wait_s: Annotated[WaitS, Query()]
     state, future = await gateway.find(id, wait_s)
     if future is None:
         return JSONResponse({"id": id, "state": state}, 202)
-    return await gateway.call(_result, future)
+    return await gateway.call(lambda: JSONResponse({"id": id, "state": "done", "result": _result(future)}))
 
 
 @router.post("/{id}/cancel", response_model=Task, responses=documented(404))
@@ -77,10 +77,10 @@ async def cancel(id: TaskId, request: Request) -> Task:
     return Task.of(await gateway.task(id))
 
 
-def _result(future: Future) -> JSONResponse:
-    """Return the answer with the result of an ended task. Raises Refusal if the task failed, or if JSON cannot hold it."""
+def _result(future: Future) -> Any:
+    """Return the result of an ended task. Raises Refusal if the task failed, or if JSON cannot hold it."""
     try:
-        return JSONResponse({"id": future.name, "state": "done", "result": to_json(future.result(0))})
+        return to_json(future.result(0))
     except TaskFailed as error:
         raise Refusal(409, reported(error).kind, reported(error).message) from error
     except TooLarge as error:
@@ -95,12 +95,12 @@ def _result(future: Future) -> JSONResponse:
 
 
 def _outcome(future: Future) -> dict[str, Any]:
-    """Return how a task ended. A result that JSON cannot hold is omitted; the route /result then says why."""
+    """Return how a task ended. If JSON cannot hold its result, an error in its place says why."""
     error = future.exception(0)
     if isinstance(error, TaskFailed):
         state = "cancelled" if future.cancelled() else "dead"
         return {"state": state, "error": Error(kind=reported(error).kind, message=reported(error).message).model_dump()}
     try:
-        return {"state": "done", "result": to_json(future.result(0))}
-    except PlesioError:
-        return {"state": "done"}
+        return {"state": "done", "result": _result(future)}
+    except Refusal as refusal:
+        return {"state": "done", "error": Error(kind=refusal.problem.kind, message=refusal.problem.message).model_dump()}

@@ -276,3 +276,41 @@ def test_a_wrapper_of_an_optimizer_is_refused_with_the_mend() -> None:
     inner = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
     with pytest.raises(UserError, match="give run.prepare the optimizer inside it"):
         sort([SimpleNamespace(optim=inner, step=inner.step, zero_grad=inner.zero_grad)], first=True)
+
+
+class Patches(torch.utils.data.Dataset[Any]):
+    """Like TorchIO's Queue."""
+
+    def __init__(self) -> None:
+        self.left = [numbers()[index] for index in range(SAMPLES)]
+
+    def __len__(self) -> int:
+        return SAMPLES
+
+    def __getitem__(self, index: int) -> Any:
+        return self.left.pop()
+
+
+class Crops(Patches):
+    def __getitem__(self, index: int) -> Any:
+        self.last = random.choice(self.left)
+        return self.last
+
+
+class Searched(Patches):
+    def __getitem__(self, index: int) -> Any:
+        return next(x for place, x in enumerate(self.left) if place == index)
+
+
+@pytest.mark.parametrize("kind", [Patches, Crops, Searched])
+def test_a_data_set_that_returns_its_next_sample_for_any_index_warns_and_loses_none(kind: Any, capsys: Any) -> None:
+    learner = learners(lambda: [DataLoader(torch.utils.data.Subset(kind(), range(SAMPLES)), BATCH)])[0]
+    for _ in learner.loaders[0]:
+        learner.train()
+    assert capsys.readouterr().err.count(TRAINED_TWICE) == (kind is Patches)
+
+
+def test_each_learner_measures_all_of_a_data_set_that_ignores_its_index() -> None:
+    engine: Any = SimpleNamespace(ask_part=lambda *_, **__: pytest.fail("the learners would measure the same samples"))
+    evaluate(engine, DataLoader(data := Patches(), BATCH), lambda batch: 0.0, "test", 2)
+    assert not data.left

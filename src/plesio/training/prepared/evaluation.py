@@ -17,7 +17,7 @@ from plesio.errors import UserError
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.batches import kept_samples, size_of
 from plesio.training.prepared.loader import PreparedLoader
-from plesio.training.prepared.order import BatchOrder, load, without_repeats
+from plesio.training.prepared.order import BatchOrder, ignoring_index, load, without_repeats
 from plesio.training.prepared.place import call_path
 from plesio.training.prepared.script import PreparedScript
 
@@ -96,12 +96,10 @@ def evaluate(engine: LearnerEngine | None, loader: DataLoader[Any], measure: Mea
     """
     if isinstance(loader, PreparedLoader) and loader.move is None:
         loader = loader._loader
+    data = getattr(loader, "dataset", None)
+    is_divisible = not (data is None or isinstance(data, IterableDataset) or ignoring_index(data))
     with torch.no_grad():
-        found = (
-            None
-            if engine is None or not hasattr(loader, "dataset") or isinstance(loader.dataset, IterableDataset)
-            else _share(engine, loader, measure, name, learners)
-        )
+        found = _share(engine, loader, measure, name, learners) if engine is not None and is_divisible else None
         if found is not None:
             return found
         whole = Sums(measure)

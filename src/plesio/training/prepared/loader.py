@@ -227,6 +227,8 @@ class PreparedLoader(LoaderProxy):
                     position, steps = self._script.position, self._script.own_steps
                     position.before_batch(self._number, steps, any(model.training for model in self._script.models))
                     yield batch
+                    if self._script.learners > 1 and self._script.activity != before:
+                        self._order.check_index()
                     if not self._script.replaying:
                         position.after_batch(self._number, steps, self._script.own_steps)
             finally:

@@ -13,7 +13,7 @@ from zlib import crc32
 import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import BatchSampler, DataLoader, SequentialSampler
+from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, IterableDataset, SequentialSampler, Subset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
@@ -41,6 +41,26 @@ OTHER_SAMPLES = (
     "samples are trained twice, and others not at all; then use a generator such as `random.Random(epoch)`. Ignore this "
     "warning if only random parts of the samples differ, such as negative examples"
 )
+NO_INDEX = (
+    "`{}.__getitem__` ignores its index, and returns its next sample. plesio divides the data by index, so in each epoch "
+    "some samples were trained twice, and others not at all. Choose the sample by the index, or use an IterableDataset. "
+    "If random draws are enough, make the data set shuffle after run.prepare(...), so that each learner has its own order"
+)
+ADVANCING = {"next", "__next__", "pop", "popleft", "readline"}  # calls that use up a sample
+
+
+def ignoring_index(data: Any) -> str:
+    """Return the class of a data set that returns its next sample for any index, as TorchIO's Queue does; otherwise ''."""
+    if isinstance(data, Subset | ConcatDataset):
+        return max(map(ignoring_index, [data.dataset] if isinstance(data, Subset) else data.datasets))
+    code = getattr(getattr(type(data), "__getitem__", None), "__code__", None)
+    if code is None or code.co_argcount < 2 or isinstance(data, IterableDataset):
+        return ""
+    steps = list(dis.get_instructions(code))
+    variables = tree_leaves([x.argval for x in steps if "LOAD_FAST" in x.opname]) + list(code.co_cellvars)
+    advances = not ADVANCING.isdisjoint(code.co_names) or any(x.opname == "STORE_ATTR" for x in steps)
+    draws = any("rand" in name or name in ("choice", "integers", "sample") for name in code.co_names)
+    return type(data).__name__ if advances and not draws and code.co_varnames[1] not in variables else ""
 
 
 def is_endless(loader: DataLoader[Any]) -> bool:
@@ -130,6 +150,7 @@ class BatchOrder:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
         self._warned = False
+        self._ignoring = ignoring_index(getattr(loader, "dataset", None))
         self._repeatable = True  # false if the sampler cannot be copied, so that each use changes it
         self._counters: dict[tuple[int, str], int] | None = None  # the first values of `_integers` that each loop increases
 
@@ -154,6 +175,12 @@ class BatchOrder:
                 after = _integers(parts)
                 self._counters = {key: n for key, n in before.items() if after.get(key) == n + 1}
         return self._batches[2]
+
+    def check_index(self) -> None:
+        """Warn once if the data set cannot be divided by index. Call this when several learners train on it."""
+        if self._ignoring and not self._warned:
+            self._warned = True
+            logs.warn(NO_INDEX.format(self._ignoring))
 
     def forget(self) -> None:
         """Let the next call of `batches` ask the sampler again, unless this would change the sampler."""
@@ -207,6 +234,8 @@ class BatchOrder:
                 logs.warn(text)
 
     def _samples_checksum(self, batches: list[Any]) -> int:
+        if self._ignoring:  # each look would use up a sample
+            return 0
         keys, found = [*batches[:1], *batches[-1:]], set()
         if self._loader.batch_sampler is not None:
             keys = [key for batch in keys if isinstance(batch, Collection) for key in itertools.islice(batch, 1)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import shlex
 import sys
@@ -13,6 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import parse_qs
 
+from plesio import permissions
 from plesio.errors import PlesioError, UserError
 from plesio.web.page import markup as m
 from plesio.web.page.markup import Html, tag
@@ -141,8 +141,8 @@ def _find(places: Iterable[str], file: str) -> dict[str, Path]:
     found: dict[str, Path] = {}
     for place in map(Path, places):
         with contextlib.suppress(OSError):
-            for folder in [place] if os.path.isfile(place / file) else sorted(place.iterdir()):
-                if os.path.isfile(folder / file) and folder not in found.values():
+            for folder in permissions.folders_with(file, place):
+                if folder not in found.values():
                     name = shown_name(folder.resolve().name)
                     found[shown_name(folder) if name in found else name] = folder
     return found
