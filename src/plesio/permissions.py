@@ -101,6 +101,7 @@ class ImportGuard(abc.ABC):
     def install(self) -> None:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
         _check_each_search()
+        _check_each_library()
 
     @abc.abstractmethod
     def check(self, spec: ModuleSpec, file: Path) -> None:
@@ -144,6 +145,22 @@ def _check_each_search() -> None:
         return spec
 
     PathFinder.find_spec = staticmethod(find_spec)  # type: ignore[method-assign]
+
+
+@functools.cache
+def _check_each_library() -> None:
+    """Let ctypes refuse a planted library. Torch searches each folder of `sys.path` for the libraries of CUDA."""
+    import ctypes
+
+    load = vars(ctypes)["_dlopen"]  # replaced, because an audit hook would slow down the whole process
+
+    def checked(name: str | None, *options: int) -> object:
+        path = os.fsdecode(name or "")
+        if "/" in path and "-packages/" not in path and not path.startswith(f"{sys.prefix}/"):
+            check_way(Path(path), must_exist=True)
+        return load(name, *options)
+
+    vars(ctypes)["_dlopen"] = checked
 
 
 class SourceOnlyLoader(SourceFileLoader):

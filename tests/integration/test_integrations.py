@@ -134,6 +134,12 @@ def test_lightning_without_a_validation_trains_each_batch_once_in_each_epoch(tmp
 
 
 @pytest.mark.slow
+def test_lightning_trains_each_batch_of_its_reloaded_loaders_once_despite_a_kill(tmp_path: Path) -> None:
+    train(tmp_path, "lightning_epochs.py", "kill", "reload", strategy="async")
+    assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([1.0] * 39, abs=0.1)
+
+
+@pytest.mark.slow
 def test_lightning_validates_one_model_and_saves_it_once(tmp_path: Path) -> None:
     first, second = train(tmp_path, "real/lightning_digits.py", "--max-epochs", "2", strategy="sync")
     assert first.splitlines()[-1] == second.splitlines()[-1] and "val_acc" in first

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy
 import pytest
+import torch
 
 import plesio
 from plesio import permissions
@@ -291,3 +292,14 @@ def test_the_page_and_top_skip_a_planted_run(public: Path) -> None:
     os.chown(public / "theirs", STRANGER, STRANGER)
     plant(public / "run.json")
     assert [*views._find([str(public)], "run.json").values()] == [newest_run(public)] == [public / "mine"]
+
+
+@as_root
+def test_torch_loads_no_planted_library_of_cuda(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (public / "nvidia/cuda_nvrtc/lib").mkdir(parents=True)
+    plant(public / "nvidia/cuda_nvrtc/lib/libnvrtc.so.13")
+    os.chown(public / "nvidia", STRANGER, STRANGER)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    permissions.import_from(str(public))
+    with pytest.raises(UserError, match="nvidia belongs to the user"):
+        torch._preload_cuda_lib("cuda_nvrtc", "libnvrtc.so.*[0-9]")

@@ -1,6 +1,7 @@
 """Train three epochs with Lightning, without a validation. Each sample has a weight, which counts how often it was trained.
 
 With `kill`, the second learner holds a batch until the first one has had its last batch of the epoch. It then dies for good.
+With `reload`, each epoch has a new loader, and samples of its own.
 """
 
 import os
@@ -15,7 +16,7 @@ from torch.utils.data import DataLoader
 from chaos.waiting import wait_for
 from plesio.integrations.lightning import PlesioStrategy
 
-SAMPLES, KILLS = 13, "kill" in sys.argv
+SAMPLES, KILLS, RELOADS = 13, "kill" in sys.argv, int("reload" in sys.argv)
 strategy = PlesioStrategy()
 run = strategy.run
 if run.index == 1 and Path("holds").exists():
@@ -25,7 +26,10 @@ if run.index == 1 and Path("holds").exists():
 class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
-        self.counts = torch.nn.Parameter(torch.zeros(SAMPLES))
+        self.counts = torch.nn.Parameter(torch.zeros(SAMPLES * (3 if RELOADS else 1)))
+
+    def train_dataloader(self):
+        return DataLoader(torch.arange(SAMPLES) + SAMPLES * self.current_epoch, shuffle=True)
 
     def training_step(self, batch, index):
         if KILLS and run.index == 1:
@@ -45,5 +49,6 @@ class Model(lightning.LightningModule):
 
 
 lightning.Trainer(
-    max_epochs=3, strategy=strategy, logger=False, enable_checkpointing=False, enable_progress_bar=False
-).fit(Model(), DataLoader(torch.arange(SAMPLES), shuffle=True))
+    max_epochs=3, strategy=strategy, logger=False, enable_checkpointing=False, enable_progress_bar=False,
+    reload_dataloaders_every_n_epochs=RELOADS,
+).fit(Model())  # fmt: skip

@@ -7,7 +7,7 @@ import importlib
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from operator import length_hint
 from pathlib import Path
@@ -24,10 +24,9 @@ from plesio.integrations.lightning_callbacks import (
     keep_rates,
     set_counters,
 )
+from plesio.integrations.lightning_loader import EpochLoader
 from plesio.processes import logs
 from plesio.training.followers.shared import try_lock
-from plesio.training.prepared.dealt import DealtLoader
-from plesio.training.prepared.order import first_batches
 from plesio.training.prepared.schedules import followers, set_scale
 from plesio.training.run import Run, join
 from plesio.training.tensors import seeds
@@ -73,6 +72,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self.run._refuse_group("Lightning")
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._loaders: list[EpochLoader] = []
+        self._former: list[EpochLoader] = []  # the loaders before a reload, as with `reload_dataloaders_every_n_epochs`
         self._missed_steps = 0  # how many steps lie before the position at which this learner has joined
         self._added = 0  # see `_add_batch`
         self._ignoring = ExitStack()
@@ -126,6 +126,8 @@ class PlesioStrategy(SingleDeviceStrategy):
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
         if name == "pre_setup":
             self._preparing.close()
+        elif name == "train_dataloader()":  # next, Lightning calls `process_dataloader` for each new loader
+            self._former, self._loaders = self._loaders, []
 
     def on_exception(self, exception: BaseException) -> None:
         self._preparing.close()
@@ -199,8 +201,12 @@ class PlesioStrategy(SingleDeviceStrategy):
         if self.run.alone or not self.lightning_module.trainer.training:
             return dataloader
         self._added = 0  # Lightning counts the batches of a new loader again
-        self._loaders.append(EpochLoader(dataloader, self.run, self._equal_part, self._batches))
-        return self._loaders[-1]
+        if self._former:
+            (loader := self._former.pop(0)).reload(dataloader)
+        else:
+            loader = EpochLoader(dataloader, self.run, self._equal_part, self._batches)
+        self._loaders.append(loader)
+        return loader
 
     def _batches(self) -> float:
         """Return how many batches Lightning plans for an epoch of all learners together; inf for a stream."""
@@ -338,63 +344,3 @@ class PlesioStrategy(SingleDeviceStrategy):
     def _complete_epoch(self) -> None:
         for loader in self._loaders:
             loader.complete()
-
-
-class EpochLoader:
-    """Divides the batches of a DataLoader. Its length is that of the DataLoader: a fast learner can get most of the batches.
-
-    Lightning ends an epoch after this learner's last batch. So `complete` then waits for the batches of the others.
-    """
-
-    def __init__(self, loader: Any, run: Run, equal_part: Callable[[], int | None], planned: Callable[[], float]) -> None:
-        self._loader = loader
-        self._equal_part, self._planned = equal_part, planned
-        self._run = run
-        self._divided: Any = None
-        self._pass: Any = None  # the iterator over the batches of the epoch under way
-        self._ended = False  # the last result of `at_end`
-        self._again = False  # whether `complete` found a batch that is free again; the next loop begins with it
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def __len__(self) -> int:
-        return len(self._loader)
-
-    def __iter__(self) -> Iterator[Any]:
-        batches, script = self._equal_part(), self._run.script
-        if batches == 0:
-            yield from self._loader
-            return
-        if self._divided is None:
-            self._divided = self._run.prepare(self.used())
-            if isinstance(self._divided, DealtLoader):
-                self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
-        if batches is not None and script is not None:
-            script.use_equal_parts("lets Lightning count its batches", skips_missed=True)
-        self.complete()
-        if self._again:
-            yield from self._divided
-            self._again = False
-        self._pass = iter(self._divided)
-        yield from self._pass
-
-    def used(self) -> Any:
-        """Return the loader. If it reads in order, cut it to Lightning's limit of batches."""
-        return first_batches(self._loader, self._planned())
-
-    def at_end(self) -> bool:
-        """Return whether the loader has no further batch for now."""
-        self._ended = bool(getattr(self._divided, "last", False)) and not self._again
-        return self._ended
-
-    def complete(self) -> None:
-        """After the last batch of an epoch, wait until the model contains the batches of all learners."""
-        if not self._ended:
-            return
-        self._ended = False
-        with torch.inference_mode(False):  # in Lightning's inference mode, the model could not change
-            for _ in self._pass:  # waits for the other learners; yields a batch only if one of them has died
-                self._again = True
-                self._pass.close()
-                self._divided.keep_epoch()

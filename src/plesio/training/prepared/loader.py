@@ -133,6 +133,10 @@ class PreparedLoader(LoaderProxy):
     def _share(self) -> int:
         return -(-len(self._loader) // self._script.learners)
 
+    def replace(self, loader: DataLoader[Any]) -> None:
+        """Take the batches of later passes from another DataLoader; see `replace_loader`."""
+        self._loader, self._order = loader, self._order.for_successor(loader)
+
     def is_ahead(self) -> bool:
         """Return whether the loop under way has got more batches than `len(loader)` has announced."""
         return self._passing and self._got[0] > self._share

@@ -110,6 +110,14 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
     return made
 
 
+def replace_loader(prepared: Any, new: Any) -> bool:
+    """Between two passes, let a prepared loader use a new DataLoader. Return False if that one must be divided otherwise."""
+    if not isinstance(new, DataLoader) or type(prepared) is not (TurnLoader if _can_be_dealt(new) else SplitLoader):
+        return False
+    prepared.replace(without_repeats(new))
+    return True
+
+
 def _can_be_dealt(loader: DataLoader[Any]) -> bool:
     """Return whether the loader knows its length, and can load its batches in any order."""
     return not isinstance(loader.dataset, IterableDataset) and not is_endless(loader) and len(loader) > 0

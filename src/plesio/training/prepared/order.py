@@ -176,6 +176,12 @@ class BatchOrder:
                 self._counters = {key: n for key, n in before.items() if after.get(key) == n + 1}
         return self._batches[2]
 
+    def for_successor(self, loader: DataLoader[Any]) -> BatchOrder:
+        """Return the order of a loader that replaces this one's. It repeats no warning."""
+        new = BatchOrder(loader)
+        new._warned = self._warned
+        return new
+
     def check_index(self) -> None:
         """Warn once if the data set cannot be divided by index. Call this when several learners train on it."""
         if self._ignoring and not self._warned:

@@ -47,6 +47,10 @@ class TurnLoader(DealtLoader, SplitLoader):
             raise AttributeError("last")
         return super().last
 
+    def replace(self, loader: DataLoader[Any]) -> None:
+        super().replace(loader)
+        self._inner = None  # persistent workers have the former data
+
     def _part(self) -> Generator[Any, None, None]:
         self._edges += 1
         try:
