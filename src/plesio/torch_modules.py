@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import inspect
@@ -47,7 +48,9 @@ def copies(modules: Sequence[Any]) -> list[Any]:
 
 def copy_version(new: Any, module: Any) -> None:
     """Load the weights of `new` into a module. A classifier of transformers also gets the `problem_type` of `new`."""
-    module.load_state_dict(new.state_dict())
+    is_inference = any(x.is_inference() for x in (*module.parameters(), *module.buffers()))  # only that mode may change them
+    with sys.modules["torch"].inference_mode() if is_inference else contextlib.nullcontext():
+        module.load_state_dict(new.state_dict())
     module = getattr(module, "_orig_mod", module)  # the model inside a result of torch.compile
     if hasattr(type(module), "base_model_prefix") and (kind := getattr(getattr(new, "config", None), "problem_type", None)):
         module.config.problem_type = kind

@@ -316,6 +316,17 @@ def test_another_model_is_refused_with_names_and_left_unchanged(start: Start) ->
         assert values(model) == [0]
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_frozen_torchscript_copy_is_refused_but_an_identity_skips_a_model(start: Start) -> None:
+    run, frozen = start(zeros(), zeros()), torch.jit.freeze(torch.jit.script(zeros().eval()))
+    version = run.step()
+    for models in ([frozen], [zeros(), frozen], [torch.nn.Identity()]):
+        with pytest.raises(ModelMismatch, match="the model lacks 0.weight"):
+            run.follow(*models)
+    reach(run.follow(torch.nn.Identity(), second := zeros()), version)
+    assert values(second) == [1]
+
+
 def test_a_missing_run_or_token_is_explained(start: Start, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="contains no run"):
         plesio.follow(tmp_path / "typo", timeout_s=0)

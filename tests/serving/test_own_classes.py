@@ -112,6 +112,10 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         run.commit()
         follow(act=nn.Sigmoid(), model=own[0])
         assert torch.equal(own[0].weight, first.weight)
+        with torch.inference_mode():
+            warm = nn.Linear(2, 2)
+        follow(model=warm)
+        assert torch.equal(warm.weight, first.weight)
         follow(model=own[0], loss=nn.MSELoss(), other=own[1])  # this run counts a module without weights
         assert torch.equal(own[1].weight, third.weight)
         with pytest.raises(ModelMismatch, match=r"lacks weight of model 2;.* self.model is model 1, self.head is model 2"):

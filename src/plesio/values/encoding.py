@@ -221,7 +221,7 @@ def _refusal(value: Any) -> str:
     if hasattr(value, "__fspath__"):
         return f"a {name} cannot be sent; send str(value)"
     if isinstance(value, Coroutine):
-        return f"a {name} cannot be sent; await it in an async function, and send its result"
+        return f"a {name} cannot be sent; await it in an async function, and send its result. A decorator must await it, too"
     if isinstance(value, IOBase):
         return f"a {name} cannot be sent, because it is an open file; send its content or its path"
     if isinstance(value, Iterator):

@@ -19,6 +19,7 @@ from plesio.training.tensors.models import (
     COMPUTING,
     by_file,
     config_of,
+    file_of,
     in_words,
     inner_config,
     merged_adapters,
@@ -52,6 +53,9 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
     own = found.trained | {name.removeprefix(buffers.FROZEN): tensor for name, tensor in found.kept.items()}
     named = own | {name: own[first] for name, first in found.aliases.items()}
     mine, theirs = by_file(named), by_file({name: name for name in weights})
+    for number, model in enumerate(models):  # a frozen TorchScript module has no tensors; an Identity skips a model
+        if type(model) is not torch.nn.Identity or not own:
+            mine.setdefault(file_of(number), {})
     lacking = (name for file in mine for own_name, name in theirs.get(file, {}).items() if own_name not in mine[file])
     wrong = [f"the model lacks {in_words(name)}" for name in lacking]
     del wrong[SHOWN // 2 :]

@@ -235,11 +235,16 @@ def in_words(name: str) -> str:
     return f"{found[2]} of model {int(found[1]) + 1}" if found else name
 
 
+def file_of(number: int) -> str:
+    """Return the name of a model's file. The first model has the number 0."""
+    return f"model-{number}.safetensors" if number else "model.safetensors"
+
+
 def by_file(tensors: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Divide the tensors into one file for each model. Returns {file's name: {tensor's name in its model: tensor}}."""
     files: dict[str, dict[str, Any]] = {}
     for name, tensor in tensors.items():
         found = _OF_MODEL.fullmatch(name)
-        file = f"model-{found[1]}.safetensors" if found else "model.safetensors"
+        file = file_of(int(found[1]) if found else 0)
         files.setdefault(file, {})[found[2] if found else name] = tensor
     return files
