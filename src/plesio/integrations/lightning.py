@@ -22,6 +22,7 @@ from plesio.integrations.lightning_callbacks import (
     ignore_checkpoint,
     keep_csv_rows,
     keep_rates,
+    set_batches,
     set_counters,
 )
 from plesio.integrations.lightning_loader import EpochLoader
@@ -45,6 +46,18 @@ AVERAGED = (
 def _averagers(trainer: Any) -> list[Any]:
     """Return the callbacks that replace the model's weights with their average at the end of the training."""
     return [x for x in trainer.callbacks if any(kind.__name__.endswith("WeightAveraging") for kind in type(x).__mro__)]
+
+
+def _validation_period(interval: float, share: float, batch_idx: int, is_last: bool) -> float:
+    """Return `val_check_batch` for this batch. With inf, Lightning validates after the last batch.
+
+    A learner can get more or fewer batches than its `share`. An interval such as 0.25 must still end with the epoch.
+    """
+    if interval == 1.0:
+        return math.inf
+    period, count = max(1, int(share * interval)), int(1 / max(interval, 1e-9) + 1e-6)
+    ends_with_epoch = count * interval > 0.98
+    return math.inf if ends_with_epoch and (is_last or batch_idx >= max(count - 1, share // period - 1) * period) else period
 
 
 def _package() -> str:
@@ -254,6 +267,9 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._ignoring.close()
         if not batch_idx:
             trainer.fit_loop.max_batches, self._added = trainer.num_training_batches - self._added, 0
+            for config in self.lr_scheduler_configs if self.lightning_module.automatic_optimization else ():
+                if config.interval == "epoch":  # a callback can add such a scheduler later, as for SWA
+                    set_scale(config.scheduler, None)
         if (batches := self._equal_part()) == 0:  # the epoch was over before this learner joined
             self._ignoring.enter_context(script.ignoring_steps())
         if all(loader.at_end() for loader in self._loaders) if batches is None else batch_idx + 1 >= batches:
@@ -262,8 +278,8 @@ class PlesioStrategy(SingleDeviceStrategy):
             self._add_batch(trainer.fit_loop)
         share, interval = self._batches() / script.learners, trainer.val_check_interval
         if isinstance(interval, float) and trainer.val_check_batch is not None:
-            # inf: validate after the last batch
-            trainer.val_check_batch = math.inf if interval == 1.0 else max(1, int(share * interval))
+            is_last = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
+            trainer.val_check_batch = _validation_period(interval, share, batch_idx, is_last)
         elif isinstance(interval, int) and trainer.check_val_every_n_epoch and interval >= share:
             trainer.val_check_batch = math.inf  # this learner's epochs may never reach the interval
         if self.run.finished or 0 < trainer.max_steps <= self.run.step:
@@ -287,6 +303,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             reached, each = script.steps // script.learners, self._callbacks.steps_per_iteration()
             if script.replaying:
                 set_counters(trainer, reached, each)
+                set_batches(trainer, reached)
             if (reached + 1) * each < trainer.max_steps <= trainer.global_step + math.ceil(each):
                 set_counters(trainer, int((trainer.max_steps - 1 - math.ceil(each)) / each), each)
 

@@ -65,6 +65,15 @@ def set_counters(trainer: Any, iterations: int, steps_per_iteration: float) -> N
         loop.manual_optimization.optim_step_progress.total.completed = step
 
 
+def set_batches(trainer: Any, iterations: int) -> None:
+    """Set the number of batches so far, if it decides when Lightning validates."""
+    loop, accumulated = trainer.fit_loop.epoch_loop, trainer.accumulate_grad_batches
+    if trainer.check_val_every_n_epoch is None:
+        behind = iterations * accumulated + loop.batch_idx % accumulated - loop.total_batch_idx
+        total = vars(loop.batch_progress.total)
+        total.update({name: count + behind for name, count in total.items()})
+
+
 def ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> None:
     """Keep Lightning from loading the `ckpt_path` of this `fit`, if that is allowed. It has no public way for that."""
 

@@ -146,7 +146,7 @@ class Run(StateKeeper):
             loaded = find_loaded(optimizers)
             engine = self._join(models, optimizers, evaluate)
             self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), *loaded)
-            self.script.plateaus.install()
+            self.script.plateaus.install(self.script.resumption.run)
             atexit.register(self.script.at_exit)
             save_whole_files()
             separate(self.index, engine.push_log.base.number if engine.push_log.base is not None else 0)

@@ -187,7 +187,7 @@ def explain(where: str, error: ssl.SSLError) -> PlesioError:
         why = f"uses a certificate that this side does not trust ({error.verify_message})"
         return TlsRefused(f"{where} {why}; both sides need --tls with certificates of one CA, or the same certificate")
     if reason == "WRONG_VERSION_NUMBER":
-        return TlsRefused(f"{where} does not use TLS; start the server with --tls too, or this command without")
+        return TlsRefused(f"{where} does not use TLS; check the address, or start the server with --tls too")
     if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
         what = reason.partition("ALERT_")[2].replace("_", " ").lower()
         advice = RENEW if "EXPIRED" in reason else "use one signed by the server's CA"

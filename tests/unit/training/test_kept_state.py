@@ -98,10 +98,26 @@ def test_objects_that_follow_the_run_are_not_set_back() -> None:
         torch.testing.assert_close(learner.model.state_dict(), before)
 
 
+def test_a_module_that_contains_the_model_gets_back_only_its_other_entries() -> None:
+    dealer = Dealer()
+    for base in (0, 3):
+        learner = started(dealer, base)
+        learner.model.bias.data.fill_(base)
+        wrapper = torch.nn.ModuleDict({"online": learner.model, "average": copy.deepcopy(learner.model)})
+        learner.script.kept.register([wrapper])
+        if not base:
+            train(learner, 2, new_state(), wrapper["average"])
+            next(iter(learner.loaders[0]))
+    assert (wrapper["average"].bias.item(), learner.model.bias.item()) == (20, 3)
+    learner = started(dealer, 3)
+    with pytest.raises(UserError, match="build the object completely"):
+        learner.script.kept.register([torch.nn.ModuleDict({"online": learner.model})])
+
+
 def test_a_state_that_cannot_be_restored_is_refused() -> None:
     learner = started(Dealer())
     with pytest.raises(UserError, match="only the copy of the model"):
-        learner.script.kept.register([torch.nn.ModuleList([learner.model, copy.deepcopy(learner.model)])])
+        learner.script.kept.register([learner.model.state_dict()])
     learner.script.kept.register([state := new_state()])
     train(learner, 1, state)
     with pytest.raises(UserError, match="cannot save the state of the script's dict"):

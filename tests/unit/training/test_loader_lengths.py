@@ -130,6 +130,17 @@ def test_an_index_error_after_more_batches_than_the_length_is_explained(
     assert str(recorded_error("learner-0", True, tmp_path / "log")).count("run.step") == hints
 
 
+@pytest.mark.parametrize("took_over", [False, True])
+def test_a_missing_name_after_a_take_over_is_explained(took_over: bool, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setenv(logs.LOG_VARIABLE, str(tmp_path / "log"))
+    monkeypatch.setattr("plesio.training.prepared.dealt.succeeded", SimpleNamespace(is_set=lambda: False))
+    script = fast_learner().script
+    script.engine.participant.first.took_over = took_over
+    (tmp_path / "log.error").write_text(json.dumps({"type": "NameError", "message": "", "file": "a.py", "line": 1}))
+    script.at_exit()
+    assert ("in every learner" in str(recorded_error("learner-0", True, tmp_path / "log"))) == took_over
+
+
 def test_a_class_of_another_library_with_the_name_of_torchs_is_refused_with_its_module() -> None:
     with pytest.raises(UserError, match=r"fastai\.data\.DataLoader, because it is no subclass of torch's"):
         sort([type("DataLoader", (), {"__module__": "fastai.data"})()], first=True)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 
 from plesio.errors import UserError
+from plesio.integrations.lightning import _validation_period
 from plesio.training.launch.supervisor import Supervisor
 from plesio.training.learner.replica import Replica
 from plesio.training.prepared.checkpoints import KeepState, steps_taken
@@ -151,3 +152,9 @@ def test_refusals_name_the_parameter_and_the_library() -> None:
     adam = type("Adam", (type("Optimizer", (), {}),), {"__module__": "keras"})
     with pytest.raises(UserError, match=r"cannot use keras\.Adam, because it is no subclass of torch's Optimizer"):
         sort([model, adam()], first=True)
+
+
+@pytest.mark.parametrize(("batches", "validated"), [(20, [12, 20]), (24, [12, 24]), (40, [12, 40]), (5, [5])])
+def test_lightning_with_half_an_epoch_as_its_interval_validates_the_last_batch(batches: int, validated: list[int]) -> None:
+    periods = {n: _validation_period(0.5, 24, n - 1, n == batches) for n in range(1, batches + 1)}
+    assert [n for n, period in periods.items() if n % period == 0 or (n, period) == (batches, float("inf"))] == validated

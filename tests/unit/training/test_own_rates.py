@@ -191,3 +191,24 @@ def test_a_schedule_from_a_rounded_length_gets_a_warning(batches: int, reached: 
         for _ in trained(learner):
             scheduler.step()
     assert re.findall(r"(\S+) of the schedule", " ".join(final_warnings(learner, monkeypatch, capsys))) == reached
+
+
+@pytest.mark.parametrize("source", ["coordinator", "notes"])
+def test_a_late_learner_gets_a_plateau_that_is_stepped_within_epochs(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    dealer, step, rates = Dealer(), lr_scheduler.ReduceLROnPlateau.step, []
+    if source == "coordinator":
+        monkeypatch.delenv(LOG_VARIABLE)
+    for index in range(2):
+        monkeypatch.setattr(lr_scheduler.ReduceLROnPlateau, "step", step)
+        learner = joined(dealer, index, 6 * index)
+        learner.optimizer.param_groups[0]["lr"] = 1.0
+        learner.script.plateaus.install("run")
+        scheduler = lr_scheduler.ReduceLROnPlateau(learner.optimizer, factor=0.5, patience=0)
+        for _ in range(3):
+            learner.train()
+            if not index:
+                scheduler.step(7.0)
+        rates.append((learner.optimizer.param_groups[0]["lr"], scheduler.best))
+        if source == "notes":
+            dealer.shared.clear()
+    assert rates == [(0.25, 7.0)] * 2

@@ -91,7 +91,7 @@ class Supervisor(ProcessGroup):
         """Return the learners' warnings that the run's summary repeats, because results are missing or wrong."""
         marks = (
             "run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY,
-            m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, m.LOST_CHANGE, *m.WRONG_RATE,
+            m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, m.LOST_CHANGE, m.ENDED_IN_REPLAY, *m.WRONG_RATE,
         )  # fmt: skip
         found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
         return list(dict.fromkeys(map(printable_lines, found)))

@@ -118,7 +118,7 @@ class DealtLoader(PreparedLoader):
         """If the script has ended by itself, tell the engine how far it has trained, or warn that it has only replayed."""
         script, engine = self._script, self._script.engine
         if not succeeded.is_set():
-            explain_error(overran=script.learners > 1 and self._left_after > self._share, replays=self._replays)
+            explain_error(script, overran=script.learners > 1 and self._left_after > self._share, replays=self._replays)
         if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
         self.accumulation.warn_of_left_over()

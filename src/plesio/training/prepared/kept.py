@@ -49,12 +49,19 @@ class KeepingScript(Protocol):
 class KeptObject:
     value: Any  # a dict, or an object with `state_dict` and `load_state_dict`
     path: Path
+    of_run: frozenset[str] = frozenset()  # a module's entries that belong to the run's models, as in ema_pytorch's EMA
     saved_s: float = 0.0  # when the last save ended
     took_s: float = 0.0
     warned: frozenset[str] = frozenset()  # the problems that the user knows of
     digests: Any = None  # `_digests` of the state when this learner last loaded it, registered it or stopped being first
     originals: dict[str, Any] = field(default_factory=dict)  # by path: a dict's parts that the script has not replaced
     loaded: dict[str, Any] = field(default_factory=dict)  # in a replay, by path: a dict's parts after the last restore
+
+    def state(self) -> Any:
+        state = self.value if isinstance(self.value, dict) else self.value.state_dict()
+        for name in self.of_run:
+            state.pop(name, None)
+        return state
 
     def forget_replaced(self) -> None:
         self.originals = {path: x for path, x in _mutable_parts(self.value) if self.originals.get(path) is x}
@@ -96,24 +103,34 @@ class KeptState:
         run = round(spec.started_unix_s * 1000)  # the folder of `plesio join` can serve several runs
         of_models = {p.data_ptr() for p in script.engine.replica.parameters if p.numel()}
         for found in (x for x in objects if not self._follows_run(unwrap(x))):
-            addresses = {tensor.data_ptr() for tensor in _tensors_in(_state_of(found))}
+            path = Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{run}-{len(self._objects)}")
+            kept = KeptObject(found, path, self._entries_of_run(found))
+            addresses = {tensor.data_ptr() for tensor in _tensors_in(kept.state())}
             if addresses & of_models:
                 raise UserError(
                     f"the state of this {type(found).__name__} contains weights of a model that run.prepare(...) got, and "
-                    "restoring it would undo training; give run.register_for_checkpointing(...) only the copy of the model"
+                    "restoring it would undo training; give run.register_for_checkpointing(...) only the copy of the model. "
+                    "If the object has a counter of steps, register that in a dict, too"
                 )
             self.addresses |= addresses
-            kept = KeptObject(found, Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{run}-{len(self._objects)}"))
             self._objects.append(kept)
             self._encode(kept)  # refuse now what a later save would refuse
             kept.originals = dict(_mutable_parts(found))
-            kept.digests = _digests(_state_of(found))
+            kept.digests = _digests(kept.state())
             if script.replaying and (steps := self._restore(kept)) is not None:
                 print(
                     f"plesio: restored the script's {type(found).__name__}, which was saved when the learners had taken "
                     f"{steps} steps; the run continues after step {script.engine.arrivals.steps}",
                     file=sys.stderr,
                 )
+
+    def _entries_of_run(self, found: Any) -> frozenset[str]:
+        """If this is a module that contains trained weights, return its entries that belong to the run's models."""
+        trained = set(map(id, self._script.engine.replica.parameters))
+        if not isinstance(found, nn.Module) or trained.isdisjoint(map(id, found.parameters())):
+            return frozenset()
+        ids = {id(x) for model in self._script.models for x in (*model.parameters(), *model.buffers())}
+        return frozenset(name for name, x in found.state_dict(keep_vars=True).items() if id(x) in ids)
 
     def _follows_run(self, found: Any) -> bool:
         """Return whether this is a model, an optimizer or a scheduler of the run. A saved state would set it back."""
@@ -129,7 +146,7 @@ class KeptState:
             if self._first:
                 self._take_over(kept)
             else:
-                kept.digests = _digests(_state_of(kept.value))
+                kept.digests = _digests(kept.state())
         return self._first
 
     def _take_over(self, kept: KeptObject) -> None:
@@ -137,7 +154,7 @@ class KeptState:
             return
         if (saved := self._read(kept, "lacks the changes of the former first learner")) is not None:
             kept.forget_replaced()
-            own = _state_of(kept.value)
+            own = kept.state()
             merged = _merged(own, saved[1], kept.digests)
             if _digests(merged) != _digests(own):
                 _load(kept, merged)
@@ -177,7 +194,7 @@ class KeptState:
     def _encode(self, kept: KeptObject) -> Tensor:
         steps = self._script.engine.arrivals.steps
         try:
-            return to_tensor([steps, type(kept.value).__name__, _state_of(kept.value), *kept.originals])
+            return to_tensor([steps, type(kept.value).__name__, kept.state(), *kept.originals])
         except CannotSend as error:
             raise UserError(f"plesio cannot save the state of the script's {type(kept.value).__name__}: {error}") from error
 
@@ -204,7 +221,7 @@ class KeptState:
             return None
         _load(kept, saved[1])
         kept.loaded = dict(_mutable_parts(kept.value))  # the script can now give these parts other names
-        kept.digests = _digests(_state_of(kept.value))
+        kept.digests = _digests(kept.state())
         return saved[0]
 
     def _read(self, kept: KeptObject, otherwise: str) -> tuple[int, Any] | None:
@@ -229,8 +246,15 @@ def _load(kept: KeptObject, state: Any) -> None:
         targets = {path: x for path, x in _mutable_parts(found) if kept.loaded.get(path) is x} | kept.originals
         state = {key: _written_into(targets, f"/{key!r}", x) for key, x in state.items()}
         found.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
-    else:
+    elif not kept.of_run:
         found.load_state_dict(state)
+    elif other := sorted(state.keys() ^ kept.state().keys()):
+        raise UserError(
+            f"the script's {type(found).__name__} and its saved state differ in the entry {other[0]!r}; "
+            "build the object completely before you call run.register_for_checkpointing(...)"
+        )
+    else:
+        found.load_state_dict(state, strict=False)
 
 
 def _mutable_parts(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:
@@ -290,10 +314,6 @@ def _warn_once(kept: KeptObject, problem: str, error: Exception) -> None:
     if problem not in kept.warned:
         kept.warned |= {problem}
         logs.warn(f"the script's registered {type(kept.value).__name__} {problem} ({error})")
-
-
-def _state_of(found: Any) -> Any:
-    return found if isinstance(found, dict) else found.state_dict()
 
 
 def _tensors_in(state: Any) -> Iterator[Tensor]:

@@ -41,6 +41,11 @@ IN_REPLAY = (
     "epoch, put it under `if not run.replaying:`"
 )
 TOO_FEW = ("ZeroDivisionError", "IndexError", "KeyError", "ValueError", "NameError", "UnboundLocalError")  # see IN_REPLAY
+TOOK_OVER = (
+    "This learner became the first one after a fault, so `run.first` and `is_main_process` changed to true. If only the "
+    "first learner creates this object, create it in every learner"
+)
+UNDEFINED = ("NameError", "UnboundLocalError", "AttributeError")  # see TOOK_OVER
 AFTER_END = (
     "the run has reached its limit, such as --epochs, but the script begins a further epoch. Such epochs get one batch, and "
     "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
@@ -79,7 +84,7 @@ def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
         logs.warn(AFTER_END)
 
 
-def explain_error(*, overran: bool, replays: bool) -> None:
+def explain_error(script: PreparedScript, *, overran: bool, replays: bool) -> None:
     """Add a hint to the error that this process has recorded as the reason of its end.
 
     `overran`: whether the pass had more batches than `len(loader)`. `replays`: whether its last epoch was a replay.
@@ -89,5 +94,6 @@ def explain_error(*, overran: bool, replays: bool) -> None:
         with contextlib.suppress(OSError, ValueError):
             error = json.loads(path.read_text())
             of_replay = IN_REPLAY if replays and error["type"] in TOO_FEW else ""
-            if hint := TABLE if overran and error["type"] == "IndexError" else of_replay:
+            of_role = TOOK_OVER if error["type"] in UNDEFINED and script.engine.participant.first.took_over else ""
+            if hint := TABLE if overran and error["type"] == "IndexError" else of_replay or of_role:
                 path.write_text(json.dumps({**error, "hint": hint}) + "\n")

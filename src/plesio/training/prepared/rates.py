@@ -18,6 +18,7 @@ from plesio.training.core.evaluations import NEWEST, RATES
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
+from plesio.training.prepared.restarts import NewestPlateau
 from plesio.training.prepared.schedules import parameters_of
 
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
@@ -79,12 +80,24 @@ class Plateaus:
         self._behind: Counter[int] = Counter()  # scheduler -> how many steps of replayed epochs it lacks
         self._warned = False
         self._own_step = ReduceLROnPlateau.step
+        self._newest: list[NewestPlateau] = []
 
-    def install(self) -> None:
+    def install(self, run: str) -> None:
+        """`run`: identifies the run."""
+        engine = self._script.engine
+        if not engine.replica.layout.places:  # the ranks of a learner could disagree
+            self._newest = [NewestPlateau(engine, x, index, run) for index, x in enumerate(self._script.optimizers)]
+        for newest in self._newest:
+            newest.ask()
         ReduceLROnPlateau.step = lambda *args, **kwargs: self._step(*args, **kwargs)  # type: ignore[method-assign]
 
-    def check(self) -> None:
-        """Warn once if this learner trains although it does not know the run's learning rate."""
+    def before_step(self, *, counts: bool) -> None:
+        """If the step counts, load the states that have arrived, and warn once if the run's learning rate is unknown."""
+        if not counts:
+            return
+        for newest in self._newest:
+            if (loaded := newest.load(self._script.resumed)) is not None:
+                del self._behind[self._numbers.get(loaded, -1)]
         lacks = max(self._behind.values(), default=0) > 1  # the others may not have taken the newest step yet
         if lacks and not self._warned and not self._script.resumed:
             self._warned = True
@@ -96,7 +109,7 @@ class Plateaus:
             return self._own_step(scheduler, *args, **kwargs)
         if scheduler not in self._numbers:
             self._numbers[scheduler], self._count = self._count, self._count + 1
-        number = self._numbers[scheduler]
+        number, before = self._numbers[scheduler], [float(group["lr"]) for group in scheduler.optimizer.param_groups]
         if script.replaying:
             scheduler.last_epoch += 1
             self._behind[number] += 1
@@ -104,6 +117,8 @@ class Plateaus:
             self._own_step(scheduler, *args, **kwargs)
         if script.between_passes:  # within an epoch, learners do not take equally many steps
             self._exchange(scheduler, number)
+        for newest in () if script.replaying or script.between_passes else self._newest:
+            newest.after_step(scheduler, before)
 
     def _exchange(self, scheduler: Any, number: int) -> None:
         engine, groups = self._script.engine, scheduler.optimizer.param_groups

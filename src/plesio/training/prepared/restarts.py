@@ -1,15 +1,25 @@
-"""Tells the user which parts of a script's state a restart or `plesio resume` does not restore."""
+"""The parts of a script's state that a replay does not restore: messages about them, and a plateau schedule's state."""
 
 from __future__ import annotations
 
 import gc
+import math
+import time
 from functools import partial
+from numbers import Real
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
 from plesio.processes import logs
+from plesio.training.core.evaluations import NEWEST
+from plesio.training.learner.loop import LearnerEngine
+from plesio.training.prepared import notes
+from plesio.training.prepared.schedules import unwrap
 from plesio.training.protocol import OTHER_COPY
 
 REPLAY_BEGINS = (
@@ -116,3 +126,59 @@ class StaleCopies:
             self._copies = []
             if averages:
                 logs.warn(STALE_COPY.format(type(averages[0]).__name__))
+
+
+class NewestPlateau:
+    """The state of an optimizer's ReduceLROnPlateau that the script steps within its epochs. A replay lacks these steps.
+
+    The first learner shares its newest state, and a late learner loads it. `index`: the optimizer's place in the script.
+    """
+
+    def __init__(self, engine: LearnerEngine, optimizer: Optimizer, index: int, run: str) -> None:
+        self._engine, self._optimizer, self._name = engine, optimizer, f"{NEWEST}plateau {index}"
+        self._key = run, index, self._rates()  # a script with an edited rate finds no notes
+        self._reduced = [math.inf] * len(optimizer.param_groups)  # the rates after the scheduler's last reduction
+        self._is_late, self._has_stepped = engine.participant.came_late, False
+
+    def _rates(self) -> list[float]:
+        return [float(x["lr"]) if isinstance(x.get("lr"), Real | Tensor) else 0.0 for x in self._optimizer.param_groups]
+
+    def ask(self) -> None:
+        if self._is_late:
+            self._engine.share(self._name, ())
+
+    def after_step(self, scheduler: Any, before: list[float]) -> None:
+        """Call this after a step of a scheduler. `before`: its optimizer's rates before that step."""
+        if unwrap(scheduler.optimizer) is not self._optimizer:
+            return
+        if has_reduced := self._rates() != before:
+            self._reduced = self._rates()
+        if not self._engine.participant.first.held:
+            return self.ask()
+        self._is_late = False
+        state = tuple(map(float, (scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter, *self._reduced)))
+        self._engine.share(self._name, state)
+        if has_reduced:  # for `plesio resume`, whose new coordinator has no state
+            notes.add("plateau", self._key, (time.time(), state))
+
+    def load(self, resumed: bool) -> Any:
+        """Load a state that has arrived. Return the scheduler that got it, or None. `resumed`: see Resumption."""
+        if not self._is_late:
+            return None
+        state = self._engine.participant.answers.newest.pop(self._name, ())
+        if not self._has_stepped:
+            self._has_stepped = True
+            self.ask()  # the first answer is as old as the replay
+            state = state or (() if resumed else max(notes.find("plateau", self._key), default=(0, ()))[1])
+        elif state:
+            self._is_late = False
+        groups = self._optimizer.param_groups
+        for found in gc.get_objects() if len(state) == 3 + len(groups) else ():
+            if issubclass(type(found), ReduceLROnPlateau) and unwrap(getattr(found, "optimizer", None)) is self._optimizer:
+                found.best, found.num_bad_epochs, found.cooldown_counter, *self._reduced = state
+                for group, rate in zip(groups, self._reduced, strict=True):
+                    if 0 < rate < group["lr"]:
+                        group["lr"] = group["lr"].fill_(rate) if hasattr(group["lr"], "fill_") else rate
+                found._last_lr = self._rates()
+                return found
+        return None

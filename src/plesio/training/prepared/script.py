@@ -319,6 +319,7 @@ class PreparedScript:
         self.kept.update()
         if self.dealt is not None and not self._hooked.skipping:
             self.dealt.rates.before_step()
+        self.plateaus.before_step(counts=not self._hooked.skipping)
 
     def _after_step(self, optimizer: Optimizer, closure_loss: Any) -> None:
         """Count a step, and let the learner push and wait as the run's strategy requires."""
@@ -368,7 +369,6 @@ class PreparedScript:
         if self.dealt is not None:
             self.dealt.check_step()
         self.replaying = False
-        self.plateaus.check()
         self._rate_check.after_step(optimizer, self.steps, -1 if self.dealt is None else self.dealt.exact_epoch())
         if counts:  # not earlier: the next optimizer's backward pass may need the old values
             self._changes.check()
