@@ -77,15 +77,37 @@ def _has_own(path: Path, *names: str) -> bool:
             return False
         for name in names:
             _check_owner(path := path.absolute() / name)
-    except (UserError, OSError):
+    except (UserError, OSError) as error:
+        if isinstance(error, UserError):
+            _say_once(f"plesio: skipped another user's folder; to see it, name it, or set {VARIABLE} to that user")
         return False
     return True
 
 
+@functools.cache
+def _say_once(text: str) -> None:
+    print(text, file=sys.stderr)
+
+
 def import_from(folder: str) -> None:
     """Search this folder first for modules. From now on, importing another user's file from a public folder is refused."""
-    _FolderGuard([x for x in (folder, os.getcwd()) if is_public(x)]).install()
+    _FolderGuard("" if is_public(folder) else _refusal(Path(folder))).install()
     sys.path.insert(0, folder)
+
+
+def _refusal(path: Path) -> str:
+    """Return why `check_way` refuses this path, or ''."""
+    try:
+        check_way(path)
+    except UserError as error:
+        return str(error)
+    return ""
+
+
+def _is_of_python(path: str) -> bool:
+    """Return whether a file belongs to this Python, to its packages or to plesio. The process trusts these anyway."""
+    folders = f"{sys.prefix}/lib", f"{sys.base_prefix}/lib", f"{os.path.dirname(__file__)}/"
+    return "/site-packages/" in path or "/dist-packages/" in path or path.startswith(folders)
 
 
 def is_public(folder: str) -> bool:
@@ -101,7 +123,8 @@ class ImportGuard(abc.ABC):
     def install(self) -> None:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
         _check_each_search()
-        _check_each_library()
+        with contextlib.suppress(ImportError):  # a Python can be built without ctypes
+            _check_each_library()
 
     @abc.abstractmethod
     def check(self, spec: ModuleSpec, file: Path) -> None:
@@ -156,8 +179,8 @@ def _check_each_library() -> None:
 
     def checked(name: str | None, *options: int) -> object:
         path = os.fsdecode(name or "")
-        if "/" in path and "-packages/" not in path and not path.startswith(f"{sys.prefix}/"):
-            check_way(Path(path), must_exist=True)
+        if "/" in path and not _is_of_python(path):
+            check_way(Path(path), must_exist=any(is_public(str(x)) for x in Path(path).absolute().parents))
         return load(name, *options)
 
     vars(ctypes)["_dlopen"] = checked
@@ -171,15 +194,16 @@ class SourceOnlyLoader(SourceFileLoader):
 
 
 class _FolderGuard(ImportGuard):
-    """Checks the modules and the bytecode below these folders, and in each public folder of `sys.path`."""
+    """Checks the modules that are not installed, and their bytecode.
 
-    def __init__(self, folders: list[str]) -> None:
-        self.folders = folders
+    `accepted`: the `_refusal` of the script's folder. A user who runs a colleague's script trusts that colleague's folder.
+    """
+
+    def __init__(self, accepted: str) -> None:
+        self.accepted = accepted
 
     def check(self, spec: ModuleSpec, file: Path) -> None:
-        searched = str(file).rsplit("/", spec.name.count(".") + 1 + (spec.submodule_search_locations is not None))[0]
-        is_exposed = not searched.endswith("-packages") and is_public(searched)
-        if not (is_exposed or any(map(file.is_relative_to, self.folders))):
+        if _is_of_python(str(file)) or (self.accepted and _refusal(file) == self.accepted):
             return
         check_way(file, must_exist=True)
         try:

@@ -9,6 +9,7 @@ import runpy
 import subprocess
 import sys
 from importlib.metadata import distributions
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy
@@ -267,7 +268,7 @@ def test_the_slot_for_runs_and_the_gateway_import_nothing_from_the_current_folde
 
 
 @as_root
-@pytest.mark.parametrize(("current", "added"), [(".", "."), ("mine", ".."), (".", "theirs")])
+@pytest.mark.parametrize(("current", "added"), [(".", "."), ("mine", ".."), ("mine", "../theirs")])
 def test_a_learner_checks_a_public_folder_that_its_script_adds_to_the_path(
     current: str, added: str, public: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -303,3 +304,15 @@ def test_torch_loads_no_planted_library_of_cuda(public: Path, monkeypatch: pytes
     permissions.import_from(str(public))
     with pytest.raises(UserError, match="nvidia belongs to the user"):
         torch._preload_cuda_lib("cuda_nvrtc", "libnvrtc.so.*[0-9]")
+
+
+@as_root
+def test_a_colleagues_script_may_import_from_that_colleagues_folder(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (scripts := public / "theirs/scripts").mkdir(parents=True)
+    plant(scripts.parent / "their_helper.py")
+    os.chown(scripts.parent, STRANGER, STRANGER)
+    monkeypatch.setattr(sys, "path", [*sys.path, str(scripts.parent), str(public)])
+    permissions.import_from(str(scripts))
+    assert find_spec("their_helper")
+    with pytest.raises(UserError, match="bait.py belongs to the user"):
+        find_spec("bait")

@@ -95,16 +95,18 @@ def test_the_global_model_of_a_function_gets_the_warning(tmp_path: Path) -> None
     assert "GLOBAL.0 (Dropout)" in mapped(f"{__name__}:uses_global", tmp_path)[2]
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_follow_skips_modules_without_weights_and_names_the_attributes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def follow(**attributes: Any) -> None:
+    def follow(**attributes: Any) -> str:
         monkeypatch.setattr(Own, "attributes", attributes)
         settings = ReplicaSettings(model=OWN, follow=run.address, follow_token=TOKEN)
         loaded = loading.load(settings)
         versions = NewVersions(loaded, settings)
         versions.start()
         versions.close()
+        return versions.frozen_notice()
 
     first, third, own = nn.Linear(2, 2), nn.Linear(3, 3), [nn.Linear(2, 2), nn.Linear(3, 3)]
     run = HandRun(tmp_path, first, nn.MSELoss(), third)
@@ -114,7 +116,8 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         assert torch.equal(own[0].weight, first.weight)
         with torch.inference_mode():
             warm = nn.Linear(2, 2)
-        follow(model=warm)
+        assert not follow(model=warm)
+        assert "cannot update self.other" in follow(model=warm, other=torch.jit.freeze(torch.jit.script(own[1].eval())))
         assert torch.equal(warm.weight, first.weight)
         follow(model=own[0], loss=nn.MSELoss(), other=own[1])  # this run counts a module without weights
         assert torch.equal(own[1].weight, third.weight)

@@ -90,6 +90,11 @@ class NewVersions:
         shapes = [frozenset((name, getattr(x, "shape", ())) for name, x in state.items()) for state in states]
         return f"{SAME_SHAPES}. {self._order()}" if len(set(shapes)) < len(shapes) else ""
 
+    def frozen_notice(self) -> str:
+        """Return a warning about frozen TorchScript modules, which show neither weights nor `training`; or ''."""
+        names = [name for name, x in zip(self.loaded.names, self.loaded.modules, strict=True) if not hasattr(x, "training")]
+        return f"warning: --follow cannot update {', '.join(names)}; do not freeze a model of the run" if names else ""
+
     def _order(self) -> str:
         names = [name for name, x in zip(self.loaded.names, self._copies, strict=True) if x.state_dict()]
         order = ", ".join(f"{name} is model {number}" for number, name in enumerate(names, 1))
@@ -167,7 +172,7 @@ def _start(
     else:
         version = versions.start()
         checksums[contents.RUN] = versions.run_id
-        if notice := versions.order_notice():
+        for notice in filter(None, (versions.order_notice(), versions.frozen_notice())):
             say(notice)
     send(m.ReplicaContents(checksums))
     if settings.int8 or settings.prune:

@@ -288,6 +288,7 @@ def follow(
     """Load the newest version of a run into a model, and return a Follower that keeps the model up to date.
 
     `run`: the run's folder, or its HOST:PORT. `models`: in the order of `run.prepare`; on any device, with any float type.
+    To skip one of the run's models, pass `nn.Identity()` in its place.
     HOST:PORT needs `token_file`, a copy of follow-token from the run's folder, or `token`; see `Run.follow_token`.
     `tls`: CERT,KEY,CA if the run uses TLS; by default, a task or a learner uses its own files.
     `committed`: take only versions that are on the run's disk.
