@@ -273,7 +273,7 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
 
 
 def _with_unleased(state: PoolState) -> str:
-    return next((node for node, recipes in state.volatile.unleased.items() if any(x.requires for x in recipes)), "")
+    return next((node for node, tasks in state.volatile.unleased.items() if any(x.requires for x in tasks.values())), "")
 
 
 def _paused(state: PoolState) -> Iterator[tuple[Any, str]]:

@@ -137,6 +137,13 @@ def test_a_task_uses_its_resources_until_it_ends_even_if_the_pool_has_removed_it
     assert runs(pool.handle(s.NodeUp("n", slots, (0, 0)))) == {"b": [1]}
 
 
+def test_a_removed_slot_that_joins_again_has_freed_its_resources() -> None:
+    pool = node("a")
+    pool.submit(1, requires=GPU)
+    pool.handle(s.NodeLost("n"), s.SlotLost("a", "1"), s.NodeUp("n", (("a", "1"),), (task_id(1, 1),)))
+    assert runs(pool.handle(s.SlotUp("a", "n", "2", GPU))) == {"a": [1]}
+
+
 def test_a_spare_slot_runs_an_unrelated_task_only_if_all_tasks_wait() -> None:
     pool = node("a", "a+", "b")
     pool.submit(1, 3)

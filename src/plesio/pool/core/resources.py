@@ -24,16 +24,17 @@ def counted(recipe: Recipe) -> dict[str, float]:
 def note_unleased(tx: PoolTransaction, heartbeat: NodeUp) -> None:
     """Record the tasks that work in slots that the pool has removed, as after a cut link. They still use resources."""
     running = zip(heartbeat.slots, heartbeat.running, strict=False)
-    ids = (id for (name, _), id in running if name not in tx.durable.slots and name not in heartbeat.waiting)
-    recipes = (tx.tasks.records[id].recipe for id in ids if id in tx.tasks.records)
-    tx.volatile.unleased[heartbeat.node] = [x for x in recipes if not x.yields_s]  # a task that yields may never end
+    ids = {name: id for (name, _), id in running if name not in tx.durable.slots and name not in heartbeat.waiting}
+    recipes = ((name, tx.tasks.records[id].recipe) for name, id in ids.items() if id in tx.tasks.records)
+    tx.volatile.unleased[heartbeat.node] = {name: x for name, x in recipes if not x.yields_s}  # such a task may never end
 
 
 def in_use(tx: PoolTransaction, but: Collection[str] = ()) -> Use:
     """Return what the tasks in all slots use, except the tasks on the slots `but`."""
     use: Use = defaultdict(float)
     for node, recipes in tx.volatile.unleased.items():
-        for tag, amount in (entry for recipe in recipes for entry in counted(recipe).items()):
+        absent = (recipe for name, recipe in recipes.items() if name not in tx.durable.slots)  # others have joined again
+        for tag, amount in (entry for recipe in absent for entry in counted(recipe).items()):
             use[node, tag] += amount
     for name, slot in tx.durable.slots.items():
         if slot.tags and name not in but:

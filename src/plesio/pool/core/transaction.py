@@ -155,7 +155,7 @@ class VolatilePool:
         self.unblocked_for_nested: set[str] = set()  # like `unblocked`, but only for tasks that other tasks have submitted
         self.nested_active_s = 0.0  # like `active_s`, for these tasks
         self.waiting_since_s: dict[str, float] = {}  # for each slot in `waiting`
-        self.unleased: dict[str, list[Recipe]] = {}  # node -> the tasks that its removed slots still work on
+        self.unleased: dict[str, dict[str, Recipe]] = {}  # node -> a removed slot -> the task that it still works on
         self.copies: dict[int, str] = {}  # task -> the slot that runs a second copy of it
         self.use_barriers: set[str] = set()  # functions whose tasks have waited at a barrier; they get no second copies
         self.buckets: dict[str, TokenBucket] = {}  # queue -> its rate limit, if it has one
