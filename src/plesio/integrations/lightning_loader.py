@@ -54,15 +54,19 @@ class EpochLoader:
         yield from self._pass
 
     def reload(self, loader: Any) -> None:
-        """Take the batches of the next epochs from this loader. They continue the run's epochs."""
-        if loader is not self:
-            self._loader, self._is_new = loader, True
+        """Take the batches of the next epochs from this loader."""
+        if loader is self:
+            return
+        if self._is_new and self._run.script is not None:  # a replay has skipped it; a loader's number decides its order
+            self._run.script.loaders += 1
+        self._loader, self._is_new = loader, True
 
     def _divide(self) -> None:
         self._is_new = False
         if self._pass is not None:
             self._pass.close()
-        if not replace_loader(self._divided, self.used()):
+        # With equal parts, a dealt pass can end within an epoch, and the rest of its data would be lost.
+        if self._equal_part() is not None or not replace_loader(self._divided, self.used()):
             self._divided = self._run.prepare(self.used())
         if isinstance(self._divided, DealtLoader):
             self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch

@@ -18,7 +18,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.prepared.evaluation import evaluate
-from plesio.training.prepared.objects import sort
+from plesio.training.prepared.objects import replace_loader, sort
 from plesio.training.prepared.order import OTHER_ORDER, OTHER_SAMPLES
 from plesio.training.protocol import NOT_TRAINED, TRAINED_TWICE
 from tests.unit.training.test_prepared_loader import (
@@ -325,3 +325,25 @@ def test_each_learner_measures_all_of_a_data_set_that_ignores_its_index() -> Non
     engine: Any = SimpleNamespace(ask_part=lambda *_, **__: pytest.fail("the learners would measure the same samples"))
     evaluate(engine, DataLoader(data := Patches(), BATCH), lambda batch: 0.0, "test", 2)
     assert not data.left
+
+
+class Curriculum:
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __len__(self) -> int:
+        return self.epoch + 1
+
+    def __iter__(self) -> Iterator[int]:
+        self.epoch += 1
+        return iter(range(self.epoch))
+
+
+def test_a_replaced_loaders_sampler_counts_from_its_own_first_epoch_and_strong_growth_warns(capsys: Any) -> None:
+    learner, lengths = Learner(Dealer(), 0, DataLoader(numbers(), sampler=Curriculum(0))), []
+    for epoch in range(6):
+        if epoch in (2, 4):
+            assert replace_loader(learner.loaders[0], DataLoader(numbers(), sampler=Curriculum(epoch)))
+        lengths.append(len(list(trained(learner))))
+    assert lengths == [1, 2, 3, 4, 5, 6]
+    assert capsys.readouterr().err.count("Begin with a larger epoch") == 1

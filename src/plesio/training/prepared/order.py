@@ -42,24 +42,25 @@ OTHER_SAMPLES = (
     "warning if only random parts of the samples differ, such as negative examples"
 )
 NO_INDEX = (
-    "`{}.__getitem__` ignores its index, and returns its next sample. plesio divides the data by index, so in each epoch "
-    "some samples were trained twice, and others not at all. Choose the sample by the index, or use an IterableDataset. "
-    "If random draws are enough, make the data set shuffle after run.prepare(...), so that each learner has its own order"
+    "`{}.__getitem__` ignores its index, but plesio divides the data by index. If it returns its next sample, then in each "
+    "epoch some samples were trained twice, and others not at all. Choose the sample by the index, or use an "
+    "IterableDataset. Ignore this warning if the data set draws at random, and that is enough for you"
 )
 ADVANCING = {"next", "__next__", "pop", "popleft", "readline"}  # calls that use up a sample
+DRAWING = {"choice", "integers", "sample", "normal", "uniform"}  # calls that draw a random one
 
 
 def ignoring_index(data: Any) -> str:
     """Return the class of a data set that returns its next sample for any index, as TorchIO's Queue does; otherwise ''."""
     if isinstance(data, Subset | ConcatDataset):
-        return max(map(ignoring_index, [data.dataset] if isinstance(data, Subset) else data.datasets))
+        return max(map(ignoring_index, [getattr(data, "dataset", None), *getattr(data, "datasets", ())]))
     code = getattr(getattr(type(data), "__getitem__", None), "__code__", None)
     if code is None or code.co_argcount < 2 or isinstance(data, IterableDataset):
         return ""
     steps = list(dis.get_instructions(code))
     variables = tree_leaves([x.argval for x in steps if "LOAD_FAST" in x.opname]) + list(code.co_cellvars)
     advances = not ADVANCING.isdisjoint(code.co_names) or any(x.opname == "STORE_ATTR" for x in steps)
-    draws = any("rand" in name or name in ("choice", "integers", "sample") for name in code.co_names)
+    draws = any("rand" in name or name in DRAWING for name in code.co_names)
     return type(data).__name__ if advances and not draws and code.co_varnames[1] not in variables else ""
 
 
@@ -151,13 +152,15 @@ class BatchOrder:
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
         self._warned = False
         self._ignoring = ignoring_index(getattr(loader, "dataset", None))
+        self._since: int | None = 0  # the sampler's first epoch; None: that of the next call of `batches`
         self._repeatable = True  # false if the sampler cannot be copied, so that each use changes it
         self._counters: dict[tuple[int, str], int] | None = None  # the first values of `_integers` that each loop increases
 
     def batches(self, seed: int, epoch: int) -> list[Any]:
         """Return the samples of all batches of an epoch, in order."""
-        if self._counters is None and epoch:
-            self.batches(seed, 0)
+        since = self._since = epoch if self._since is None else self._since
+        if self._counters is None and epoch != since:
+            self.batches(seed, since)
         if self._batches is None or self._batches[:2] != (seed, epoch):
             sampler = self._sampler()
             own = mix(seed, epoch)
@@ -167,7 +170,7 @@ class BatchOrder:
                     part.initial_seed, part.epoch = own, 0
             reseed((self._loader, *parts), own)
             for (index, name), first in (self._counters or {}).items():  # the loops only change copies of the sampler
-                setattr(parts[index], name, first + epoch)
+                setattr(parts[index], name, first + max(0, epoch - since))
             before = _integers(parts)
             with shared(own):
                 self._batches = seed, epoch, read_epoch(self._loader, sampler)
@@ -179,7 +182,8 @@ class BatchOrder:
     def for_successor(self, loader: DataLoader[Any]) -> BatchOrder:
         """Return the order of a loader that replaces this one's. It repeats no warning."""
         new = BatchOrder(loader)
-        new._warned = self._warned
+        keeps_sampler = any(x is y for x in samplers_of(loader) for y in samplers_of(self._loader))
+        new._warned, new._since = self._warned, self._since if keeps_sampler else None
         return new
 
     def check_index(self) -> None:

@@ -11,11 +11,18 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from plesio.processes import logs
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.loader import LoaderIterator
 from plesio.training.prepared.order import is_in_order
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.split import SplitLoader
+
+MOST_GROWTH = 4
+GROWN = (
+    "the new DataLoader has {} batches, but the run divides each epoch into only {} parts, one for each batch of its first "
+    "epoch. So learners can be idle, and a kill or a stop can lose the rest of a part. Begin with a larger epoch"
+)
 
 
 class TurnLoader(DealtLoader, SplitLoader):
@@ -48,6 +55,8 @@ class TurnLoader(DealtLoader, SplitLoader):
         return super().last
 
     def replace(self, loader: DataLoader[Any]) -> None:
+        if self._declared is not None and len(loader) > MOST_GROWTH * self._declared.units >= len(self._loader):
+            logs.warn(GROWN.format(len(loader), self._declared.units))
         super().replace(loader)
         self._inner = None  # persistent workers have the former data
 
