@@ -181,3 +181,23 @@ def test_a_push_counts_as_a_part_of_a_round_although_the_other_learner_is_absent
     give(s.Leave("a", 1), s.Tick())
     assert [member.name for member in state.durable.live_members] == ["b"]
     assert (merge("b", 1, 0), merge("b", 2, 2)) == (0.5, 1.0), "only the push that has missed the work of `a` is scaled"
+
+
+@pytest.mark.parametrize("has_unit", [False, True])
+def test_an_epochs_last_round_waits_only_briefly_for_a_learner_without_units(has_unit: bool) -> None:
+    state, data, first = RunState(), Dataset(1 + has_unit, 1, 1), Version(1, 0)
+
+    def closes(*stimuli: s.Stimulus, now_s: float = 0.0) -> bool:
+        return any(isinstance(x, f.RoundClosed) for x in core.handle_all(state, now_s, stimuli)[0])
+
+    schedule = parse("decoupled(every=1)", start_rounds=0)
+    closes(s.TakeLead(1), s.StartRun(RunSpec(run="r", learners=2, schedule=schedule)), s.SynchronizerUp("y", None))
+    closes(s.Join("a", "x", "m", 10), s.Join("b", "x", "m", 10), s.SnapshotWritten("y", first, "0", "digest"))
+    closes(*(s.ReportBase(name, 1, first) for name in "ab"))
+    closes(*(s.AskUnits(name, 1, 1, 1, data) for name in ("ab" if has_unit else "a")))
+    state.volatile.heartbeats["b"].tokens = 800
+    ended = to_spans([unit.id for unit in state.durable.unit_table.leased_to("a", 1)])
+    closes(s.PushArrived("y", Contribution("r", "a", 1, 1, (first,), 8, 1, ended, last=True)))
+    closes(s.AskUnits("a", 1, 2, 1, data))
+    times_s = [n / 4 for n in range(60) if closes(s.Beat("a", 1, "x"), s.Beat("b", 1, "x"), s.Tick(), now_s=n / 4)]
+    assert times_s == ([] if has_unit else [10.0])

@@ -217,6 +217,12 @@ def test_a_learner_that_gets_no_version_is_named_while_the_others_are_idle() -> 
     assert line.startswith("learner-1 has waited for a version")
 
 
+def test_a_learner_that_still_waits_for_an_earlier_epoch_is_named_and_the_healthy_one_is_not() -> None:
+    rows = learner(0, epoch=7, steps=9, step_s=60.0), learner(1, "idle", epoch=3, staleness=39)
+    ((_, line),) = Waiting().printed(40.0, *rows)
+    assert line.startswith("learner-1 has delivered nothing")
+
+
 def test_connections_that_keep_breaking_count_as_one_cut_until_one_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{BulkTransfer.__module__}.time", clock := mock.Mock())
     bulk, found = BulkTransfer(mock.Mock(), mock.Mock(return_value=None), mock.Mock()), []

@@ -15,7 +15,7 @@ from plesio.training.core.names import OWN
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunTransaction
 from plesio.training.strategies import merge
-from plesio.training.strategies.barrier import Bounded, Free, RoundView
+from plesio.training.strategies.barrier import Bounded, Free, Quorum, RoundView, Verdict
 from plesio.training.strategies.base import Strategy
 from plesio.training.strategies.schedule import Timeline
 
@@ -25,6 +25,7 @@ EVALUATION_SHARE = 100.0  # measuring the held-out loss takes at most 1/100 of a
 URGENT_SHARE = 10.0  # at the ends of data epochs, and while losses are high, measuring may take 1/10 of the time
 START_WAIT_S = 60.0  # the first round waits at most this many seconds for all learners to join
 SWITCH_WAIT_S = 10.0  # a later synchronous phase waits at most this long until all learners have switched to it
+UNITS_WAIT_S = 10.0  # at the end of an epoch, a quorum waits at most this long for learners that have no units
 REFUSED = {  # explains the results of `refusal` that only a faulty learner can cause
     "run": "it belongs to another run",
     "future": "its base is a version that this run has not made",
@@ -70,12 +71,25 @@ def close_when_ready(tx: RunTransaction) -> None:
         return
     view = _view(tx)
     verdict = tx.strategy().barrier.judge(view, tx.now_s)
+    if not verdict.quorum and _has_last_units(tx, view):
+        verdict = Verdict(close=tx.now_s >= volatile.opened_s + UNITS_WAIT_S, recheck_s=volatile.opened_s + UNITS_WAIT_S)
     if verdict.quorum and volatile.quorum_s is None:
         volatile.quorum_s = tx.now_s
     if verdict.close:
         _close(tx, view, verdict.ahead)
     else:
         volatile.recheck_s = verdict.recheck_s
+
+
+def _has_last_units(tx: RunTransaction, view: RoundView) -> bool:
+    """Return whether the round's contributors wait for units, and the learners that its quorum lacks have none.
+
+    A learner with a very slow link can still wait for the version of an earlier epoch. It asks for no units meanwhile.
+    """
+    if not isinstance(tx.strategy().barrier, Quorum) or not view.held.keys() <= tx.volatile.unit_requests.keys():
+        return False
+    missing = (tx.durable.members[name] for name in view.expected if name not in view.held)
+    return not any(tx.durable.unit_table.leased_to(member.name, member.generation) for member in missing)
 
 
 def expected_tokens(tx: RunTransaction) -> dict[str, float]:

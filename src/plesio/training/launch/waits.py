@@ -163,9 +163,12 @@ def _find(
         elif status is not None and not status.saving:
             removed = any(x.removed for x in status.learners if x.name == name)
             yield Reason(name, "removed", REMOVED) if removed else Reason(name, "left", LEFT)
-    idle = [x.epoch for x in rows if x.state == "idle"]
+    behind = {x.name for x in rows if x.state == "idle" and x.staleness and any(x.epoch < other.epoch for other in rows)}
+    idle = [x.epoch for x in rows if x.state == "idle" and x.name not in behind]
     for x in rows:
-        if x.state in STATES:
+        if x.name in behind:  # it still waits for the last version of an earlier epoch
+            yield Reason(x.name, "left out", LEFT_OUT, 30.0, x.steps)
+        elif x.state in STATES:
             yield Reason(x.name, x.state, *STATES[x.state])
         elif x.state == "waiting" and idle:
             yield Reason(x.name, "left out at the end", HOLDS_UP, 30.0, x.steps)
