@@ -57,7 +57,8 @@ def _validation_period(interval: float, share: float, batch_idx: int, is_last: b
         return math.inf
     period, count = max(1, int(share * interval)), int(1 / max(interval, 1e-9) + 1e-6)
     ends_with_epoch = count * interval > 0.98
-    return math.inf if ends_with_epoch and (is_last or batch_idx >= max(count - 1, share // period - 1) * period) else period
+    is_moved = batch_idx + 1 == max(count, share // period) * period  # this validation moves to the last batch
+    return math.inf if ends_with_epoch and (is_last or is_moved) else period
 
 
 def _package() -> str:

@@ -154,7 +154,7 @@ def test_refusals_name_the_parameter_and_the_library() -> None:
         sort([model, adam()], first=True)
 
 
-@pytest.mark.parametrize(("batches", "validated"), [(20, [12, 20]), (24, [12, 24]), (40, [12, 40]), (5, [5])])
+@pytest.mark.parametrize(("batches", "validated"), [(20, [12, 20]), (24, [12, 24]), (40, [12, 36, 40]), (5, [5])])
 def test_lightning_with_half_an_epoch_as_its_interval_validates_the_last_batch(batches: int, validated: list[int]) -> None:
     periods = {n: _validation_period(0.5, 24, n - 1, n == batches) for n in range(1, batches + 1)}
     assert [n for n, period in periods.items() if n % period == 0 or (n, period) == (batches, float("inf"))] == validated

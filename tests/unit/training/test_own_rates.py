@@ -194,7 +194,8 @@ def test_a_schedule_from_a_rounded_length_gets_a_warning(batches: int, reached: 
 
 
 @pytest.mark.parametrize("source", ["coordinator", "notes"])
-def test_a_late_learner_gets_a_plateau_that_is_stepped_within_epochs(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("raised", [False, True])
+def test_a_late_learner_gets_a_plateau_that_is_stepped_within_epochs(source: str, raised: bool, monkeypatch: Any) -> None:
     dealer, step, rates = Dealer(), lr_scheduler.ReduceLROnPlateau.step, []
     if source == "coordinator":
         monkeypatch.delenv(LOG_VARIABLE)
@@ -208,7 +209,9 @@ def test_a_late_learner_gets_a_plateau_that_is_stepped_within_epochs(source: str
             learner.train()
             if not index:
                 scheduler.step(7.0)
+        if raised and not index:  # a second stage
+            take(learner, 3, 1.0)
         rates.append((learner.optimizer.param_groups[0]["lr"], scheduler.best))
         if source == "notes":
             dealer.shared.clear()
-    assert rates == [(0.25, 7.0)] * 2
+    assert rates[1] == ((1.0, float("inf")) if raised else (0.25, 7.0))

@@ -27,6 +27,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import succeeded
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.schedules import parameters_of, unwrap
+from plesio.training.tensors import buffers
 from plesio.training.tensors.optimizers import to_tensor
 
 SAVE_S = 1.0  # the shortest time between two saves within an epoch
@@ -130,7 +131,9 @@ class KeptState:
         if not isinstance(found, nn.Module) or trained.isdisjoint(map(id, found.parameters())):
             return frozenset()
         ids = {id(x) for model in self._script.models for x in (*model.parameters(), *model.buffers())}
-        return frozenset(name for name, x in found.state_dict(keep_vars=True).items() if id(x) in ids)
+        state, writable = found.state_dict(keep_vars=True), set(map(id, (*found.parameters(), *found.buffers())))
+        is_plain = writable.issuperset(map(id, state.values()))  # only `load_state_dict` can restore other entries
+        return frozenset(name for name, x in state.items() if is_plain and id(x) in ids)
 
     def _follows_run(self, found: Any) -> bool:
         """Return whether this is a model, an optimizer or a scheduler of the run. A saved state would set it back."""
@@ -203,6 +206,8 @@ class KeptState:
             return
         began_s, part = time.monotonic(), kept.path.with_suffix(f".{self._script.engine.settings.name}.part")
         kept.forget_replaced()
+        if kept.of_run:
+            _check_entries(kept, kept.digests)
         try:
             part.parent.mkdir(parents=True, exist_ok=True)
             with part.open("wb") as file:
@@ -248,13 +253,17 @@ def _load(kept: KeptObject, state: Any) -> None:
         found.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
     elif not kept.of_run:
         found.load_state_dict(state)
-    elif other := sorted(state.keys() ^ kept.state().keys()):
+    else:  # `load_state_dict` would call the hooks of the run's model, as if the script loaded a checkpoint
+        _check_entries(kept, state)
+        buffers.write(state, kept.state())
+
+
+def _check_entries(kept: KeptObject, earlier: dict[str, Any]) -> None:
+    if other := sorted(earlier.keys() ^ kept.state().keys()):
         raise UserError(
-            f"the script's {type(found).__name__} and its saved state differ in the entry {other[0]!r}; "
-            "build the object completely before you call run.register_for_checkpointing(...)"
+            f"the script's {type(kept.value).__name__} does not always have the entry {other[0]!r}, so a restart cannot "
+            "restore it; build the object completely before you call run.register_for_checkpointing(...)"
         )
-    else:
-        found.load_state_dict(state, strict=False)
 
 
 def _mutable_parts(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:

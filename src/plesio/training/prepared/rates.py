@@ -96,6 +96,7 @@ class Plateaus:
         if not counts:
             return
         for newest in self._newest:
+            newest.forget_if_raised()
             if (loaded := newest.load(self._script.resumed)) is not None:
                 del self._behind[self._numbers.get(loaded, -1)]
         lacks = max(self._behind.values(), default=0) > 1  # the others may not have taken the newest step yet

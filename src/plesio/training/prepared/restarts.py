@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import math
+import operator
+import sys
 import time
 from functools import partial
 from numbers import Real
@@ -22,6 +24,7 @@ from plesio.training.prepared import notes
 from plesio.training.prepared.schedules import unwrap
 from plesio.training.protocol import OTHER_COPY
 
+NO_STATE = (0.0,)  # for NewestPlateau; sharing an empty tuple would only ask
 REPLAY_BEGINS = (
     "the run has finished some epochs already, so this learner replays them: the script goes through them without "
     "training, and its output for them is not a result.\n"
@@ -136,7 +139,9 @@ class NewestPlateau:
 
     def __init__(self, engine: LearnerEngine, optimizer: Optimizer, index: int, run: str) -> None:
         self._engine, self._optimizer, self._name = engine, optimizer, f"{NEWEST}plateau {index}"
-        self._key = run, index, self._rates()  # a script with an edited rate finds no notes
+        own = {place: rate for owner, place, rate, _ in engine.replica.optimizers.loaded.rates if owner is optimizer}
+        rates = [float(own.get(place, rate)) for place, rate in enumerate(self._rates())]
+        self._key = run, index, rates  # a script with an edited rate finds no notes
         self._reduced = [math.inf] * len(optimizer.param_groups)  # the rates after the scheduler's last reduction
         self._is_late, self._has_stepped = engine.participant.came_late, False
 
@@ -153,13 +158,22 @@ class NewestPlateau:
             return
         if has_reduced := self._rates() != before:
             self._reduced = self._rates()
-        if not self._engine.participant.first.held:
-            return self.ask()
-        self._is_late = False
-        state = tuple(map(float, (scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter, *self._reduced)))
-        self._engine.share(self._name, state)
-        if has_reduced:  # for `plesio resume`, whose new coordinator has no state
-            notes.add("plateau", self._key, (time.time(), state))
+        self._is_late = False  # a later answer would undo this step
+        state = scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter, *self._reduced
+        self._publish(tuple(map(float, state)), lasting=has_reduced)
+
+    def forget_if_raised(self) -> None:
+        """Forget the last reduction if the script has raised a rate since, as in a warm-up or in a second stage."""
+        if min(self._reduced, default=math.inf) < math.inf and any(map(operator.gt, self._rates(), self._reduced)):
+            self._reduced = [math.inf] * len(self._reduced)
+            self._publish(NO_STATE, lasting=True)
+
+    def _publish(self, state: tuple[float, ...], *, lasting: bool) -> None:
+        """`lasting`: also leave a note for `plesio resume`, whose new coordinator has no state."""
+        if self._engine.participant.first.held:
+            self._engine.share(self._name, state)
+            if lasting:
+                notes.add("plateau", self._key, (time.time(), state))
 
     def load(self, resumed: bool) -> Any:
         """Load a state that has arrived. Return the scheduler that got it, or None. `resumed`: see Resumption."""
@@ -179,6 +193,7 @@ class NewestPlateau:
                 for group, rate in zip(groups, self._reduced, strict=True):
                     if 0 < rate < group["lr"]:
                         group["lr"] = group["lr"].fill_(rate) if hasattr(group["lr"], "fill_") else rate
+                        print(f"plesio: ReduceLROnPlateau has lowered the run's rate to {rate:.3g}", file=sys.stderr)
                 found._last_lr = self._rates()
                 return found
         return None
