@@ -92,7 +92,8 @@ class NewVersions:
 
     def frozen_notice(self) -> str:
         """Return a warning about frozen TorchScript modules, which show neither weights nor `training`; or ''."""
-        names = [name for name, x in zip(self.loaded.names, self.loaded.modules, strict=True) if not hasattr(x, "training")]
+        named = zip(self.loaded.names, self.loaded.modules, strict=False)  # only the modules of a user's class have names
+        names = [name for name, module in named if not hasattr(module, "training")]
         return f"warning: --follow cannot update {', '.join(names)}; do not freeze a model of the run" if names else ""
 
     def _order(self) -> str:
