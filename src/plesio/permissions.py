@@ -79,7 +79,7 @@ def _has_own(path: Path, *names: str) -> bool:
             _check_owner(path := path.absolute() / name)
     except (UserError, OSError) as error:
         if isinstance(error, UserError):
-            _say_once(f"plesio: skipped another user's folder; to see it, name it, or set {VARIABLE} to that user")
+            _say_once(f"plesio: skipped another user's folder; pass its path, or add that user to {VARIABLE}")
         return False
     return True
 

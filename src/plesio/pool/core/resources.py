@@ -26,7 +26,8 @@ def note_unleased(tx: PoolTransaction, heartbeat: NodeUp) -> None:
     running = zip(heartbeat.slots, heartbeat.running, strict=False)
     ids = {name: id for (name, _), id in running if name not in tx.durable.slots and name not in heartbeat.waiting}
     recipes = ((name, tx.tasks.records[id].recipe) for name, id in ids.items() if id in tx.tasks.records)
-    tx.volatile.unleased[heartbeat.node] = {name: x for name, x in recipes if not x.yields_s}  # such a task may never end
+    # A task that yields may never end, so it does not count.
+    tx.volatile.unleased[heartbeat.node] = {name: x for name, x in recipes if not x.yields_s}
 
 
 def in_use(tx: PoolTransaction, but: Collection[str] = ()) -> Use:

@@ -111,7 +111,7 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
 
 
 def replace_loader(prepared: Any, new: Any) -> bool:
-    """Between two passes, let a prepared loader use a new DataLoader. Return False if that one must be divided otherwise."""
+    """Between two passes, let a prepared loader use a new DataLoader. Return False if only one of them can be dealt."""
     if not isinstance(new, DataLoader) or type(prepared) is not (TurnLoader if _can_be_dealt(new) else SplitLoader):
         return False
     prepared.replace(without_repeats(new))

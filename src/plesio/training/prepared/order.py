@@ -51,7 +51,7 @@ DRAWING = {"choice", "integers", "sample", "normal", "uniform"}  # calls that dr
 
 
 def ignoring_index(data: Any) -> str:
-    """Return the class of a data set that returns its next sample for any index, as TorchIO's Queue does; otherwise ''."""
+    """If a data set returns its next sample for any index, as TorchIO's Queue does, return its class name; else ''."""
     if isinstance(data, Subset | ConcatDataset):
         return max(map(ignoring_index, [getattr(data, "dataset", None), *getattr(data, "datasets", ())]))
     code = getattr(getattr(type(data), "__getitem__", None), "__code__", None)

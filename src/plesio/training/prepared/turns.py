@@ -18,7 +18,7 @@ from plesio.training.prepared.order import is_in_order
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.split import SplitLoader
 
-MOST_GROWTH = 4
+MOST_GROWTH = 4  # plesio warns if a new loader has more than this many batches for each unit
 GROWN = (
     "the new DataLoader has {} batches, but the run divides each epoch into only {} parts, one for each batch of its first "
     "epoch. So learners can be idle, and a kill or a stop can lose the rest of a part. Begin with a larger epoch"
