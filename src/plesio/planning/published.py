@@ -49,7 +49,7 @@ def utilisation_at(
 
 
 def _period_s(sent: dict[int, list[int]], every: int, layers: int, step_s: float, layer_s: float, overlap: bool) -> float:
-    """Return the time of `every` steps, after some periods in which the link's queue has settled."""
+    """Return the seconds that a period of `every` steps takes. Skip the first four periods, so the link's queue settles."""
     forward_s, now_s, free_s, began_s = step_s / 3 / layers, 0.0, 0.0, 0.0
     due: dict[int, list[tuple[int, float]]] = {}  # step -> (layer, when its transfer ends)
     for step in range(6 * every):

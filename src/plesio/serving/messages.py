@@ -109,9 +109,12 @@ class ReplicaHello(WireMessage, frozen=True):
 
 
 class ReplicaStatus(WireMessage, frozen=True):
-    """A ready replica's heartbeat. `versions`: the newest one last. `trouble`: why no new version can arrive.
+    """The heartbeat of a replica that is ready.
 
-    `epoch`: see StageChain. `switching`: whether new streams wait, because a new version waits for the running ones.
+    `versions`: the model versions that it has, oldest first.
+    `trouble`: why no new version can arrive.
+    `epoch`: increases each time the replica loses a stage; see StageChain.
+    `switching`: whether a new version waits for the running streams to end. New streams must wait until then, too.
     """
 
     versions: tuple[str, ...]

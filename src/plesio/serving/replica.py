@@ -70,7 +70,10 @@ class NewVersions:
         self._weights.close()
 
     def _follow(self) -> Follower:
-        """Follow the run with the modules that have weights. Raises ModelMismatch, which names their attributes."""
+        """Return a Follower that updates the modules that have weights.
+
+        Raises ModelMismatch if they do not fit the run. With several such modules, the error lists their names in order.
+        """
         settings, weighted = self.settings, [x for x in self._copies if x.state_dict()]
         attempt = functools.partial(loading.follow_run, settings)
         try:

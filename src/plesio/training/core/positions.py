@@ -10,7 +10,7 @@ from plesio.records import Contribution, DataPosition, PushId
 
 
 class PushedPositions(msgspec.Struct):
-    """The positions in one learner's accepted pushes. A part of DurableRun."""
+    """How far one learner has read its data, according to its accepted pushes. A part of DurableRun."""
 
     committed: DataPosition | None = None  # of the newest push that a committed version contains
     uncommitted: list[tuple[int, int, DataPosition]] = []  # (generation, seq, position) of later pushes, oldest first

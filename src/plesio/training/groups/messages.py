@@ -120,9 +120,10 @@ class LoadFragment(WireMessage, frozen=True):
 
 
 class CheckPiece(WireMessage, frozen=True):
-    """To a fragment synchronizer: check the piece of a push, and hold it. The reply says why it is too large, if it is.
+    """To a fragment synchronizer: check its piece of a push, and keep the piece for the merge.
 
-    `held`: the pushes that are still needed.
+    The reply is empty, or a reason to refuse the push, such as values that are too large.
+    `held`: the earlier pushes that are still needed. The synchronizer drops the pieces of the other earlier pushes.
     """
 
     digest: str
