@@ -511,6 +511,40 @@ def test_a_burst_of_slow_handshakes_leaves_turns_of_the_event_loop_to_other_work
     assert len(set(answered_in)) == len(answered_in)
 
 
+def test_slow_records_of_clients_without_a_token_leave_turns_to_other_work(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, turn = side(folder, "ours", "run", serves=True), 0
+    read_in: list[int] = []
+    ordinary = ssl.SSLObject.read
+
+    def slow_read(self: Any, *args: Any) -> Any:  # Python cannot send KeyUpdates, so a large record stands for them
+        result = ordinary(self, *args)
+        if result and not hasattr(self, "was_slow"):
+            self.was_slow = True
+            read_in.append(turn)
+            time.sleep(0.03)
+        return result
+
+    async def main() -> None:
+        nonlocal turn
+        async with serving(own, auth_deadline_s=WAIT_S) as it:
+            with contextlib.ExitStack() as stack:
+                links = [socket.create_connection(it.server.address, WAIT_S) for _ in range(12)]
+                strangers = [stack.enter_context(await asyncio.to_thread(own.client.wrap_socket, x)) for x in links]
+                while any(channel.opening for channel in it.server.unauthenticated):
+                    await asyncio.sleep(0)
+                for stranger in strangers:
+                    stranger.sendall(b"x" * 4000)
+                while len(read_in) < len(strangers):
+                    turn += 1
+                    await asyncio.sleep(0)
+
+    monkeypatch.setattr(ssl.SSLObject, "read", slow_read)
+    run(main())
+    assert len(set(read_in)) == len(read_in)
+
+
 def test_a_blocking_client_without_a_certificate_is_told_which_files_it_needs(folder: Path) -> None:
     async def main() -> None:
         async with serving(side(folder, "ours", "run", serves=True)) as it:

@@ -10,11 +10,17 @@ import asyncio
 import contextlib
 import os
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 
 LOOK_S, LOOKS = 0.2, 10  # the loop must be blocked at so many looks in a row; a pause of the whole process counts only once
+SAY_LOOKS = 50
 DEFAULT_PORT = "5432"
+BLOCKED = (
+    "plesio: this process is blocked while it logs in to its database. A stranger on the database's port can cause that. "
+    "If it lasts, end the command with `kill -9`, and start it again with sslmode=verify-full in the URL of --store"
+)
 
 
 @contextlib.contextmanager
@@ -28,6 +34,8 @@ def cut_if_blocked(ports: list[str]) -> Iterator[None]:
         while not done.wait(LOOK_S):
             misses = 0 if answered.is_set() else misses + 1
             answered.clear()
+            if misses == SAY_LOOKS:  # closing the socket does not end SCRAM's hashing, and the server chooses its rounds
+                print(BLOCKED, file=sys.stderr, flush=True)
             with contextlib.suppress(RuntimeError):  # the loop may be closed
                 loop.call_soon_threadsafe(answered.set)
             for descriptor in (fd for fd, name in _sockets().items() if name not in before) if misses > LOOKS else ():

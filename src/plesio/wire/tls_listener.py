@@ -10,6 +10,7 @@ import contextlib
 import socket
 import ssl
 import time
+import weakref
 from typing import Any, Protocol
 
 from plesio.wire import tls
@@ -17,12 +18,14 @@ from plesio.wire.listening_socket import OUT_OF_RESOURCES
 
 RESOURCES_PAUSE_S = 1.0
 SLICE_S, LONGEST_REST_S = 0.02, 0.25  # see HandshakePace
+GREETING_BYTES, PACED_BYTES = 1 << 10, 16 << 10  # see _PacedSocket
 
 
 class IncomingConnection(asyncio.BufferedProtocol):
     """A connection during its handshake. `opening`: the task of the handshake; cancel it to refuse the connection."""
 
     peer: str
+    kind: str  # empty until the server has accepted the client's token
     opening: asyncio.Task[None] | None
 
 
@@ -65,14 +68,24 @@ class HandshakePace:
 
 
 class _PacedSocket(socket.socket):
-    """A socket that seems to have no data while its handshake must wait. asyncio then tries again in its next turn."""
+    """A socket that seems to have no data while its handshake must wait. asyncio then tries again in its next turn.
+
+    The pace applies until the client has proved its token, because records such as KeyUpdate are expensive, too.
+    Only the first GREETING_BYTES after the TLS handshake need not wait. They are enough for an ordinary client.
+    """
 
     pace: HandshakePace | None = None
+    connection: weakref.ref[IncomingConnection]  # weak, because a cycle would keep the connection's buffers
+    unpaced_bytes = 0
 
-    def recv_into(self, *args: Any) -> int:
-        if self.pace is not None and not self.pace.allows_step():
+    def recv_into(self, buffer: Any, *args: Any) -> int:
+        if self.pace is None or ((connection := self.connection()) is not None and connection.kind):
+            return super().recv_into(buffer, *args)
+        if not (self.unpaced_bytes or self.pace.allows_step()):
             raise BlockingIOError
-        return super().recv_into(*args)
+        count = super().recv_into(buffer, min(len(buffer), self.unpaced_bytes or PACED_BYTES))
+        self.unpaced_bytes = max(0, self.unpaced_bytes - count)
+        return count
 
 
 class TlsListener:
@@ -126,11 +139,12 @@ class TlsListener:
         try:
             first = await _first_bytes(sock)
             if tls.is_client_hello(first):
-                sock.pace = self._pace
+                sock.pace, sock.connection = self._pace, weakref.ref(connection)
                 await connect(
                     lambda: connection, sock, ssl=self.certificates.current().server,
                     ssl_handshake_timeout=self.deadline_s, ssl_shutdown_timeout=self.close_s,
                 )  # fmt: skip
+                sock.unpaced_bytes = GREETING_BYTES
             elif first:
                 self.owner.without_tls(connection)
                 await connect(lambda: connection, sock)
@@ -146,7 +160,7 @@ class TlsListener:
             _unlink(error, *failed)
             raise
         finally:
-            connection.opening = sock.pace = None
+            connection.opening = None
 
 
 async def _first_bytes(sock: socket.socket) -> bytes:

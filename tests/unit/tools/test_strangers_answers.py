@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import socket
 import ssl
 import threading
@@ -17,8 +18,10 @@ from unittest import mock
 import psycopg
 import pytest
 
+from chaos.waiting import wait_for
 from plesio.errors import AccessRefused, TokenRefused, UserError, WireError
 from plesio.ingress import rabbitmq
+from plesio.journal import handshakes
 from plesio.journal.postgres_session import PostgresSession
 from plesio.pool.client import dial
 from plesio.pool.client.unread_failures import UnreadFailures
@@ -184,6 +187,17 @@ def test_a_flood_of_tls_records_does_not_hold_a_peer(monkeypatch: pytest.MonkeyP
 def test_a_flood_of_tls_records_does_not_hold_the_connection_to_a_database() -> None:
     with flooding(b"S") as port, pytest.raises(psycopg.OperationalError):
         asyncio.run(PostgresSession(f"postgresql://127.0.0.1:{port}/x?sslmode=require&gssencmode=disable")._connect())
+
+
+def test_a_process_says_that_its_login_to_a_database_blocks_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hash_for_long(**_: object) -> None:
+        wait_for(lambda: "sslmode=verify-full" in printed.getvalue(), "the message", WAIT_S)
+        raise psycopg.OperationalError
+
+    monkeypatch.setattr(handshakes, "LOOK_S", 0.001)
+    monkeypatch.setattr(psycopg.AsyncConnection, "connect", hash_for_long)
+    with contextlib.redirect_stderr(printed := io.StringIO()), pytest.raises(psycopg.OperationalError):
+        asyncio.run(PostgresSession("postgresql://127.0.0.1:1/x")._connect())
 
 
 @pytest.mark.parametrize("name", ["http.log", "page.log"])
