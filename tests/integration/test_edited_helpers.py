@@ -23,6 +23,10 @@ def early():
 def late():
     import rated_late
     return rated_late.RATE
+def in_thread():
+    from concurrent.futures import ThreadPoolExecutor
+    with ThreadPoolExecutor() as threads:
+        return threads.submit(late).result()
 if __name__ == "__main__":
     import rated_unused
 """
@@ -50,7 +54,9 @@ def work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize(("name", "file"), [("early", "rated/early.py"), ("late", "rated_late.py")])
+@pytest.mark.parametrize(
+    ("name", "file"), [("early", "rated/early.py"), ("late", "rated_late.py"), ("in_thread", "rated_late.py")]
+)
 def test_a_slot_with_an_edited_helper_refuses_the_older_program(
     client: Client, work: ModuleType, tmp_path: Path, name: str, file: str, restarts: bool
 ) -> None:

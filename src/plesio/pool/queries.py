@@ -28,12 +28,12 @@ from plesio.pool.core.options import (
     name_of,
     queue_of,
 )
-from plesio.pool.core.resources import explain_unmet
+from plesio.pool.core.resources import explain_overuse, explain_unmet
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.schedule import avoided_nodes
 from plesio.pool.core.spares import explain_stall
 from plesio.pool.core.tasks import TaskRecord
-from plesio.pool.core.transaction import PoolState
+from plesio.pool.core.transaction import PoolState, PoolTransaction
 from plesio.pool.protocol import Query, QueryReply, paused_key
 from plesio.pool.task_waits import describe_barrier, explain_deadlock, explain_lock_waits
 from plesio.version import VERSION
@@ -236,7 +236,8 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     unmet += [(recipe.requires, text) for recipe, text in explain_blocked(state)]
     if not client:
         return unmet
-    return [*unmet, *_paused(state), *explain_lock_waits(state, int(client)), *_standstills(state, int(client))]
+    of_queues = *_paused(state), *_slips(state)
+    return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *_standstills(state, int(client))]
 
 
 def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
@@ -288,6 +289,18 @@ def _paused(state: PoolState) -> Iterator[tuple[Any, str]]:
             yield paused_key(ready.queue), text
             if ready.for_slots:
                 yield paused_key(None), text
+
+
+def _slips(state: PoolState) -> set[tuple[Any, str]]:
+    """Return the key of a queue and a message for each probable mistake of the clients that use this queue."""
+    overused = explain_overuse(PoolTransaction(state, 0.0))
+    found = {(paused_key(queue), text) for recipe, text in overused for queue in (recipe.queue, None)}
+    for ready in state.durable.tasks.ready_queues.values():
+        if not ready.for_slots and ready.head() is not None and state.durable.topics.get(ready.queue):
+            mend = f"to reach them, call client.topic({ready.queue!r}).publish(value)"
+            text = f"messages wait in queue {ready.queue!r}; the subscribers of the topic with that name do not get them"
+            found.add((paused_key(ready.queue), f"{text}; {mend}"))
+    return found
 
 
 def _deadlock(state: PoolState, argument: str) -> str:

@@ -176,6 +176,44 @@ def test_a_client_hears_that_the_pool_has_no_worker_or_that_nobody_empties_a_ful
     assert b"waiting for room in queue 'q'; no program has taken message 1-2" in heard() and heard(2) == b"[]"
 
 
+def printed_for(pool: Bench, queue: str, capsys: pytest.CaptureFixture[str]) -> str:
+    """Return what a client that uses this queue prints within 20 seconds."""
+    watch = RequirementWatch()
+    watch.watch_queue(queue)
+    for now_s in range(20):
+        for query in watch.due(now_s, 1, False):
+            watch.receive(answer(pool.state, query, False).body)
+    return capsys.readouterr().err
+
+
+def test_a_client_hears_that_a_lender_goes_on_while_its_child_has_the_gpu(capsys: pytest.CaptureFixture[str]) -> None:
+    pool = node("a", "a+")
+    pool.submit(1, requires=GPU)
+    pool.submit(2, requires=GPU, depth=1)
+    assert runs(pass_time(pool, 5, "a")) == {"a+": [2]} and not printed_for(pool, "default", capsys)
+    pass_time(pool, 0.25)
+    assert printed_for(pool, "default", capsys).count("the tasks on n use more 'gpu'") == 1
+    pool.finish("a+", 2)
+    assert not printed_for(pool, "default", capsys)
+
+
+def test_a_client_hears_that_its_queue_has_the_name_of_a_topic(capsys: pytest.CaptureFixture[str]) -> None:
+    pool = Bench("a")
+    pool.submit(1, fn=MESSAGE, queue="news")
+    assert not printed_for(pool, "news", capsys)
+    pool.handle(s.SubscribeTopic("news", "mail"))
+    assert "client.topic('news').publish" in printed_for(pool, "news", capsys)
+    assert not printed_for(pool, "news/mail", capsys)
+
+
+def test_a_client_hears_that_a_removed_slot_still_has_the_gpu(capsys: pytest.CaptureFixture[str]) -> None:
+    pool = node("a")
+    pool.submit(1, requires=GPU)
+    pool.handle(s.NodeLost("n"), s.SlotLost("a", "1"))
+    pool.handle(s.NodeUp("n", (("a", "1"), ("b", "1")), (task_id(1, 1), 0)), s.SlotUp("b", "n", "1", GPU))
+    assert "n still runs a task from before its link failed" in printed_for(pool, "default", capsys)
+
+
 def test_a_publisher_hears_which_subscription_is_full(capsys: pytest.CaptureFixture[str]) -> None:
     pool, watch = Bench(), RequirementWatch()
     pool.handle(s.SubscribeTopic("t", "old"), s.SubscribeTopic("t", "new"), s.SetQueue("t/old", QueueChange(capacity=1)))

@@ -6,13 +6,17 @@ The use is computed from the leases, so it is still right after a restart of the
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from plesio.pool.core.options import RESERVED, Recipe
 from plesio.pool.core.stimuli import NodeUp
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, VolatilePool
 
 ROUNDING = 1e-9  # tolerance for rounding errors, so that three tasks that require 0.1 fit into 0.3
+OVERUSED = (
+    "the tasks on {} use more {!r} than that worker has. This happens if a waiting task lends its resources, and then goes "
+    "on before the other task has ended. Give `requires` only to tasks that do not wait for the pool"
+)
 Use = dict[tuple[str, str], float]  # (node, tag) -> the amount in use
 
 
@@ -50,6 +54,16 @@ def room(use: Use, slot: SlotSchedule, recipe: Recipe) -> float:
     amounts = counted(recipe).items()
     shares = ((slot.tags.get(tag, 0.0) - use[slot.node, tag]) / amount + ROUNDING for tag, amount in amounts)
     return min(shares, default=float("inf"))
+
+
+def explain_overuse(tx: PoolTransaction) -> Iterator[tuple[Recipe, str]]:
+    """Yield a recipe and a message for each task that shares a resource, because its lender has stopped waiting."""
+    use = in_use(tx, tx.volatile.waiting)
+    for name, slot in tx.volatile.slots.items():
+        for task in tx.tasks.leases.get(name, {}).values() if name not in tx.volatile.waiting and slot.tags else ():
+            for tag in counted(task.recipe):
+                if use[slot.node, tag] > slot.tags.get(tag, 0.0) * (1 + ROUNDING):
+                    yield task.recipe, OVERUSED.format(slot.node, tag)
 
 
 def explain_unmet(volatile: VolatilePool, requires: tuple[tuple[str, float], ...]) -> str:

@@ -55,6 +55,7 @@ class LoadedFile(NamedTuple):
 on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
 task_helpers: ContextVar[bytes] = ContextVar("task_helpers", default=b"")  # those of the running task
 task_search: ContextVar[tuple[str, ...]] = ContextVar("task_search", default=())  # the folders of the running task
+plain_helpers = b""  # those of the running plain task, for its threads, which do not inherit `task_helpers`
 is_gateway = False  # whether this process only submits tasks for others; a deployment can leave its folder outdated
 _loaded: dict[str, LoadedFile] = {}  # by module name
 _own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
@@ -68,7 +69,7 @@ class _RecordingLoader(SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
         stamp, source = _stamp(self.path), self.get_data(self.path)
         file = LoadedFile(self.path, stamp, _digest(source), source)
-        if _differs(fullname, file, task_helpers.get()):  # an import inside of the task's function
+        if _differs(fullname, file, task_helpers.get(plain_helpers)):  # an import inside of the task's function
             raise UserError(DIFFERS.format(self.path))
         _loaded[fullname] = file
         return self.source_to_code(source, self.path)

@@ -275,7 +275,7 @@ class WorkerSlot:
                 signal.setitimer(signal.ITIMER_REAL, item.timeout_s)
             else:
                 self.status.begin(id)
-            failed = True
+            failed, modules.plain_helpers = True, item.origin.helpers
             try:
                 value = function(*args, **kwargs)
                 if submitted.of_plain_task.unstored:
@@ -286,7 +286,7 @@ class WorkerSlot:
                 self.status.begin(0)
                 if item.timeout_s > 0:
                     signal.setitimer(signal.ITIMER_REAL, 0.0)
-                context.plain_execution.has_failed = failed
+                context.plain_execution.has_failed, modules.plain_helpers = failed, b""
                 if leftovers.of_plain_task:
                     leftovers.undo(leftovers.of_plain_task, failed)
             self.add_result(id, encode(value, self.shares, "result"))
