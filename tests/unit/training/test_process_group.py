@@ -339,3 +339,14 @@ def test_a_warning_is_shown_once_and_while_its_learner_runs(tmp_path: Path) -> N
     for child in group.learners:
         group._on_exit(child, mock.Mock(Exit, code=0))
     assert [line for line in said if "warning" in line][1:] == ["warning from learner-0: both"]
+
+
+def test_the_summary_keeps_the_warning_of_a_learner_that_was_killed(tmp_path: Path) -> None:
+    spec = RunSpec(run="r", learners=1, schedule=Schedule.of(Sync()))
+    group = Supervisor(Plan(spec=spec, run_dir=tmp_path, token="t"), print, print)
+    (tmp_path / "logs").mkdir(exist_ok=True)
+    for code, text in ((-signal.SIGKILL, f"{m.TRAINED_TWICE}\n{m.ENDED_IN_REPLAY}\n"), (0, "")):
+        (tmp_path / "logs/learner-0.log.warnings").write_text(text)
+        with mock.patch.object(group, "spawn", lambda coroutine: coroutine.close()):
+            group._on_exit(group.children["learner-0"], mock.Mock(Exit, code=code))
+    assert group.lasting_warnings() == [m.TRAINED_TWICE] and not group.ended_in_replay()

@@ -65,7 +65,7 @@ class ManagedProcess(msgspec.Struct):
     done: bool = False
     generation: int = 0  # the learner's generation before its present process started
     prepared: bool = False  # whether the present process has taken part in the run
-    warnings: list[str] = []  # of a learner whose script has ended
+    warnings: list[str] = []  # of all its processes that have ended
 
     @property
     def learner(self) -> bool:
@@ -305,8 +305,10 @@ class ProcessGroup:
             self._report_end(s.ProcessEnded(child.name, child.incarnation, reason))
         at_end = (ended.code < 0 or regroups) and any(c.done and c.member == child.member for c in self.learners)
         log = self.run_dir / "logs" / f"{child.name}.log"
+        earlier = [text for text in child.warnings if not text.startswith(m.ENDED_IN_REPLAY)]  # a restart may get further
+        child.warnings = list(dict.fromkeys(earlier + logs.take_warnings(log)))
         if child.learner and (ended.code == 0 or at_end or self.finished.is_set()):
-            child.done, child.warnings = True, logs.take_warnings(log)
+            child.done = True
             took_part = self.status is not None and any(x.name == child.name for x in self.status.learners)
             if ended.code and took_part and self.finished.is_set() and not self.ending:
                 child.warnings.append(ended_late(child.name, ended.code, log))
