@@ -26,6 +26,7 @@ from transformers import (
 from transformers.optimization import GreedyLR
 
 from plesio.errors import UserError
+from plesio.integrations.lightning import PlesioStrategy
 from plesio.integrations.transformers import RunFlow, attach
 from plesio.training.run import Run
 
@@ -137,6 +138,23 @@ def test_lightning_without_a_validation_trains_each_batch_once_in_each_epoch(tmp
 def test_lightning_trains_each_batch_of_its_reloaded_loaders_once_despite_a_kill(tmp_path: Path) -> None:
     train(tmp_path, "lightning_epochs.py", "kill", "reload", strategy="async")
     assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([1.0] * 39, abs=0.1)
+
+
+@pytest.mark.slow
+def test_lightning_misses_no_sample_if_it_reloads_several_loaders(tmp_path: Path) -> None:
+    train(tmp_path, "lightning_epochs.py", "two", "reload", strategy="async")
+    epochs = load_file(tmp_path / "runs/run/model.safetensors")["counts"].view(3, 13).round().tolist()
+    assert list(map(sorted, epochs)) == [[1] * 12 + [2]] * 3, "one batch repeats, so that the learners have equal parts"
+
+
+def test_a_late_learner_of_lightning_finds_its_place_in_epochs_of_different_lengths() -> None:
+    strategy, trainer, parts = PlesioStrategy(Mock(alone=True, index=0)), Mock(accumulate_grad_batches=1), []
+    strategy.run.script = Mock(learners=2, missed=24, position=Mock(repeated=0))
+    strategy._lightning_module, strategy._loaders, strategy._missed_steps = Mock(trainer=trainer), [Mock(), Mock()], 24
+    for epoch, batches in enumerate((26, 10, 42, 14)):
+        trainer.current_epoch, trainer.num_training_batches = epoch, batches
+        parts.append(strategy._equal_part())
+    assert parts == [0, 0, 13 + 5 + 21 - 24, 7]
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 With `kill`, the second learner holds a batch until the first one has had its last batch of the epoch. It then dies for good.
 With `reload`, each epoch has a new loader, and samples of its own.
+With `two`, there is a second loader, and the second learner waits until the first one has had its share of an epoch.
 """
 
 import os
@@ -29,9 +30,13 @@ class Model(lightning.LightningModule):
         self.counts = torch.nn.Parameter(torch.zeros(SAMPLES * (3 if RELOADS else 1)))
 
     def train_dataloader(self):
-        return DataLoader(torch.arange(SAMPLES) + SAMPLES * self.current_epoch, shuffle=True)
+        loader = DataLoader(torch.arange(SAMPLES) + SAMPLES * self.current_epoch, shuffle=True)
+        return [loader, DataLoader(range(4))] if "two" in sys.argv else loader
 
     def training_step(self, batch, index):
+        if "two" in sys.argv:
+            batch = batch[0]
+            wait_for(lambda: run.index == 0 or Path("ended").exists(), "the first learner's last batch")
         if KILLS and run.index == 1:
             Path("holds").touch()
             wait_for(Path("ended").exists, "the first learner's last batch")

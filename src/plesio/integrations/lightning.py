@@ -88,6 +88,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._loaders: list[EpochLoader] = []
         self._former: list[EpochLoader] = []  # the loaders before a reload, as with `reload_dataloaders_every_n_epochs`
         self._missed_steps = 0  # how many steps lie before the position at which this learner has joined
+        self._epoch_starts = [0.0]  # see `_steps_before`
         self._added = 0  # see `_add_batch`
         self._ignoring = ExitStack()
         self._preparing = ExitStack()  # open during `prepare_data`
@@ -218,7 +219,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         if self._former:
             (loader := self._former.pop(0)).reload(dataloader)
         else:
-            loader = EpochLoader(dataloader, self.run, self._equal_part, self._batches)
+            reloads = bool(self.lightning_module.trainer.reload_dataloaders_every_n_epochs)
+            loader = EpochLoader(dataloader, self.run, self._equal_part, self._batches, reloads)
         self._loaders.append(loader)
         return loader
 
@@ -242,13 +244,20 @@ class PlesioStrategy(SingleDeviceStrategy):
             return None
         share = -(-batches // script.learners)
         steps = -(-share // accumulated)
-        missed = int(max(0, self._missed_steps - trainer.current_epoch * steps))
+        missed = int(max(0, self._missed_steps - self._steps_before(trainer.current_epoch, steps)))
         script.missed = min(script.missed, missed)  # the loaders must not skip the batches of earlier epochs, too
         cycles = len(self._loaders) > 1 and getattr(trainer.fit_loop._combined_loader, "_mode", "") == "max_size_cycle"
         script.position.in_last_replay = missed < steps and cycles and all(map(length_hint, self._loaders))
         if not trainer.current_epoch and missed < steps:
             missed -= script.position.repeated
         return int(max(0, min(share, (steps - missed) * accumulated)))
+
+    def _steps_before(self, epoch: int, steps: float) -> float:
+        """Record a learner's steps in this epoch, and return those in all earlier epochs. Epochs can differ in length."""
+        while len(self._epoch_starts) <= epoch:
+            self._epoch_starts.append(self._epoch_starts[-1] + steps)
+        self._epoch_starts[epoch + 1 :] = [self._epoch_starts[epoch] + steps]
+        return self._epoch_starts[epoch]
 
     def pre_backward(self, closure_loss: Any) -> None:
         if not self.lightning_module.automatic_optimization:  # else the run gets the loss from the optimizer's closure

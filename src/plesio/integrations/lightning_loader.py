@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from plesio.training.prepared.dealt import DealtLoader
-from plesio.training.prepared.objects import replace_loader
+from plesio.training.prepared.objects import is_loader, prepare_loaders, replace_loader
 from plesio.training.prepared.order import first_batches
 from plesio.training.run import Run
 
@@ -17,10 +17,13 @@ class EpochLoader:
     """Divides the batches of a DataLoader. Its length is that of the DataLoader: a fast learner can get most of the batches.
 
     Lightning ends an epoch after this learner's last batch. So `complete` then waits for the batches of the others.
+    `reloads`: whether the Trainer replaces its loaders between epochs.
     """
 
-    def __init__(self, loader: Any, run: Run, equal_part: Callable[[], int | None], planned: Callable[[], float]) -> None:
-        self._loader = loader
+    def __init__(
+        self, loader: Any, run: Run, equal_part: Callable[[], int | None], planned: Callable[[], float], reloads: bool
+    ) -> None:
+        self._loader, self._reloads = loader, reloads
         self._equal_part, self._planned = equal_part, planned
         self._run = run
         self._divided: Any = None
@@ -65,9 +68,12 @@ class EpochLoader:
         self._is_new = False
         if self._pass is not None:
             self._pass.close()
-        # With equal parts, a dealt pass can end within an epoch, and the rest of its data would be lost.
-        if self._equal_part() is not None or not replace_loader(self._divided, self.used()):
-            self._divided = self._run.prepare(self.used())
+        script, used, has_equal_parts = self._run.script, self.used(), self._equal_part() is not None
+        # With equal parts, a dealt pass can end within an epoch. A reload would then lose the rest of its data.
+        if script is not None and self._reloads and (has_equal_parts or script.equal_parts) and is_loader(used):
+            (self._divided,) = prepare_loaders([used], script, may_deal=False)
+        elif has_equal_parts or not replace_loader(self._divided, used):
+            self._divided = self._run.prepare(used)
         if isinstance(self._divided, DealtLoader):
             self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
 

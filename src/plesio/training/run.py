@@ -155,7 +155,6 @@ class Run(StateKeeper):
         self._prepared = True
         script = self.script
         if script is not None:
-            script.loads = script.loads or bool(loaders)
             prepared = iter(prepare_loaders(loaders, script))
             objects = tuple(next(prepared) if is_loader(o) else o for o in objects)
         return objects[0] if len(objects) == 1 else objects

@@ -88,11 +88,13 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
     return Sorted(models, optimizers, list(filter(is_loader, objects)))
 
 
-def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
+def prepare_loaders(given: Sequence[Any], script: PreparedScript, *, may_deal: bool = True) -> list[Any]:
     """Return loaders that yield this learner's part of the batches.
 
     Of the loaders that can be dealt, the first that shuffles becomes the main one, or else the first; see TurnLoader.
+    Without `may_deal`, each learner gets a fixed part of all these loaders.
     """
+    script.loads = script.loads or bool(given)
     script.engine.replica.optimizers.loaded.hide_rates(script.replaying and script.loads and not script.passes)
     made: list[Any] = []
     loaders = [_without_fabric(loader) for loader in given]
@@ -101,7 +103,7 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript) -> list[Any]:
         script.loaders += 1
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
-        part = (TurnLoader if _can_be_dealt(loader) else SplitLoader)(without_repeats(own), script)
+        part = (TurnLoader if may_deal and _can_be_dealt(loader) else SplitLoader)(without_repeats(own), script)
         if loader is main and isinstance(part, TurnLoader):
             script.dealt = script.main = part
         if outer is not loader and outer.device is not None:
