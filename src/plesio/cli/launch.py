@@ -374,8 +374,8 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) 
         lines.append(f"{summary['units']['applied']} units of data were merged; {odd}")
     of_data = data_warnings(summary["identical_learners"], summary["learners_with_other_samples"])
     lines += [f"warning: {text}" for text in (*of_data, *summary["incidents"][-1:])]
-    if summary["best_version"] is not None:
-        lines.append(f"warning: {summary['setbacks'][-1]}")
+    if summary["best_version"] is not None or (summary.get("train_loss") or 0) > (summary.get("train_loss_start") or 0):
+        lines += [f"warning: {text}" for text in summary["setbacks"][-1:]]
     place = options.url or run_dir
     files = [file.name for name in MODEL_FILES for file in sorted(run_dir.glob(name))]
     lines += [f"model:    {place}/{file}" for file in files]

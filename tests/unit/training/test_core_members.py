@@ -296,6 +296,19 @@ def test_a_late_round_of_one_step_is_careful_with_momentum_only_if_all_are_short
     assert (closed.chance > 0) == is_careful
 
 
+@pytest.mark.parametrize(
+    ("strategy", "every", "averages"), [("decoupled", 1, True), ("decoupled", 8, False), ("diloco", 1, False)]
+)
+def test_a_run_whose_rounds_all_have_one_step_gets_no_adaptive_momentum(strategy: str, every: int, averages: bool) -> None:
+    members = Members(strategy=strategy)
+    for seq, steps in enumerate([every] * 100 + [1], 2):
+        pushes = (Contribution("r", name, 1, seq, (Version(1, seq - 1),), 8, steps) for name in members.first)
+        members.give(*(s.PushArrived("y", push) for push in pushes))
+        closed = members.state.durable.merging
+        members.give(s.Merged("y", closed.version))
+    assert closed.averaging == averages
+
+
 def test_an_own_learner_that_comes_late_begins_its_part_at_the_start() -> None:
     members = Members()
     members.give(s.PushArrived("y", Contribution("r", "learner-0", 1, 2, (Version(1, 1),), 8, 1, position=DataPosition(2))))

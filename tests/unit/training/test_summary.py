@@ -85,3 +85,10 @@ def test_the_command_that_continues_a_run_keeps_its_address_and_its_tls(tmp_path
     summary, options = summarise(fold([joined(1, "x")]), []), RunOptions(listen="0.0.0.0:7", tls="a,b,c")
     assert _closing_lines(summary, tmp_path, RunOptions())[-1] == f"continue: plesio resume {tmp_path}"
     assert _closing_lines(summary, tmp_path, options)[-1].endswith(f"{tmp_path} --listen 0.0.0.0:7 --tls a,b,c")
+
+
+def test_the_closing_lines_repeat_a_setback_if_the_run_ends_worse_than_it_began(tmp_path: Path) -> None:
+    summary = summarise(fold([joined(1, "x")]), []) | {"setbacks": ["the loss has risen"], "train_loss_start": 1.5}
+    for loss, warns in ((11.8, True), (0.1, False)):
+        lines = _closing_lines(summary | {"train_loss": loss}, tmp_path, RunOptions())
+        assert ("warning: the loss has risen" in lines) == warns

@@ -218,6 +218,7 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
     moves = durable.spec.moves_codec and strategy.kind == "local"
     unstable = guard.check_momentum(tx, held) or bool(durable.setbacks)
     unstable |= strategy.outer.adaptive and stream_parts.has_finished_part(durable)  # fewer learners have more noise
+    unstable |= strategy.outer.adaptive and volatile.longest < start.MOMENTUM_STEPS
     tx.emit(
         f.RoundClosed(
             version=Version(durable.lineage, number),

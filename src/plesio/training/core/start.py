@@ -16,6 +16,7 @@ PATIENCE_S = 3.0  # the rounds go on at least until learners have waited for thi
 SLOW = 0.25  # the rounds are slow if the fastest learner waits for more than this share of the time that it computes
 NOISY_STEPS = 4.0  # see `first_share`
 CAREFUL_STEPS, INDEPENDENT_STEPS, FEW_STEPS = 100, 32, 3  # see `chance_cosine`
+MOMENTUM_STEPS = 2  # if all recent rounds have fewer steps, they are plain averages; docs/decisions/0017 has the reason
 USUAL_STEPS = 1000.0  # assumed number of steps of each learner, if the run's end is unknown
 
 
