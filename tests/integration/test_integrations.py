@@ -147,14 +147,19 @@ def test_lightning_misses_no_sample_if_it_reloads_several_loaders(tmp_path: Path
     assert list(map(sorted, epochs)) == [[1] * 12 + [2]] * 3, "one batch repeats, so that the learners have equal parts"
 
 
-def test_a_late_learner_of_lightning_finds_its_place_in_epochs_of_different_lengths() -> None:
+@pytest.mark.parametrize(
+    ("loaders", "expected"),
+    [((2, 2, 2, 2), [0, 0, 15, 7]), ((1, 1, 2, 2), [None, None, 15, 7]), ((2, 1, 1, 1), [0, 0, 15, 7])],
+)
+def test_a_late_learner_of_lightning_finds_its_place_in_epochs_that_differ(loaders: tuple[int, ...], expected: Any) -> None:
     strategy, trainer, parts = PlesioStrategy(Mock(alone=True, index=0)), Mock(accumulate_grad_batches=1), []
     strategy.run.script = Mock(learners=2, missed=24, position=Mock(repeated=0))
-    strategy._lightning_module, strategy._loaders, strategy._missed_steps = Mock(trainer=trainer), [Mock(), Mock()], 24
+    strategy._lightning_module, strategy._missed_steps = Mock(trainer=trainer), 13 + 5 + 6
     for epoch, batches in enumerate((26, 10, 42, 14)):
         trainer.current_epoch, trainer.num_training_batches = epoch, batches
+        strategy._loaders = [Mock(used=Mock(return_value=range(batches)))] * loaders[epoch]
         parts.append(strategy._equal_part())
-    assert parts == [0, 0, 13 + 5 + 21 - 24, 7]
+    assert parts == expected
 
 
 @pytest.mark.slow

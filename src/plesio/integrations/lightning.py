@@ -88,6 +88,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._loaders: list[EpochLoader] = []
         self._former: list[EpochLoader] = []  # the loaders before a reload, as with `reload_dataloaders_every_n_epochs`
         self._missed_steps = 0  # how many steps lie before the position at which this learner has joined
+        self._has_equal_parts = False  # once true, it stays true after a reload
         self._epoch_starts = [0.0]  # see `_steps_before`
         self._added = 0  # see `_add_batch`
         self._ignoring = ExitStack()
@@ -219,8 +220,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         if self._former:
             (loader := self._former.pop(0)).reload(dataloader)
         else:
-            reloads = bool(self.lightning_module.trainer.reload_dataloaders_every_n_epochs)
-            loader = EpochLoader(dataloader, self.run, self._equal_part, self._batches, reloads)
+            loader = EpochLoader(dataloader, self.run, self.lightning_module.trainer, self._equal_part, self._batches)
         self._loaders.append(loader)
         return loader
 
@@ -240,11 +240,15 @@ class PlesioStrategy(SingleDeviceStrategy):
         if script is None or not 0 < batches < math.inf:
             return None
         is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
-        if len(self._loaders) == 1 and not is_stream and batches == length_hint(loader.used()):
-            return None
         share = -(-batches // script.learners)
         steps = -(-share // accumulated)
-        missed = int(max(0, self._missed_steps - self._steps_before(trainer.current_epoch, steps)))
+        before = self._steps_before(trainer.current_epoch, steps)
+        if len(self._loaders) == 1 and not (is_stream or self._has_equal_parts) and batches == length_hint(loader.used()):
+            return None
+        missed = int(max(0, self._missed_steps - before))
+        if not (self._has_equal_parts or missed):  # in the dealt epochs so far, the learners' steps have differed
+            script.position.steps = int(before)
+        self._has_equal_parts = True
         script.missed = min(script.missed, missed)  # the loaders must not skip the batches of earlier epochs, too
         cycles = len(self._loaders) > 1 and getattr(trainer.fit_loop._combined_loader, "_mode", "") == "max_size_cycle"
         script.position.in_last_replay = missed < steps and cycles and all(map(length_hint, self._loaders))
@@ -284,6 +288,8 @@ class PlesioStrategy(SingleDeviceStrategy):
             self._ignoring.enter_context(script.ignoring_steps())
         if all(loader.at_end() for loader in self._loaders) if batches is None else batch_idx + 1 >= batches:
             trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+            # The coordinator counts only dealt epochs for `--epochs`.
+            trainer.should_stop |= script.dealt is None and 0 < script.epochs <= trainer.current_epoch + 1
         elif batches is None and batch_idx + 1 >= trainer.num_training_batches:
             self._add_batch(trainer.fit_loop)
         share, interval = self._batches() / script.learners, trainer.val_check_interval

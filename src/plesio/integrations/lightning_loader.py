@@ -17,13 +17,12 @@ class EpochLoader:
     """Divides the batches of a DataLoader. Its length is that of the DataLoader: a fast learner can get most of the batches.
 
     Lightning ends an epoch after this learner's last batch. So `complete` then waits for the batches of the others.
-    `reloads`: whether the Trainer replaces its loaders between epochs.
     """
 
     def __init__(
-        self, loader: Any, run: Run, equal_part: Callable[[], int | None], planned: Callable[[], float], reloads: bool
+        self, loader: Any, run: Run, trainer: Any, equal_part: Callable[[], int | None], planned: Callable[[], float]
     ) -> None:
-        self._loader, self._reloads = loader, reloads
+        self._loader, self._trainer = loader, trainer
         self._equal_part, self._planned = equal_part, planned
         self._run = run
         self._divided: Any = None
@@ -58,11 +57,8 @@ class EpochLoader:
 
     def reload(self, loader: Any) -> None:
         """Take the batches of the next epochs from this loader."""
-        if loader is self:
-            return
-        if self._is_new and self._run.script is not None:  # a replay has skipped it; a loader's number decides its order
-            self._run.script.loaders += 1
-        self._loader, self._is_new = loader, True
+        if loader is not self:
+            self._loader, self._is_new = loader, True
 
     def _divide(self) -> None:
         self._is_new = False
@@ -70,8 +66,10 @@ class EpochLoader:
             self._pass.close()
         script, used, has_equal_parts = self._run.script, self.used(), self._equal_part() is not None
         # With equal parts, a dealt pass can end within an epoch. A reload would then lose the rest of its data.
-        if script is not None and self._reloads and (has_equal_parts or script.equal_parts) and is_loader(used):
-            (self._divided,) = prepare_loaders([used], script, may_deal=False)
+        if script is not None and self._trainer.reload_dataloaders_every_n_epochs and has_equal_parts and is_loader(used):
+            if not replace_loader(self._divided, used, may_deal=False):
+                (self._divided,) = prepare_loaders([used], script, may_deal=False)
+            self._divided.begin_at(self._trainer.current_epoch)
         elif has_equal_parts or not replace_loader(self._divided, used):
             self._divided = self._run.prepare(used)
         if isinstance(self._divided, DealtLoader):

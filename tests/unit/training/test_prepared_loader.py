@@ -22,6 +22,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 
 from plesio.errors import UserError
+from plesio.integrations.lightning_loader import EpochLoader
 from plesio.records import DataPosition
 from plesio.training.learner import loads
 from plesio.training.learner.first import FirstRole
@@ -659,3 +660,47 @@ def test_an_evaluation_counts_full_batches_and_the_last_one_alike(collate: Any, 
 def test_an_evaluation_takes_a_list_of_batches() -> None:
     batches: Any = [torch.zeros(8), torch.ones(2)]
     assert evaluate(Engine(Dealer(), 0), batches, lambda x: float(x.mean()), "1", 2) == pytest.approx(0.2)  # type: ignore
+
+
+@pytest.mark.parametrize("source", ["prepared", "original"])
+def test_training_with_a_new_loader_for_prepared_data_gets_a_warning(source: str, capsys: Any) -> None:
+    learner = Learner(Dealer(), 0, original := DataLoader(numbers(), BATCH))
+    for _ in DataLoader((original if source == "original" else learner.loaders[0]).dataset, 2):
+        learner.train()
+    assert capsys.readouterr().err.count("a new DataLoader for the data of a prepared one") == 1
+
+
+class Rotating:
+    """A sampler that counts its own epochs."""
+
+    def __init__(self) -> None:
+        self.loops = 0
+
+    def __len__(self) -> int:
+        return 4 * LEARNERS
+
+    def __iter__(self) -> Iterator[int]:
+        self.loops += 1
+        return ((index + self.loops) % len(self) for index in range(len(self)))
+
+
+def lightnings_epochs(index: int, skipped: int, every: int, **order: Any) -> list[list[int]]:
+    """Return a learner's samples in three epochs with equal parts. Lightning reloads the loader after `every` epochs."""
+    learner, trainer, epochs = Learner(Dealer(), index), SimpleNamespace(reload_dataloaders_every_n_epochs=every), []
+    run: Any = SimpleNamespace(script=learner.script)
+    learner.loaders = [EpochLoader(None, run, trainer, lambda: 4 * (len(epochs) >= skipped), lambda: 4 * LEARNERS)]
+    for epoch in range(3):
+        trainer.current_epoch = epoch
+        if epoch % every == 0:
+            learner.loaders[0].reload(DataLoader(numbers(4 * LEARNERS), **order))
+        epochs.append(values(learner.loaders[0]) if epoch < skipped else list(trained(learner)))
+    return epochs
+
+
+@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize("order", [lambda: {"shuffle": True}, lambda: {"sampler": Rotating()}], ids=["shuffle", "counter"])
+def test_a_late_learner_has_the_others_order_in_lightnings_reloaded_loaders(every: int, order: Any) -> None:
+    parts = [lightnings_epochs(index, min(index, 1), every, **order()) for index in range(LEARNERS)]
+    for epoch in (1, 2):
+        assert sorted(sample for part in parts for sample in part[epoch]) == list(range(4 * LEARNERS))
+    assert parts[0][1] != parts[0][2]

@@ -40,6 +40,10 @@ NOT_PREPARED = (
     f"and a restarted learner begins again: the learners {TOO_LONG}. Give the loader to run.prepare(...). If a library's "
     "`fit` hides the loader, write the loop yourself. Ignore this warning for held-out data, or if each learner has its own"
 )
+REBUILT = (
+    "the script trains with a new DataLoader for the data of a prepared one, as Opacus's BatchMemoryManager does. plesio "
+    f"cannot divide its batches, so the learners {TOO_LONG}. Loop over a loader that run.prepare(...) has returned"
+)
 
 
 class FirstInputs:
@@ -126,21 +130,28 @@ def _tensors(batch: Any) -> Iterator[Tensor]:
 
 
 def refuse_undivided(loaders: list[DataLoader[Any]]) -> None:
-    """Raise UserError if the script loops over a loader that it gave to `run.prepare`, instead of the returned one."""
-    samplers = {id(loader._index_sampler) for loader in loaders}
-    if any(id(sampler) in samplers for sampler in _samplers_in_use()):
+    """Raise UserError if the script loops over a loader that it gave to `run.prepare`, instead of the returned one.
+
+    Warn if it loops over another loader with the same data.
+    """
+    samplers, loops = {id(loader._index_sampler) for loader in loaders}, _open_loops()
+    if any(id(sampler) in samplers for sampler, _ in loops):
         raise UserError(
             "the script trains with its original DataLoader, so every learner would train on all batches; use the loader "
             "that run.prepare returns: model, optimizer, loader = run.prepare(model, optimizer, loader)"
         )
+    datasets = {id(loader.dataset) for loader in loaders}
+    if any(id(data) in datasets or type(data).__name__ == "PartOf" for _, data in loops):
+        logs.warn(REBUILT)
 
 
 def _warn_of_unprepared() -> None:
     """Warn if the script loops over a whole data set. Another kind of sampler may divide the data among the learners."""
-    if any(type(getattr(x, "sampler", x)) in (RandomSampler, SequentialSampler) for x in _samplers_in_use()):
+    if any(type(getattr(x, "sampler", x)) in (RandomSampler, SequentialSampler) for x, _ in _open_loops()):
         logs.warn(NOT_PREPARED)
 
 
-def _samplers_in_use() -> list[Any]:
-    """Return the sampler or batch sampler of each open loop. A DataLoader has no hook for the start of a loop."""
-    return [getattr(x, "_index_sampler", None) for x in gc.get_objects() if issubclass(type(x), _BaseDataLoaderIter)]
+def _open_loops() -> list[tuple[Any, Any]]:
+    """Return the (batch) sampler and the data set of each open loop. A DataLoader has no hook for the start of a loop."""
+    loops = (x for x in gc.get_objects() if issubclass(type(x), _BaseDataLoaderIter))
+    return [(getattr(x, "_index_sampler", None), getattr(x, "_dataset", None)) for x in loops]

@@ -103,7 +103,7 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript, *, may_deal: b
         script.loaders += 1
         own = getattr(loader, "base_dataloader", loader)  # a loader of accelerate contains torch's loader
         script.originals.append(own)
-        part = (TurnLoader if may_deal and _can_be_dealt(loader) else SplitLoader)(without_repeats(own), script)
+        part = _class_for(loader, may_deal)(without_repeats(own), script)
         if loader is main and isinstance(part, TurnLoader):
             script.dealt = script.main = part
         if outer is not loader and outer.device is not None:
@@ -112,12 +112,16 @@ def prepare_loaders(given: Sequence[Any], script: PreparedScript, *, may_deal: b
     return made
 
 
-def replace_loader(prepared: Any, new: Any) -> bool:
+def replace_loader(prepared: Any, new: Any, *, may_deal: bool = True) -> bool:
     """Between two passes, let a prepared loader use a new DataLoader. Return False if only one of them can be dealt."""
-    if not isinstance(new, DataLoader) or type(prepared) is not (TurnLoader if _can_be_dealt(new) else SplitLoader):
+    if not isinstance(new, DataLoader) or type(prepared) is not _class_for(new, may_deal):
         return False
     prepared.replace(without_repeats(new))
     return True
+
+
+def _class_for(loader: DataLoader[Any], may_deal: bool) -> type[SplitLoader]:
+    return TurnLoader if may_deal and _can_be_dealt(loader) else SplitLoader
 
 
 def _can_be_dealt(loader: DataLoader[Any]) -> bool:

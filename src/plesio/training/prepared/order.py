@@ -147,12 +147,12 @@ def read_epoch(loader: DataLoader[Any], sampler: Any) -> list[Any]:
 class BatchOrder:
     """The samples of each batch in each epoch. They are the same on all learners that use the same seed."""
 
-    def __init__(self, loader: DataLoader[Any]) -> None:
+    def __init__(self, loader: DataLoader[Any], since: int = 0) -> None:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
         self._warned = False
         self._ignoring = ignoring_index(getattr(loader, "dataset", None))
-        self._since: int | None = 0  # the sampler's first epoch; None: that of the next call of `batches`
+        self._since: int | None = since  # the sampler's first epoch; None: that of the next call of `batches`
         self._repeatable = True  # false if the sampler cannot be copied, so that each use changes it
         self._counters: dict[tuple[int, str], int] | None = None  # the first values of `_integers` that each loop increases
 

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from plesio.processes import logs
 from plesio.records import NO_PART
 from plesio.training.prepared.loader import PreparedLoader
-from plesio.training.prepared.order import describe, is_endless, load
+from plesio.training.prepared.order import BatchOrder, describe, is_endless, load
 from plesio.training.prepared.place import is_for_loop, loop_counters
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.step_numbers import LONGEST_ITERATION
@@ -67,6 +67,12 @@ class SplitLoader(PreparedLoader):
         self._checkpoint_steps = -1  # the value in PositionTracker when `_missed` was computed from it
         compares = isinstance(loader.dataset, IterableDataset) and script.learners > 1 and not script.own_steps
         self._checksum = torch.zeros((), dtype=torch.int64, device="cpu") if compares else None  # see EveryNth
+
+    def begin_at(self, epoch: int) -> None:
+        """Give the next pass the order of this epoch. For a trainer that itself skips the epochs that are over."""
+        if not self.pass_number:  # the trainer's skipped epochs have already advanced the sampler
+            self._order = BatchOrder(self._loader, since=epoch)
+        self._loops, self._told_of_break = epoch, True
 
     def _own_share(self) -> float:
         """See `PositionTracker.saved_share`. With equal parts, a trainer sets the steps to skip in each epoch."""
@@ -238,7 +244,8 @@ class SplitLoader(PreparedLoader):
             logs.warn(ESTIMATED)
 
     def _warn_of_sharing(self) -> None:
-        if not self._told_of_sharing and isinstance(self._loader.dataset, IterableDataset):
+        is_stream = isinstance(self._loader.dataset, IterableDataset)
+        if not self._told_of_sharing and (is_stream or (self._script.dealt is None and not is_endless(self._loader))):
             self._told_of_sharing = True
             logs.warn(SHARES_PART.format(self._script.learners))
 
