@@ -290,5 +290,6 @@ def describe(error: BaseException) -> str:
     """Return an exception as text, with the file and line of the user's code that raised it."""
     frames = traceback.extract_tb(error.__traceback__)
     ours = not frames or frames[-1].filename.startswith(str(Path(__file__).parent))
+    frames[:] = [x for x in frames if not (modules.is_installed(x.filename) or x.filename.startswith("<"))] or frames
     where = "" if ours else f" ({frames[-1].filename}:{frames[-1].lineno})"
     return f"{type(error).__name__}: {error}"[:MAX_MESSAGE] + where

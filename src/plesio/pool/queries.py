@@ -236,7 +236,7 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     unmet += [(recipe.requires, text) for recipe, text in explain_blocked(state)]
     if not client:
         return unmet
-    of_queues = *_paused(state), *_slips(state)
+    of_queues = *_paused(state), *_overused(state, int(client))
     return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *_standstills(state, int(client))]
 
 
@@ -271,6 +271,9 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
             taker = "no worker has started task" if ready.for_slots else "no program has taken message"
             mend = f"see `plesio queue ls`, or raise the capacity with `plesio queue set {shlex.quote(ready.queue)}`"
             yield f"full {ready.queue}", f"waiting for room in queue {ready.queue!r}; {taker} {name_of(head.id)}; {mend}"
+        elif client_of(head.id) == client and not ready.for_slots and state.durable.topics.get(ready.queue):
+            mend = f"to reach the subscribers of the topic with that name, call client.topic({ready.queue!r}).publish(value)"
+            yield f"topic {ready.queue}", f"message {name_of(head.id)} still waits in queue {ready.queue!r}; {mend}"
 
 
 def _with_unleased(state: PoolState) -> str:
@@ -291,16 +294,10 @@ def _paused(state: PoolState) -> Iterator[tuple[Any, str]]:
                 yield paused_key(None), text
 
 
-def _slips(state: PoolState) -> set[tuple[Any, str]]:
-    """Return the key of a queue and a message for each probable mistake of the clients that use this queue."""
-    overused = explain_overuse(PoolTransaction(state, 0.0))
-    found = {(paused_key(queue), text) for recipe, text in overused for queue in (recipe.queue, None)}
-    for ready in state.durable.tasks.ready_queues.values():
-        if not ready.for_slots and ready.head() is not None and state.durable.topics.get(ready.queue):
-            mend = f"to reach them, call client.topic({ready.queue!r}).publish(value)"
-            text = f"messages wait in queue {ready.queue!r}; the subscribers of the topic with that name do not get them"
-            found.add((paused_key(ready.queue), f"{text}; {mend}"))
-    return found
+def _overused(state: PoolState, client: int) -> set[tuple[Any, str]]:
+    """Return the key of a queue and a message for this client's tasks that share a resource with another task."""
+    own = ((task, text) for task, text in explain_overuse(PoolTransaction(state, 0.0)) if client_of(task.id) == client)
+    return {(paused_key(queue), text) for task, text in own for queue in (task.recipe.queue, None)}
 
 
 def _deadlock(state: PoolState, argument: str) -> str:

@@ -19,8 +19,9 @@ from plesio.errors import UserError
 from plesio.pool.worker import context
 from plesio.processes.logs import RUN_WARNINGS
 from plesio.runs import code
+from plesio.training.launch.run_lock import POOLED_FILE
 
-RECORD, PROGRESS = "pooled.json", "progress.json"
+RECORD, PROGRESS = POOLED_FILE, "progress.json"
 CHUNK_BYTES = 4 << 20
 OWN_SLOT = {"@host": 1.0}  # only one slot has this tag; it is on the machine of the pool's coordinator
 QUEUE, REQUESTS = "runs", "@questions"  # the queue for runs and learners, and the queue for the coroutines in this file

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -123,3 +124,9 @@ def test_the_slower_function_decides_how_many_batches_share_a_task(pool: Pool, m
     assert in_flight.batches_per_task() == 1, "the second function has not been measured yet"
     in_flight._record_s = [0.0001, 0.005]
     assert in_flight.batches_per_task() == 5
+
+
+def test_an_error_inside_a_library_names_the_users_line() -> None:
+    with pytest.raises(ValueError) as raised:
+        json.loads("{")
+    assert f"({__file__}:" in work.describe(raised.value)

@@ -176,12 +176,12 @@ def test_a_client_hears_that_the_pool_has_no_worker_or_that_nobody_empties_a_ful
     assert b"waiting for room in queue 'q'; no program has taken message 1-2" in heard() and heard(2) == b"[]"
 
 
-def printed_for(pool: Bench, queue: str, capsys: pytest.CaptureFixture[str]) -> str:
+def printed_for(pool: Bench, queue: str, capsys: pytest.CaptureFixture[str], client: int = 1) -> str:
     """Return what a client that uses this queue prints within 20 seconds."""
     watch = RequirementWatch()
     watch.watch_queue(queue)
     for now_s in range(20):
-        for query in watch.due(now_s, 1, False):
+        for query in watch.due(now_s, client, False):
             watch.receive(answer(pool.state, query, False).body)
     return capsys.readouterr().err
 
@@ -193,6 +193,7 @@ def test_a_client_hears_that_a_lender_goes_on_while_its_child_has_the_gpu(capsys
     assert runs(pass_time(pool, 5, "a")) == {"a+": [2]} and not printed_for(pool, "default", capsys)
     pass_time(pool, 0.25)
     assert printed_for(pool, "default", capsys).count("the tasks on n use more 'gpu'") == 1
+    assert not printed_for(pool, "default", capsys, client=2)
     pool.finish("a+", 2)
     assert not printed_for(pool, "default", capsys)
 
@@ -203,7 +204,7 @@ def test_a_client_hears_that_its_queue_has_the_name_of_a_topic(capsys: pytest.Ca
     assert not printed_for(pool, "news", capsys)
     pool.handle(s.SubscribeTopic("news", "mail"))
     assert "client.topic('news').publish" in printed_for(pool, "news", capsys)
-    assert not printed_for(pool, "news/mail", capsys)
+    assert not printed_for(pool, "news", capsys, client=2)
 
 
 def test_a_client_hears_that_a_removed_slot_still_has_the_gpu(capsys: pytest.CaptureFixture[str]) -> None:

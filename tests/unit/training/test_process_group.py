@@ -22,6 +22,7 @@ from plesio.training import protocol as m
 from plesio.training.core import hangs
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch import faults
+from plesio.training.launch.joiner import Joiner, Joining
 from plesio.training.launch.process_group import HUNG_S, ManagedProcess, ProcessGroup
 from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.strategies.presets import Sync
@@ -350,3 +351,13 @@ def test_the_summary_keeps_the_warning_of_a_learner_that_was_killed(tmp_path: Pa
         with mock.patch.object(group, "spawn", lambda coroutine: coroutine.close()):
             group._on_exit(group.children["learner-0"], mock.Mock(Exit, code=code))
     assert group.lasting_warnings() == [m.TRAINED_TWICE] and not group.ended_in_replay()
+
+
+@pytest.mark.parametrize("end", ["finished", "stopped"])
+def test_a_guest_that_must_leave_says_how_the_run_has_ended(tmp_path: Path, end: str) -> None:
+    said = list[str]()
+    guest = Joiner(Joining(coordinator=("a", 1), token="t", folder=tmp_path, names=(), script="s"), print, said.append)
+    guest.status, guest.leave = msgspec.structs.replace(STATUS, stopping=True), mock.AsyncMock()
+    guest.channel = mock.Mock(wait_closed=mock.AsyncMock(side_effect=guest.finished.set if end == "finished" else None))
+    asyncio.run(guest._end())
+    assert said[-1].startswith(f"the run is {end}")

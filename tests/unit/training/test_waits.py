@@ -233,3 +233,13 @@ def test_connections_that_keep_breaking_count_as_one_cut_until_one_lasts(monkeyp
         found.append(bulk.cut_s())
     clock.monotonic.return_value = 200
     assert [*found, bulk.cut_s()] == [0, 0, 0, 60, 0]
+
+
+def test_a_learner_that_has_trained_its_batches_but_gets_no_version_is_named() -> None:
+    ((_, line),) = Waiting().printed(40.0, learner(0, "idle"), learner(1, "idle", staleness=2))
+    assert line.startswith("learner-1 has waited for a version")
+
+
+def test_a_run_says_why_all_its_learners_are_idle() -> None:
+    ((_, line),) = Waiting().printed(60.0, learner(0, "idle"), learner(1, "idle"))
+    assert "the epoch's last updates" in line

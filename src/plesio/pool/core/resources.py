@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 
 from plesio.pool.core.options import RESERVED, Recipe
 from plesio.pool.core.stimuli import NodeUp
+from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, VolatilePool
 
 ROUNDING = 1e-9  # tolerance for rounding errors, so that three tasks that require 0.1 fit into 0.3
@@ -56,14 +57,14 @@ def room(use: Use, slot: SlotSchedule, recipe: Recipe) -> float:
     return min(shares, default=float("inf"))
 
 
-def explain_overuse(tx: PoolTransaction) -> Iterator[tuple[Recipe, str]]:
-    """Yield a recipe and a message for each task that shares a resource, because its lender has stopped waiting."""
+def explain_overuse(tx: PoolTransaction) -> Iterator[tuple[TaskRecord, str]]:
+    """Yield each task that shares a resource because its lender has stopped waiting, and a message."""
     use = in_use(tx, tx.volatile.waiting)
     for name, slot in tx.volatile.slots.items():
         for task in tx.tasks.leases.get(name, {}).values() if name not in tx.volatile.waiting and slot.tags else ():
             for tag in counted(task.recipe):
                 if use[slot.node, tag] > slot.tags.get(tag, 0.0) * (1 + ROUNDING):
-                    yield task.recipe, OVERUSED.format(slot.node, tag)
+                    yield task, OVERUSED.format(slot.node, tag)
 
 
 def explain_unmet(volatile: VolatilePool, requires: tuple[tuple[str, float], ...]) -> str:

@@ -86,7 +86,9 @@ class Downloader(threading.Thread):
             if folder is not None and (self._over or not _has_command(folder)):
                 self._read_folder(folder, wanted)
                 if not self._share_result(wanted) and not _has_command(folder):
-                    self._say(f"the run is not running; `plesio resume {self.followed.name}` continues a stopped run")
+                    on_pool = (folder / run_lock.POOLED_FILE).exists()
+                    command = f"runs resume {folder.name}" if on_pool else f"resume {self.followed.name}"
+                    self._say(f"the run is not running; `plesio {command}` continues a stopped run")
             elif self._over:
                 shared.write(MISSED, b"yes")
             else:

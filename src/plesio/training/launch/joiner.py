@@ -126,22 +126,23 @@ class Joiner(ProcessGroup):
         """Let the learners send their last work, and say why this command ends. Raises PlesioError if the run failed."""
         several = self.coordinators is not None and len(self.coordinators.all()) > 1
         host = self.channel.peer if several and self.channel is not None else self.joining.coordinator[0]
+        end = f"the run is finished; its model is on {host}, in the run's folder"
         if self.stop_requested.is_set():
             self.say("leaving the run after sending finished work; press Ctrl-C again to leave at once")
             await self.leave(GRACE_S)
         elif self._run_stops():
             self.say(f"the run is being stopped on {host}; leaving it after sending finished work")
             await self.leave(GRACE_S)
-            if self.ranks.token and self.channel is not None:  # the last snapshot needs this machine's fragments
+            if self.channel is not None:  # the run may finish now; with ranks, its snapshot needs this machine's fragments
                 with contextlib.suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self.channel.wait_closed(), GRACE_S)
+                    await asyncio.wait_for(self.channel.wait_closed(), GRACE_S if self.ranks.token else END_S)
             if self.status is not None and self.status.failed:
                 raise PlesioError(f"the run has ended with an error; see its output on {host}, resume it, then join again")
-            self.say(f"the run is stopped; continue it on {host} with `plesio resume`, then join again")
+            stopped = f"the run is stopped; continue it on {host} with `plesio resume`, then join again"
+            self.say(end if self.finished.is_set() else stopped)
         else:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self.finished.wait(), END_S)
-            end = f"the run is finished; its model is on {host}, in the run's folder"
             self.say(end if self.finished.is_set() else "the scripts on this machine have ended; the run goes on")
 
     def _on_failed(self, error: Exception) -> None:

@@ -18,6 +18,7 @@ from plesio import permissions
 from plesio.errors import UserError
 
 FILE = "run.lock"
+POOLED_FILE = "pooled.json"  # exists if a pool runs the command
 BUSY_S = 2.0  # seconds to wait for the lock, because `is_abandoned` holds it for a moment, too
 STOP_S = 40.0  # seconds that a command gets to commit its work before another command takes its run over
 

@@ -38,6 +38,10 @@ HOLDS_UP = (
     "{names} {have} waited for a version for {for_s:.0f} s, while other learners have no batches left. If that is unusual, "
     "check the link with `plesio doctor` on that machine, or stop the learner, so that the others get its batches"
 )
+ALL_IDLE = (
+    "no learner has had a batch for {for_s:.0f} s, because the run still exchanges the epoch's last updates. If that is "
+    "unusual, check each machine's link with `plesio doctor`"
+)
 STORAGE_ADVICE = {  # a restart of the synchronizer would not help
     m.STORAGE_FULL: "; the disk of that folder is full, so free some space there",
     m.STORAGE_FAILS: "; check that its storage works and is mounted",
@@ -165,12 +169,15 @@ def _find(
             yield Reason(name, "removed", REMOVED) if removed else Reason(name, "left", LEFT)
     behind = {x.name for x in rows if x.state == "idle" and x.staleness and any(x.epoch < other.epoch for other in rows)}
     idle = [x.epoch for x in rows if x.state == "idle" and x.name not in behind]
+    has_current = any(x.state == "idle" and not x.staleness for x in rows)
+    if rows and all(x.state == "idle" for x in rows):
+        yield Reason("", "merge at the end", ALL_IDLE, 45.0, sum(x.steps for x in rows))
     for x in rows:
         if x.name in behind:  # it still waits for the last version of an earlier epoch
             yield Reason(x.name, "left out", LEFT_OUT, 30.0, x.steps)
         elif x.state in STATES:
             yield Reason(x.name, x.state, *STATES[x.state])
-        elif x.state == "waiting" and idle:
+        elif (x.state == "waiting" and idle) or (x.state == "idle" and x.staleness and has_current):
             yield Reason(x.name, "left out at the end", HOLDS_UP, 30.0, x.steps)
         elif x.state == "training":
             yield _no_step(x)
