@@ -330,3 +330,11 @@ def test_each_trainer_evaluates_for_a_greedy_schedule() -> None:
     flow = RunFlow(Mock(first=False), Mock(callback_handler=Mock(callbacks=[])))
     flow.on_train_begin(Mock(), None, None, lr_scheduler=GreedyLR(torch.optim.SGD([torch.zeros(1)], 0.1)))
     assert flow.evaluates
+
+
+def test_a_learner_that_was_killed_where_lightnings_equal_parts_begin_trains_its_whole_part() -> None:
+    strategy = PlesioStrategy(Mock(alone=True, index=0))
+    trainer = Mock(accumulate_grad_batches=1, current_epoch=2, num_training_batches=24)
+    strategy.run.script = Mock(learners=2, missed=40, position=Mock(has_own_steps=False))
+    strategy._lightning_module, strategy._loaders, strategy._missed_steps = Mock(trainer=trainer), [Mock()] * 2, 40
+    assert (strategy._equal_part(), strategy.run.script.position.steps) == (12, 24)

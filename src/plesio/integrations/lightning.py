@@ -166,7 +166,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(
             on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),
-            on_train_epoch_end=lambda *_: self._complete_epoch(), on_train_batch_start=lambda *_: self._catch_up(trainer),
+            on_train_epoch_end=lambda *_: self._end_epoch(trainer),
+            on_train_batch_start=lambda *_: self._catch_up(trainer),
         )  # fmt: skip
         trainer.callbacks.insert(0, before_others)
         self._callbacks = SharedCallbacks(self.run, trainer)
@@ -245,6 +246,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         before = self._steps_before(trainer.current_epoch, steps)
         if len(self._loaders) == 1 and not (is_stream or self._has_equal_parts) and batches == length_hint(loader.used()):
             return None
+        if script.dealt is not None and not (self._has_equal_parts or script.position.has_own_steps):
+            self._missed_steps = 0  # after the dealt epochs, this learner has not pushed a step yet
         missed = int(max(0, self._missed_steps - before))
         if not (self._has_equal_parts or missed):  # in the dealt epochs so far, the learners' steps have differed
             script.position.steps = int(before)
@@ -288,8 +291,6 @@ class PlesioStrategy(SingleDeviceStrategy):
             self._ignoring.enter_context(script.ignoring_steps())
         if all(loader.at_end() for loader in self._loaders) if batches is None else batch_idx + 1 >= batches:
             trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-            # The coordinator counts only dealt epochs for `--epochs`.
-            trainer.should_stop |= script.dealt is None and 0 < script.epochs <= trainer.current_epoch + 1
         elif batches is None and batch_idx + 1 >= trainer.num_training_batches:
             self._add_batch(trainer.fit_loop)
         share, interval = self._batches() / script.learners, trainer.val_check_interval
@@ -349,6 +350,12 @@ class PlesioStrategy(SingleDeviceStrategy):
         """StochasticWeightAveraging adds an epoch in which batch norm measures the average model. That is no training."""
         if any(trainer.current_epoch == getattr(callback, "swa_end", -2) + 1 > 0 for callback in _averagers(trainer)):
             self._end_training(trainer)
+
+    def _end_epoch(self, trainer: Any) -> None:
+        """Complete the epoch. Apply `--epochs` to split loaders, because the coordinator counts only dealt epochs."""
+        self._complete_epoch()
+        if self.run.script is not None and 0 < self.run.script.epochs <= trainer.current_epoch + 1:
+            trainer.should_stop |= all(loader.is_split() for loader in self._loaders)
 
     def _end_training(self, trainer: Any) -> None:
         """Load the run's newest version, before a callback can replace the weights with their average."""

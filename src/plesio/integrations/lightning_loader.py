@@ -6,10 +6,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from plesio.training.prepared.dealt import DealtLoader
-from plesio.training.prepared.objects import is_loader, prepare_loaders, replace_loader
-from plesio.training.prepared.order import first_batches
+from plesio.training.prepared.objects import prepare_loaders, replace_loader
+from plesio.training.prepared.order import first_batches, shares_sampler, with_copied_sampler
+from plesio.training.prepared.split import SplitLoader
 from plesio.training.run import Run
 
 
@@ -25,6 +27,7 @@ class EpochLoader:
         self._loader, self._trainer = loader, trainer
         self._equal_part, self._planned = equal_part, planned
         self._run = run
+        self._since = trainer.current_epoch  # the first epoch of the loader's sampler
         self._divided: Any = None
         self._is_new = True  # whether `_divided` does not use `_loader` yet
         self._pass: Any = None  # the iterator over the batches of the epoch under way
@@ -40,7 +43,7 @@ class EpochLoader:
     def __iter__(self) -> Iterator[Any]:
         batches, script = self._equal_part(), self._run.script
         if batches == 0:
-            yield from self._loader
+            yield from with_copied_sampler(self._loader) if self._must_split() else self._loader
             return
         if self._divided is None:
             self._divide()
@@ -58,22 +61,31 @@ class EpochLoader:
     def reload(self, loader: Any) -> None:
         """Take the batches of the next epochs from this loader."""
         if loader is not self:
+            self._since = self._since if shares_sampler(loader, self._loader) else self._trainer.current_epoch
             self._loader, self._is_new = loader, True
 
     def _divide(self) -> None:
         self._is_new = False
         if self._pass is not None:
             self._pass.close()
-        script, used, has_equal_parts = self._run.script, self.used(), self._equal_part() is not None
-        # With equal parts, a dealt pass can end within an epoch. A reload would then lose the rest of its data.
-        if script is not None and self._trainer.reload_dataloaders_every_n_epochs and has_equal_parts and is_loader(used):
+        script, used = self._run.script, self.used()
+        if script is not None and self._must_split():
             if not replace_loader(self._divided, used, may_deal=False):
                 (self._divided,) = prepare_loaders([used], script, may_deal=False)
-            self._divided.begin_at(self._trainer.current_epoch)
-        elif has_equal_parts or not replace_loader(self._divided, used):
+            self._divided.begin_at(self._trainer.current_epoch, self._since)
+        elif not replace_loader(self._divided, used):
             self._divided = self._run.prepare(used)
         if isinstance(self._divided, DealtLoader):
             self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
+
+    def _must_split(self) -> bool:
+        """With equal parts, a dealt pass can end within an epoch. A reload would then lose the rest of its data."""
+        reloads = bool(self._trainer.reload_dataloaders_every_n_epochs)
+        return reloads and isinstance(self._loader, DataLoader) and self._equal_part() is not None
+
+    def is_split(self) -> bool:
+        """Return whether each learner gets a fixed part of the batches."""
+        return self._must_split() or type(self._divided) is SplitLoader
 
     def used(self) -> Any:
         """Return the loader. If it reads in order, cut it to Lightning's limit of batches."""

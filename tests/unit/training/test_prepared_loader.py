@@ -671,7 +671,7 @@ def test_training_with_a_new_loader_for_prepared_data_gets_a_warning(source: str
 
 
 class Rotating:
-    """A sampler that counts its own epochs."""
+    """A sampler that counts its own epochs, at their ends."""
 
     def __init__(self) -> None:
         self.loops = 0
@@ -680,20 +680,21 @@ class Rotating:
         return 4 * LEARNERS
 
     def __iter__(self) -> Iterator[int]:
+        yield from ((index + self.loops) % len(self) for index in range(len(self)))
         self.loops += 1
-        return ((index + self.loops) % len(self) for index in range(len(self)))
 
 
 def lightnings_epochs(index: int, skipped: int, every: int, **order: Any) -> list[list[int]]:
     """Return a learner's samples in three epochs with equal parts. Lightning reloads the loader after `every` epochs."""
-    learner, trainer, epochs = Learner(Dealer(), index), SimpleNamespace(reload_dataloaders_every_n_epochs=every), []
+    learner, epochs = Learner(Dealer(), index), []
+    trainer = SimpleNamespace(reload_dataloaders_every_n_epochs=every, current_epoch=0)
     run: Any = SimpleNamespace(script=learner.script)
     learner.loaders = [EpochLoader(None, run, trainer, lambda: 4 * (len(epochs) >= skipped), lambda: 4 * LEARNERS)]
     for epoch in range(3):
         trainer.current_epoch = epoch
         if epoch % every == 0:
             learner.loaders[0].reload(DataLoader(numbers(4 * LEARNERS), **order))
-        epochs.append(values(learner.loaders[0]) if epoch < skipped else list(trained(learner)))
+        epochs.append(values([next(iter(learner.loaders[0]))]) if epoch < skipped else list(trained(learner)))
     return epochs
 
 
@@ -704,3 +705,12 @@ def test_a_late_learner_has_the_others_order_in_lightnings_reloaded_loaders(ever
     for epoch in (1, 2):
         assert sorted(sample for part in parts for sample in part[epoch]) == list(range(4 * LEARNERS))
     assert parts[0][1] != parts[0][2]
+
+
+def test_a_stream_that_goes_beyond_the_option_epochs_gets_a_warning(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    monkeypatch.setattr(PreparedScript, "epochs", 2)
+    learner, warned = Learner(Dealer(), 0, DataLoader(Stream(), BATCH)), []
+    for _ in range(4):
+        list(trained(learner))
+        warned.append("`--epochs` does not end" in capsys.readouterr().err)
+    assert warned == [False, False, True, False]

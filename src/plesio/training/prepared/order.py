@@ -182,8 +182,7 @@ class BatchOrder:
     def for_successor(self, loader: DataLoader[Any]) -> BatchOrder:
         """Return the order of a loader that replaces this one's. It repeats no warning."""
         new = BatchOrder(loader)
-        keeps_sampler = any(x is y for x in samplers_of(loader) for y in samplers_of(self._loader))
-        new._warned, new._since = self._warned, self._since if keeps_sampler else None
+        new._warned, new._since = self._warned, self._since if shares_sampler(loader, self._loader) else None
         return new
 
     def check_index(self) -> None:
@@ -296,3 +295,14 @@ def load(loader: DataLoader[Any], samples: Any) -> DataLoader[Any]:
         own.__dict__.update(next_iter_state=None, _initial_iter_for_state_dict=False)
         vars(loader).update(next_iter_state=None)  # its `state_dict` would load this into the shared data set
     return own
+
+
+def with_copied_sampler(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a loader with the same batches. A loop over it does not advance the counters of the user's sampler."""
+    return load(loader, BatchOrder(loader)._sampler())
+
+
+def shares_sampler(loader: Any, other: Any) -> bool:
+    """Return whether both are DataLoaders, and have a sampler in common."""
+    are_loaders = isinstance(loader, DataLoader) and isinstance(other, DataLoader)
+    return are_loaders and any(x is y for x in samplers_of(loader) for y in samplers_of(other))

@@ -43,6 +43,10 @@ ESTIMATED = (
     "some steps use only another loader, so this restarted learner can only estimate its position in a stream. It may "
     f"skip or repeat batches, and its script may {TOO_EARLY}. To prevent that, use all streams in each step"
 )
+IGNORES_EPOCHS = (
+    "`--epochs` does not end this run, because the run cannot count the epochs of a stream. Let the script end the "
+    "training, or use `--until-tokens`"
+)
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
     f"may {TOO_LONG}. Let the data set end each epoch, or end the training by `run.step`"
@@ -61,6 +65,7 @@ class SplitLoader(PreparedLoader):
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
+        self._needs_own_part = False  # whether the script has no dealt loader beside this one; see `begin_at`
         self._skipped_at: object = None  # the result of `_iteration` after the last pass that was skipped
         self._is_repeated = False  # whether the script has begun the next pass in the same iteration
         self._is_cached = False  # whether `itertools.cycle` keeps the batches, so that none may be skipped or repeated
@@ -68,11 +73,14 @@ class SplitLoader(PreparedLoader):
         compares = isinstance(loader.dataset, IterableDataset) and script.learners > 1 and not script.own_steps
         self._checksum = torch.zeros((), dtype=torch.int64, device="cpu") if compares else None  # see EveryNth
 
-    def begin_at(self, epoch: int) -> None:
-        """Give the next pass the order of this epoch. For a trainer that itself skips the epochs that are over."""
-        if not self.pass_number:  # the trainer's skipped epochs have already advanced the sampler
-            self._order = BatchOrder(self._loader, since=epoch)
-        self._loops, self._told_of_break = epoch, True
+    def begin_at(self, epoch: int, since: int) -> None:
+        """Give the next pass the order of `epoch`. A trainer calls this if it skips the finished epochs itself.
+
+        `since`: the first epoch of the loader's sampler.
+        """
+        if not self.pass_number:
+            self._order = BatchOrder(self._loader, since)
+        self._loops, self._told_of_break, self._needs_own_part = epoch, True, True
 
     def _own_share(self) -> float:
         """See `PositionTracker.saved_share`. With equal parts, a trainer sets the steps to skip in each epoch."""
@@ -103,6 +111,8 @@ class SplitLoader(PreparedLoader):
         if self._missed > 0 and (script.late or not self._loops) and self.is_cycled():
             self._missed, self._is_cached = 0, True
         epoch, self._loops = self._loops, self._loops + 1  # also a loop that the script leaves early has its own order
+        if epoch == script.epochs > 0 and self._number == 1 and script.dealt is None and not self._needs_own_part:
+            logs.warn(IGNORES_EPOCHS)
         if script.passes == 1 or is_for_loop():  # in each worker, a part can have one batch more than another part
             script.position.slack += max(1, self._loader.num_workers)
         for turn, part in enumerate(self._parts(epoch)):
@@ -244,8 +254,7 @@ class SplitLoader(PreparedLoader):
             logs.warn(ESTIMATED)
 
     def _warn_of_sharing(self) -> None:
-        is_stream = isinstance(self._loader.dataset, IterableDataset)
-        if not self._told_of_sharing and (is_stream or (self._script.dealt is None and not is_endless(self._loader))):
+        if not self._told_of_sharing and (self._needs_own_part or isinstance(self._loader.dataset, IterableDataset)):
             self._told_of_sharing = True
             logs.warn(SHARES_PART.format(self._script.learners))
 
