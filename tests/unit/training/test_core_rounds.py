@@ -120,9 +120,9 @@ def test_the_last_push_counts_as_a_part_of_a_round_although_the_other_learner_ha
 
     def push(name: str, seq: int, number: int) -> s.PushArrived:
         ended = to_spans([unit.id for unit in state.durable.unit_table.leased_to(name, 1)])
-        return s.PushArrived("y", Contribution("r", name, 1, seq, (Version(1, number),), 8, 1, ended, last=True))
+        return s.PushArrived("y", Contribution("r", name, 1, seq, (Version(1, number),), 8, 8, ended, last=True))
 
-    schedule = parse("decoupled(every=1)", start_rounds=0)
+    schedule = parse("decoupled(every=8)", start_rounds=0)
     give(s.TakeLead(1), s.StartRun(RunSpec(run="r", learners=2, schedule=schedule)), s.SynchronizerUp("y", None))
     give(s.Join("a", "x", "m", 10), s.Join("b", "x", "m", 10), s.SnapshotWritten("y", Version(1, 0), "0", "digest"))
     give(s.ReportBase("a", 1, Version(1, 0)), s.ReportBase("b", 1, Version(1, 0)))
