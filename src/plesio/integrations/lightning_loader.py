@@ -79,7 +79,7 @@ class EpochLoader:
             self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
 
     def _must_split(self) -> bool:
-        """With equal parts, a dealt pass can end within an epoch. A reload would then lose the rest of its data."""
+        """Return whether Lightning reloads a loader with equal parts. A dealt loader would lose data at each reload."""
         reloads = bool(self._trainer.reload_dataloaders_every_n_epochs)
         return reloads and isinstance(self._loader, DataLoader) and self._equal_part() is not None
 

@@ -58,7 +58,7 @@ def room(use: Use, slot: SlotSchedule, recipe: Recipe) -> float:
 
 
 def explain_overuse(tx: PoolTransaction) -> Iterator[tuple[TaskRecord, str]]:
-    """Yield each task that shares a resource because its lender has stopped waiting, and a message."""
+    """Yield (task, message) for each task that shares a resource. That happens when a lender stops waiting early."""
     use = in_use(tx, tx.volatile.waiting)
     for name, slot in tx.volatile.slots.items():
         for task in tx.tasks.leases.get(name, {}).values() if name not in tx.volatile.waiting and slot.tags else ():

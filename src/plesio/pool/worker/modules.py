@@ -55,7 +55,7 @@ class LoadedFile(NamedTuple):
 on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
 task_helpers: ContextVar[bytes] = ContextVar("task_helpers", default=b"")  # those of the running task
 task_search: ContextVar[tuple[str, ...]] = ContextVar("task_search", default=())  # the folders of the running task
-plain_helpers = b""  # those of the running plain task, for its threads, which do not inherit `task_helpers`
+plain_helpers = b""  # the helpers of the running plain task; its threads do not inherit `task_helpers`
 is_gateway = False  # whether this process only submits tasks for others; a deployment can leave its folder outdated
 _loaded: dict[str, LoadedFile] = {}  # by module name
 _own_folders: tuple[str, ...] = ()  # the folders with which the worker was started

@@ -65,7 +65,7 @@ class ManagedProcess(msgspec.Struct):
     done: bool = False
     generation: int = 0  # the learner's generation before its present process started
     prepared: bool = False  # whether the present process has taken part in the run
-    warnings: list[str] = []  # of all its processes that have ended
+    warnings: list[str] = []  # the warnings of all ended processes with this name
 
     @property
     def learner(self) -> bool:

@@ -65,7 +65,7 @@ class SplitLoader(PreparedLoader):
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
-        self._needs_own_part = False  # whether the script has no dealt loader beside this one; see `begin_at`
+        self._needs_own_part = False  # whether a trainer splits all its training loaders; `begin_at` sets it
         self._skipped_at: object = None  # the result of `_iteration` after the last pass that was skipped
         self._is_repeated = False  # whether the script has begun the next pass in the same iteration
         self._is_cached = False  # whether `itertools.cycle` keeps the batches, so that none may be skipped or repeated
