@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import gc
 import random
+import select
 import socket
 import ssl
 import termios
@@ -22,6 +23,7 @@ import pytest
 from chaos.waiting import wait_for
 from plesio.cli import cert
 from plesio.errors import TlsRefused, TokenRefused, WireError
+from plesio.web.listener import HttpListener
 from plesio.wire import blocking
 from plesio.wire import channel as wire
 from plesio.wire.blocking import BlockingChannel
@@ -543,6 +545,42 @@ def test_slow_records_of_clients_without_a_token_leave_turns_to_other_work(
     monkeypatch.setattr(ssl.SSLObject, "read", slow_read)
     run(main())
     assert len(set(read_in)) == len(read_in)
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+def test_an_http_server_paces_slow_records_until_it_has_the_token(folder: Path, has_token: bool) -> None:
+    own, turn, opened, read_in = side(folder, "ours", "run", serves=True), 0, list[Any](), list[int]()
+
+    class Slow(asyncio.Protocol):
+        def connection_made(self, transport: Any) -> None:
+            opened.append(transport)
+
+        def data_received(self, data: bytes) -> None:
+            read_in.append(turn)
+            time.sleep(0.03)
+
+    async def main() -> None:
+        nonlocal turn
+        listener = HttpListener(socket.create_server(("127.0.0.1", 0)).detach())
+        server = await asyncio.get_running_loop().create_server(Slow, sock=listener, ssl=own.server)
+        with contextlib.closing(server), contextlib.ExitStack() as stack:
+            links = [socket.create_connection(listener.getsockname(), WAIT_S) for _ in range(6)]
+            clients = [stack.enter_context(await asyncio.to_thread(own.client.wrap_socket, x)) for x in links]
+            while len(opened) < len(clients):
+                await asyncio.sleep(0)
+            for client in clients:
+                listener.trust(client.getsockname() if has_token else ("elsewhere", 0))
+                client.sendall(b"x")
+            for transport in opened:
+                stack.callback(transport.abort)
+                (arrival := select.poll()).register(transport.get_extra_info("socket"), select.POLLIN)
+                assert arrival.poll(1000 * WAIT_S)
+            while len(read_in) < len(clients):
+                turn += 1
+                await asyncio.sleep(0)
+
+    run(main())
+    assert len(set(read_in)) == (1 if has_token else 6)
 
 
 def test_a_blocking_client_without_a_certificate_is_told_which_files_it_needs(folder: Path) -> None:

@@ -18,7 +18,7 @@ from plesio.wire.listening_socket import OUT_OF_RESOURCES
 
 RESOURCES_PAUSE_S = 1.0
 SLICE_S, LONGEST_REST_S = 0.02, 0.25  # see HandshakePace
-GREETING_BYTES, PACED_BYTES = 1 << 10, 16 << 10  # see _PacedSocket
+GREETING_BYTES, PACED_BYTES = 1 << 10, 16 << 10  # see PacedSocket
 
 
 class IncomingConnection(asyncio.BufferedProtocol):
@@ -67,7 +67,7 @@ class HandshakePace:
             self._resumes_s = time.monotonic() + min(spent_s, LONGEST_REST_S)
 
 
-class _PacedSocket(socket.socket):
+class PacedSocket(socket.socket):
     """A socket that seems to have no data while its handshake must wait. asyncio then tries again in its next turn.
 
     The pace applies until the client has proved its token, because records such as KeyUpdate are expensive, too.
@@ -75,11 +75,11 @@ class _PacedSocket(socket.socket):
     """
 
     pace: HandshakePace | None = None
-    connection: weakref.ref[IncomingConnection]  # weak, because a cycle would keep the connection's buffers
+    connection: weakref.ref[IncomingConnection] | None = None  # weak, because a cycle would keep the connection's buffers
     unpaced_bytes = 0
 
     def recv_into(self, buffer: Any, *args: Any) -> int:
-        if self.pace is None or ((connection := self.connection()) is not None and connection.kind):
+        if self.pace is None or (self.connection and (connection := self.connection()) is not None and connection.kind):
             return super().recv_into(buffer, *args)
         if not (self.unpaced_bytes or self.pace.allows_step()):
             raise BlockingIOError
@@ -126,10 +126,10 @@ class TlsListener:
             except OSError as error:  # the client has already disconnected, or this process has no free file descriptor
                 await asyncio.sleep(RESOURCES_PAUSE_S if error.errno in OUT_OF_RESOURCES else 0.0)
                 continue
-            self._spawn(asyncio.create_task(self._open(_PacedSocket(fileno=sock.detach()), str(address[0]))))
+            self._spawn(asyncio.create_task(self._open(PacedSocket(fileno=sock.detach()), str(address[0]))))
             await asyncio.sleep(0)  # `sock_accept` does not yield while connections wait, and the owner must close old ones
 
-    async def _open(self, sock: _PacedSocket, peer: str) -> None:
+    async def _open(self, sock: PacedSocket, peer: str) -> None:
         sock.setblocking(False)
         connection = self.owner.accept()
         connection.peer, connection.opening = peer, asyncio.current_task()
