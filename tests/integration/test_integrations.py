@@ -33,9 +33,9 @@ from plesio.training.run import Run
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 
 
-def train(folder: Path, script: str, *words: str, strategy: str = "", learners: int = 2) -> list[str]:
+def train(folder: Path, script: str, *words: str, strategy: str = "", learners: int = 2, epochs: int = 0) -> list[str]:
     """Train with some learners. Returns the output of each one."""
-    options = ["--strategy", strategy] if strategy else []
+    options = ["--strategy", strategy] * bool(strategy) + ["--epochs", str(epochs)] * bool(epochs)
     command = [sys.executable, "-m", "plesio", "run", "--learners", str(learners), "--name", "run", *options]
     ran = subprocess.run(
         [*command, str(SCRIPTS / script), *words],
@@ -153,7 +153,7 @@ def test_lightning_misses_no_sample_if_it_reloads_several_loaders(tmp_path: Path
 )
 def test_a_late_learner_of_lightning_finds_its_place_in_epochs_that_differ(loaders: tuple[int, ...], expected: Any) -> None:
     strategy, trainer, parts = PlesioStrategy(Mock(alone=True, index=0)), Mock(accumulate_grad_batches=1), []
-    strategy.run.script = Mock(learners=2, missed=24, position=Mock(repeated=0))
+    strategy.run.script = Mock(learners=2, missed=24, position=Mock(repeated=0, steps=24))
     strategy._lightning_module, strategy._missed_steps = Mock(trainer=trainer), 13 + 5 + 6
     for epoch, batches in enumerate((26, 10, 42, 14)):
         trainer.current_epoch, trainer.num_training_batches = epoch, batches
@@ -262,6 +262,13 @@ def test_lightning_validates_with_several_loaders_and_a_restarted_learner_skips_
 def test_a_restarted_lightning_script_with_several_loaders_trains_its_later_epochs_in_full(tmp_path: Path) -> None:
     (output,) = train(tmp_path, "counted_lightning.py", "dict", "kill", strategy="localsgd(every=1)", learners=1)
     assert re.search(r"steps \[0, 0, (9|10|11), 12\]", output), output
+
+
+@pytest.mark.slow
+def test_a_restarted_lightning_script_continues_a_short_stream_until_the_runs_last_epoch(tmp_path: Path) -> None:
+    words = "counted_lightning.py", "limit", "stream", "kill"
+    (output,) = train(tmp_path, *words, strategy="localsgd(every=1)", learners=1, epochs=3)
+    assert re.search(r"steps \[0, 0, [3-5], 0\]", output) and "cannot tell which epochs" not in output, output
 
 
 @pytest.mark.slow

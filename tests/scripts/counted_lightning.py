@@ -1,6 +1,7 @@
 """Train with Lightning, which counts 12 batches in each epoch. Argument: `dict` for two loaders, or `limit`.
 
 With `kill`, the last learner kills itself in the third epoch. Another one waits before its last step until it is back.
+With `stream`, the data ends before the limit, and Lightning has `min_epochs`.
 With `rollback`, there is one loader, and the learner kills the synchronizer in the first epoch.
 """
 
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import lightning
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from chaos.processes import descendants, log_file, parent
 from chaos.waiting import wait_for
@@ -23,6 +24,11 @@ run = strategy.run
 
 def loader(batches):
     return DataLoader(torch.linspace(0, 1, batches).view(-1, 1), shuffle=True)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(torch.ones(5, 1))
 
 
 class Model(lightning.LightningModule):
@@ -58,8 +64,9 @@ class Model(lightning.LightningModule):
 
 model, limited = Model(), "limit" in sys.argv
 data = loader(40) if limited else loader(12) if "rollback" in sys.argv else {"few": loader(5), "many": loader(12)}
+data, min_epochs = (DataLoader(Stream()), 4) if "stream" in sys.argv else (data, None)
 lightning.Trainer(
-    max_epochs=4, strategy=strategy, limit_train_batches=12 if limited else None, logger=False,
+    min_epochs=min_epochs, max_epochs=4, strategy=strategy, limit_train_batches=12 if limited else None, logger=False,
     callbacks=[lightning.pytorch.callbacks.EarlyStopping("falling", patience=1)],
     enable_checkpointing=False, enable_progress_bar=False, num_sanity_val_steps=0, val_check_interval=12 if limited else 1.0,
 ).fit(model, data, loader(1))  # fmt: skip

@@ -251,6 +251,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         missed = int(max(0, self._missed_steps - before))
         if not (self._has_equal_parts or missed):  # in the dealt epochs so far, the learners' steps have differed
             script.position.steps = int(before)
+        elif not missed:  # an epoch that has ended early counts in full, because a restarted learner cannot know its length
+            script.position.steps = max(script.position.steps, int(before))
         self._has_equal_parts = True
         script.missed = min(script.missed, missed)  # the loaders must not skip the batches of earlier epochs, too
         cycles = len(self._loaders) > 1 and getattr(trainer.fit_loop._combined_loader, "_mode", "") == "max_size_cycle"
@@ -354,8 +356,9 @@ class PlesioStrategy(SingleDeviceStrategy):
     def _end_epoch(self, trainer: Any) -> None:
         """Complete the epoch. Apply `--epochs` to split loaders, because the coordinator counts only dealt epochs."""
         self._complete_epoch()
-        if self.run.script is not None and 0 < self.run.script.epochs <= trainer.current_epoch + 1:
-            trainer.should_stop |= all(loader.is_split() for loader in self._loaders)
+        is_last = self.run.script is not None and 0 < self.run.script.epochs <= trainer.current_epoch + 1
+        if is_last and all(loader.is_split() for loader in self._loaders):
+            trainer.should_stop, trainer.fit_loop.min_epochs, trainer.fit_loop.epoch_loop.min_steps = True, 0, None
 
     def _end_training(self, trainer: Any) -> None:
         """Load the run's newest version, before a callback can replace the weights with their average."""

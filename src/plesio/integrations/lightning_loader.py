@@ -55,6 +55,8 @@ class EpochLoader:
             self._again = False
         if self._is_new:
             self._divide()
+        if batches is not None and isinstance(self._divided, SplitLoader):
+            self._divided.warns_of_break = False
         self._pass = iter(self._divided)
         yield from self._pass
 

@@ -61,7 +61,8 @@ class SplitLoader(PreparedLoader):
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._told = self._told_of_reading = self._told_of_break = self._told_of_sharing = self._told_of_gaps = False
+        self._told = self._told_of_reading = self._told_of_sharing = self._told_of_gaps = False
+        self.warns_of_break = True  # False after that warning, or if a trainer knows which epochs are over
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
         self._loops = 0
@@ -80,7 +81,7 @@ class SplitLoader(PreparedLoader):
         """
         if not self.pass_number:
             self._order = BatchOrder(self._loader, since)
-        self._loops, self._told_of_break, self._needs_own_part = epoch, True, True
+        self._loops, self._needs_own_part = epoch, True
 
     def _own_share(self) -> float:
         """See `PositionTracker.saved_share`. With equal parts, a trainer sets the steps to skip in each epoch."""
@@ -100,8 +101,8 @@ class SplitLoader(PreparedLoader):
         if self._began[0] == before and script.replaying and not self.trains:  # the script has only read the last pass
             most = self._began[1] if self._own_share() else round(script.missed * self._per_step)
             self._missed = min(self._began[1], most)
-        if self._left and self._measured.skipped and not (self._told_of_break or self.trains or script.counts_steps):
-            self._told_of_break = True
+        if self._left and self._measured.skipped and self.warns_of_break and not (self.trains or script.counts_steps):
+            self.warns_of_break = False
             logs.warn(BREAKS)
         if self._left and isinstance(self._loader.dataset, Sized):  # a trainer ends the epoch by counting
             self._compare_streams()
