@@ -271,7 +271,10 @@ def resume(
     folder: Annotated[str, typer.Argument(help="Folder or URL of the run, e.g. runs/20261121-093000.")],
     runs: Annotated[Path, typer.Option(help="With a URL: the folder that holds the working copy.")] = Path("runs"),
     script: Annotated[Optional[str], typer.Option(help="The run's script, if it has another path now.")] = None,
-    ranks: Annotated[Optional[int], typer.Option(help="Another number of ranks for each learner.", min=2, max=64)] = None,
+    ranks: Annotated[
+        Optional[int],
+        typer.Option(help="Change how many processes (ranks) each learner has. Default: as before.", min=2, max=64),
+    ] = None,
     rank: OwnRanks = None,
     store: StoreUrl = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",

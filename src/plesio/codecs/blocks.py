@@ -69,7 +69,7 @@ class Blocks(Stage, ABC):
     always_finite: ClassVar[bool] = True
 
     def __init_subclass__(cls) -> None:
-        """Switch off the loops and kernels that were written for another way to quantise. Torch is then used instead."""
+        """If a subclass changes how values are quantised, use torch, not the inherited compiled loops and GPU kernels."""
         super().__init_subclass__()
         chooser = _definer(cls, "rule")
         if not chooser.__module__.startswith("plesio.codecs.") or not _quantises_like(cls, chooser):

@@ -189,7 +189,10 @@ def _explain_call(args: Sequence[Any], kwargs: Mapping[str, Any], error: Excepti
 
 
 def _first_unfit(value: Any) -> str:
-    """Return the place of the first part that cannot be sent and the reason, such as `[3]: a Model ...`; or ''."""
+    """Find the first part of `value` that cannot be sent. Return '' if there is none.
+
+    Otherwise, return the path to that part and the reason, such as `[3]: a Model ...`.
+    """
     kind = type(value)
     if kind is dict:
         for key in value:

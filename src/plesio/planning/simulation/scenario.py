@@ -85,11 +85,15 @@ class PreemptionWave(Table, frozen=True):
 
 
 class FaultSettings(Table, frozen=True):
-    """`mtbf_s`: the mean time for which one learner works between two faults. `rate`: its chance of a fault in each step.
+    """How often the simulated processes fail, and how long they are away.
 
-    After a fault, the learner is away for `repair_s`. A 'crash' loses its unmerged work; a 'stall' does not.
-    'elastic': the learner goes on without the failed chip, and stalls much later, when the chip returns. All chips that
-    return during that stall share it.
+    `mtbf_s`: the mean time for which one learner works between two faults. `rate`: its chance of a fault in each step.
+    `kind`: what a fault does to the learner.
+    - 'crash': the learner is away for `repair_s`, and loses its unmerged work.
+    - 'stall': the learner pauses for `repair_s`, and keeps its work.
+    - 'elastic': one of the learner's chips fails, and the learner goes on without it. Much later, the learner pauses for
+      `repair_s` to take the chip back. Other chips that return during this pause cause no further pause.
+
     The coordinator and the synchronizer start again `restart_s` after a crash.
     """
 

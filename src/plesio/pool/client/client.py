@@ -127,7 +127,7 @@ class Client(AsyncExecutor):
         on_durable: Callable[[], object] | None = None,
         **keywords: Any,
     ) -> Future:
-        """Submit one call of a function as a task. For each Future in the arguments, the function gets its result.
+        """Submit one call of a function as a task. Each Future in the arguments is replaced by its result.
 
         `fn`: a function at the top level of a module, or its name 'package.module:function'.
         `keywords`, `kwargs`: keyword arguments of the function. Use `kwargs` for arguments that are named like an option.
@@ -142,13 +142,13 @@ class Client(AsyncExecutor):
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
         The attempt then fails. But a function with `run="thread"` runs on, and a retry can overlap it.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
-        `retry_for`: retry only after exceptions of these classes. TimeoutError also stands for `timeout_s`.
-        `backoff_s`: the mean pause before the first retry. It doubles each time, up to 60 s or 32 times its first value.
-        `requires`: how much of a worker's tags the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
+        `retry_for`: retry only after exceptions of these classes. Include TimeoutError to retry after `timeout_s`, too.
+        `backoff_s`: the mean pause before the first retry. It doubles each time, up to `max(60, 32 * backoff_s)` seconds.
+        `requires`: the worker's resources (tags) that the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
         `yields_s`: if it is set, tasks of a higher priority may interrupt this task. The function then gets the exception
         `errors.Stopped`, and must end within `yields_s` seconds. The pool runs the task again later.
-        `block`: if earlier tasks wait for room in the queue, True waits; False raises QueueFull. A stalled link blocks both.
-        In a coroutine, `submit` does not wait for room: await the Future. Once 50,000 tasks wait, `submit` raises QueueFull.
+        `block`: if earlier tasks wait for room in the queue, True waits and False raises QueueFull. In a coroutine, True
+        does not wait for room, but raises QueueFull once 50,000 tasks wait. A stalled link can block even with False.
         `on_durable`: a function to call once the pool has stored or refused the task. It should return quickly.
 
         If an option is None, the function's default from `plesio.task` applies, even if `fn` is given as a string.

@@ -27,9 +27,11 @@ def read_json(source: str, name: str) -> Any:
 
 
 class TextRecipe(NamedTuple):
-    """What sentence-transformers does before and after the model. `pooling`: 'labels' for a model that classifies.
+    """How to prepare a text for the model, and how to process the model's output, as sentence-transformers would.
 
-    `prompt`: is put before each text. `lowers`: whether texts are turned into lower case. `width`: cuts each vector.
+    `pooling`: how the tokens' vectors become one vector: 'mean', 'cls' or 'lasttoken'. A classifier has 'labels' instead.
+    `prompt`: a prefix for each text, or for the first text of a pair. `lowers`: whether texts are turned into lower case.
+    `width`: how many of a vector's first values are kept; None: all.
     """
 
     pooling: str

@@ -25,8 +25,9 @@ MAX_LINKS = 1024
 
 
 class Directory:
-    """Owned by the synchronizer's event loop. `on_lost`: called when a fragment synchronizer has disconnected.
+    """Tells the ranks how to reach each other and the fragment synchronizers. Owned by the synchronizer's event loop.
 
+    `on_lost`: called when a fragment synchronizer disconnects, unless it was a spare.
     If several processes offer to hold a fragment, one on the run's machine is preferred; the others are spares.
     """
 

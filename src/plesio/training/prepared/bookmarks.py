@@ -26,7 +26,7 @@ class Bookmark(NamedTuple):
 
 
 def take(optimizers: list[Optimizer]) -> Bookmark | None:
-    """Remove the bookmarks that the script has loaded into its optimizers, and return one of them."""
+    """Remove the bookmarks that loading a checkpoint has left in these optimizers. Return the first one, or None."""
     notes = [group.pop(KEY, "") for outer in optimizers for x in with_inner(outer) for group in x.param_groups]
     words = next((note.split() for note in notes if note), None)
     return None if words is None else Bookmark(words[0], int(words[1]), int(words[2]))

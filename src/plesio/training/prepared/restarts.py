@@ -176,7 +176,11 @@ class NewestPlateau:
                 notes.add("plateau", self._key, (time.time(), state))
 
     def load(self, resumed: bool) -> Any:
-        """Load a state that has arrived. Return the scheduler that got it, or None. `resumed`: see Resumption."""
+        """In a late learner, load the first learner's ReduceLROnPlateau state. Return the updated scheduler, or None.
+
+        `resumed`: whether the script has loaded a checkpoint of this run. If it has not, and no state has arrived, the
+        first call uses the newest state in the run's notes.
+        """
         if not self._is_late:
             return None
         state = self._engine.participant.answers.newest.pop(self._name, ())

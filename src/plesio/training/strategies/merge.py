@@ -23,7 +23,8 @@ def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[i
     push gets the learner's whole weight, because deltas add up.
 
     With 'each', every factor is 1. With 'age-weighted', each factor of 'mean' is divided by sqrt(1 + age).
-    `ages`: for each push, the merged steps that its base lacks, divided by (`strategy.every` * live learners), rounded down.
+    `ages`: for each push, how many whole rounds its base version is behind the merged model. Here, a round means
+    `strategy.every` merged steps for each live learner.
     """
     if rule == "each":
         return (1.0,) * len(contributions)
@@ -40,7 +41,7 @@ def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[i
         raw = tokens
     else:
         raw = {name: tokens[name] ** 2 / steps[name] for name in tokens if steps[name]}
-        usual = sum(raw.values()) / max(1, len(raw))  # for a push without steps, which has the rest of earlier work
+        usual = sum(raw.values()) / max(1, len(raw))  # for a push without steps; it holds leftovers of earlier work
         raw = {name: raw.get(name, usual) for name in tokens}
     total = sum(raw.values())
     if total <= 0.0:
