@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import queue
 import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -20,6 +21,7 @@ from plesio.records import Contribution, Version
 from plesio.training import protocol
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
+from plesio.training.learner.background import EventLoopThread
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums
 from plesio.training.regions.client import RegionClient
@@ -163,3 +165,16 @@ def test_invented_ranges_of_a_sum_take_no_more_memory_than_a_few_models(monkeypa
     for start in range(20):
         own.chunk(m.SumChunk(Version(1, 1), m.Subtree(site("x"), (), ()), (start, size), (start, size), "int8", "s"), ())
     assert len(made) == 40 and sum(tensor() is not None for tensor in made) <= 6
+
+
+@pytest.mark.parametrize("reply", [b"\x93\xa1\xff\x90\0", b"\x94\xa1x\x90\0" + b"\x91" * 100_000], ids=["text", "depth"])
+def test_after_an_invalid_reply_a_learner_pushes_to_the_run(reply: bytes) -> None:
+    client = RegionClient(TOKEN, None, print, print, print)
+    client.links["x"] = mock.Mock(call=mock.AsyncMock(return_value=reply))
+    assert asyncio.run(client.store(protocol.Push(mock.Mock(), b"", STEP), b"", 0)) is None
+
+
+def test_a_learner_hears_of_any_error_that_ends_its_connections_thread() -> None:
+    errors = queue.Queue[Exception]()
+    EventLoopThread("connection", errors.put, mock.AsyncMock(side_effect=KeyError)).start()
+    assert "failed with KeyError" in str(errors.get(timeout=WAIT_S))

@@ -100,7 +100,7 @@ class PoolHost:
             self.node.leaving = self.node.hurry = True
             self._require_journal()
         self._kill_stopped(now_s)
-        for name in ("http.log", "page.log"):  # strangers can make these logs grow
+        for name in ("http.log", "page.log", "placer.log"):  # other machines can make these logs grow
             with contextlib.suppress(OSError):
                 logs.cut(Path(self.settings.folder, "logs", name))
 

@@ -6,6 +6,7 @@ A token never appears in arguments, logs or the journal.
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import stat
 from pathlib import Path
@@ -60,6 +61,8 @@ def read(path: Path) -> str:
         token = permissions.read(path).decode().strip()
         others = stat.S_IMODE(path.stat().st_mode) & 0o077
     except (OSError, UnicodeDecodeError) as error:
+        if isinstance(error, FileNotFoundError) and re.fullmatch(r"[\w-]{32,}", str(path)):
+            raise UserError("the token file does not exist, and its name looks like a token; give the file's path") from None
         raise UserError(f"cannot read token file {path}: {error}; copy it from the coordinator's machine") from error
     if others:
         raise UserError(f"other users of this machine may read the token file {path}; run `chmod 600 {path}`")

@@ -9,6 +9,7 @@ import socket
 import ssl
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,6 +19,7 @@ from unittest import mock
 import psycopg
 import pytest
 
+import plesio
 from chaos.waiting import wait_for
 from plesio.errors import AccessRefused, TokenRefused, UserError, WireError
 from plesio.ingress import rabbitmq
@@ -200,7 +202,7 @@ def test_a_process_says_that_its_login_to_a_database_blocks_it(monkeypatch: pyte
         asyncio.run(PostgresSession("postgresql://127.0.0.1:1/x")._connect())
 
 
-@pytest.mark.parametrize("name", ["http.log", "page.log"])
+@pytest.mark.parametrize("name", ["http.log", "page.log", "placer.log"])
 def test_a_pool_cuts_the_logs_that_strangers_can_fill(tmp_path: Path, name: str) -> None:
     log = tmp_path / "logs" / name
     log.parent.mkdir()
@@ -234,3 +236,9 @@ def test_a_failed_task_sends_no_control_characters_to_the_terminal(capsys: pytes
     failures.add(1, failures, "jobs:work", "raised", "ValueError: \x1b[2J")
     failures.report()
     assert "ValueError: ?[2J" in capsys.readouterr().err
+
+
+def test_a_token_that_is_given_as_a_files_name_is_not_printed() -> None:
+    with pytest.raises(UserError, match="looks like a token") as caught:
+        plesio.connect("127.0.0.1:1", token_file=(token := "5ec2e7" * 7))
+    assert token not in "".join(traceback.format_exception(caught.value))

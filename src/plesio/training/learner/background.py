@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import traceback
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeVar
@@ -24,7 +25,7 @@ class QuietLoop(asyncio.SelectorEventLoop):
 class EventLoopThread:
     """A thread that runs coroutines and functions, even while Python exits. Ends at `stop` or when any coroutine ends.
 
-    `on_error`: called on the thread with the PlesioError that has ended a coroutine.
+    `on_error`: called on the thread if an error has ended a coroutine.
     """
 
     def __init__(
@@ -78,6 +79,9 @@ class EventLoopThread:
             self._loop.run_until_complete(self._serve())
         except PlesioError as error:
             self._on_error(error)
+        except Exception as error:  # the main thread must hear of any error, or it would wait for ever
+            traceback.print_exc()
+            self._on_error(PlesioError(f"the thread {self._thread.name} failed with {type(error).__name__}; see the log"))
         self._loop.close()
 
     async def _serve(self) -> None:

@@ -71,7 +71,7 @@ class RegionClient:
     async def store(self, push: protocol.Push, data: bytes, fragment: int) -> protocol.Push | None:
         """Leave a push's payload with the owner of its fragment. Return the push without it; None if that has failed."""
         if link := self._owner(fragment):
-            with contextlib.suppress(WireError, msgspec.DecodeError):
+            with contextlib.suppress(WireError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
                 reply = await link.call(m.StorePush(push.contribution.contributor), data)
                 return msgspec.structs.replace(push, stored=msgspec.msgpack.decode(reply, type=m.StoredPush))
         return None
