@@ -106,10 +106,11 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         versions = NewVersions(loaded, settings)
         versions.start()
         versions.close()
+        unused.append(versions.unused_notice())
         return versions.frozen_notice()
 
     first, third, own = nn.Linear(2, 2), nn.Linear(3, 3), [nn.Linear(2, 2), nn.Linear(3, 3)]
-    run = HandRun(tmp_path, first, nn.MSELoss(), third)
+    run, unused = HandRun(tmp_path, first, nn.MSELoss(), third), list[str]()
     try:
         run.commit()
         follow(act=nn.Sigmoid(), model=own[0])
@@ -120,7 +121,9 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         assert "cannot update self.other" in follow(model=warm, other=torch.jit.freeze(torch.jit.script(own[1].eval())))
         assert torch.equal(warm.weight, first.weight)
         follow(model=own[0], loss=nn.MSELoss(), other=own[1])  # this run counts a module without weights
-        assert torch.equal(own[1].weight, third.weight)
+        assert torch.equal(own[1].weight, third.weight) and not unused[-1]
+        follow(model=own[0], heads={"other": own[1]})
+        assert "updates only self.model, but the run has further models (1)" in unused[-1]
         with pytest.raises(ModelMismatch, match=r"lacks weight of model 2;.* self.model is model 1, self.head is model 2"):
             follow(act=nn.Sigmoid(), model=own[0], head=nn.Linear(1, 1))
         with pytest.raises(UserError, match="found no model"):

@@ -99,6 +99,15 @@ class NewVersions:
         names = [name for name, module in named if not hasattr(module, "training")]
         return f"warning: --follow cannot update {', '.join(names)}; do not freeze a model of the run" if names else ""
 
+    def unused_notice(self) -> str:
+        """Return a warning if the user's class lacks some of the run's models, or hides them from plesio; or ''."""
+        if not (self.loaded.names and (unused := self._weights.unused_models)):
+            return ""
+        return (
+            f"warning: --follow updates only {', '.join(self.loaded.names)}, but the run has further models ({len(unused)})."
+            " If your class uses them, let `setup` assign each one to its own attribute, not to a dict or a list"
+        )
+
     def _order(self) -> str:
         names = [name for name, x in zip(self.loaded.names, self._copies, strict=True) if x.state_dict()]
         order = ", ".join(f"{name} is model {number}" for number, name in enumerate(names, 1))
@@ -176,7 +185,7 @@ def _start(
     else:
         version = versions.start()
         checksums[contents.RUN] = versions.run_id
-        for notice in filter(None, (versions.order_notice(), versions.frozen_notice())):
+        for notice in filter(None, (versions.order_notice(), versions.frozen_notice(), versions.unused_notice())):
             say(notice)
     send(m.ReplicaContents(checksums))
     if settings.int8 or settings.prune:

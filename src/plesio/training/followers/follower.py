@@ -60,6 +60,7 @@ class Follower:
         self._label = m.WeightsLabel("", Version(0, 0))
         self._tensors: dict[str, Tensor] = {}  # without models: the current version's tensors and files
         self.end_tokens: set[int] = set()  # the tokens that end a text of the run's first model
+        self.unused_models: list[str] = []  # the file names of the run's further models, which this follower does not load
         self._frozen: tuple[str, dict[str, Tensor]] = "", {}  # the digest and the tensors of the frozen parameters
         self._gate, self._updating = loading.StepGate(), threading.Lock()
         self._pid = os.getpid()
@@ -226,6 +227,7 @@ class Follower:
         tensors |= {name: tensors[first] for name, first in image.layout.aliases.items()}
         pairs = loading.match(self._models, without_files(tensors))
         problem_types, self.end_tokens = loading.match_configs(self._models, tensors), loading.end_tokens(tensors)
+        self.unused_models = loading.further_models(len(self._models), without_files(tensors))
         loaded = set(map(id, self._frozen[1].values()))
         pairs = [pair for pair in pairs if id(pair[1]) not in loaded]
 

@@ -78,6 +78,11 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
     return [(tensor, weights[name]) for name, tensor in own.items()]
 
 
+def further_models(count: int, weights: Mapping[str, Tensor]) -> list[str]:
+    """Return the file names of the run's models that follow its first `count` models."""
+    return sorted(by_file(weights).keys() - set(map(file_of, range(count))))
+
+
 def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[tuple[Any, str]]:
     """Return (configuration, the run's `problem_type`) for each model whose own value is None or SINGLE_LABEL.
 
