@@ -8,6 +8,7 @@ import os
 import shlex
 import signal
 import socket
+import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -482,3 +483,66 @@ def test_a_wait_is_cancelled_although_its_answer_has_just_arrived(client: Client
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(scenario())
     assert queue.drain() == [1]
+
+
+STAGE = """
+import os, sys, plesio
+client = plesio.connect(folder=sys.argv[1])
+for message in (messages := client.queue("stage").get_many(2)):
+    with message as value:
+        client.queue(f"stage {value}").put(value)
+messages[0].wait_settled()
+client.ask('queues')
+os.kill(os.getpid(), 9)
+"""
+
+
+def test_a_stage_that_dies_before_a_full_queue_loses_no_message(client: Client, folder: Path) -> None:
+    client.queue("stage").put_many([1, 2])
+    client.queue("stage 2", capacity=1).put_many(["older"])
+    assert subprocess.run([sys.executable, "-c", STAGE, folder], timeout=WAIT_S, check=False).returncode == -9
+    with client.queue("stage").get(WAIT_S) as value:
+        assert value == 2 and client.queue("stage 1").drain() == [1]
+
+
+def test_an_ack_waits_for_the_puts_of_its_own_thread_only(client: Client) -> None:
+    source, full = client.queue("passes on"), client.queue("passed on", capacity=1)
+    source.put_many(["a", "b"])
+    full.put_many(["older"])
+    own, other = source.get_many(2, WAIT_S)
+    with own as value:
+        full.put(value)
+    (thread := threading.Thread(target=other.ack)).start()
+    thread.join(WAIT_S)
+    other.wait_settled(WAIT_S)
+    with pytest.raises(TimeoutError, match="for which the ack waits"):
+        own.wait_settled(0)
+    with full.get(WAIT_S) as value:  # a message that is taken, but not acked, leaves room
+        own.wait_settled(WAIT_S)
+    assert [value, *full.drain()] == ["older", "a"]
+
+
+def test_a_dropped_message_causes_a_warning(folder: Path, client: Client, capsys: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("plesio.pool.client.notices._said", set())
+    with plesio.connect(folder=folder) as own:
+        (queue := own.queue("dropped")).put_many(["a", "b"])
+        queue.get(WAIT_S).ack()
+        assert queue.drain() == ["b"] and "has dropped" not in capsys.readouterr().err
+        queue.put("c")
+        assert queue.get(WAIT_S).value == "c"
+        assert "has dropped message" in capsys.readouterr().err
+
+
+def test_the_pool_tells_a_receiver_that_its_subscription_is_removed(client: Client) -> None:
+    queue = client.topic("leaflets").subscribe("gone")
+    number = str(client._connection.submitter.submissions.number)
+
+    async def main() -> None:
+        waiting = asyncio.create_task(queue.get_async())
+        await asyncio.sleep(0)
+        assert "leaflets/gone" not in str(client.ask("unmet", number))
+        client.topic("leaflets").unsubscribe("gone")
+        assert "subscription 'leaflets/gone' was removed" in str(client.ask("unmet", number))
+        waiting.cancel()
+
+    asyncio.run(main())

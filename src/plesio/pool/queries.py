@@ -237,7 +237,8 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     if not client:
         return unmet
     of_queues = *_paused(state), *_overused(state, int(client))
-    return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *_standstills(state, int(client))]
+    standstills = *_standstills(state, int(client)), *_removed_subscriptions(state, int(client))
+    return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *standstills]
 
 
 def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
@@ -274,6 +275,14 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
         elif client_of(head.id) == client and not ready.for_slots and state.durable.topics.get(ready.queue):
             mend = f"to reach the subscribers of the topic with that name, call client.topic({ready.queue!r}).publish(value)"
             yield f"topic {ready.queue}", f"message {name_of(head.id)} still waits in queue {ready.queue!r}; {mend}"
+
+
+def _removed_subscriptions(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
+    """Yield a key and a message if the client waits for a message of a removed subscription."""
+    own = state.durable.sessions.get(client)
+    for name, requests in state.volatile.message_requests.items():
+        if name in state.volatile.unsubscribed and any(session == own for session, _ in requests):
+            yield f"removed {name}", f"waiting for a message, but subscription {name!r} was removed; call subscribe again"
 
 
 def _with_unleased(state: PoolState) -> str:

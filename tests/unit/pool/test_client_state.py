@@ -132,3 +132,25 @@ def test_messages_of_a_withdrawn_request_are_requeued() -> None:
     assert box.end_request(request.number) == (None, TakeMessages("s", 1, "q", 0))
     assert box.receive(DeliverMessages("s", 1, (5,), (b"a",), (0,))) == TakeMessages("s", 1, "", 0)
     assert box.unsettled() == () and not box.arrived(1)  # so a reconnection requeues the message, too
+
+
+@given(st.lists(st.tuples(st.sampled_from(["get", "put", "ack", "answer"]), st.integers(0, 5)), min_size=20, max_size=80))
+def test_an_ack_is_sent_as_soon_as_its_senders_later_submissions_are_answered(actions: list[tuple[str, int]]) -> None:
+    box, held, senders, needs, sent = ClientMessages("s"), list[int](), dict[int, int](), dict[int, set[int]](), list[int]()
+    for now, (action, choice) in enumerate(actions):
+        if action == "get":
+            box.receive(DeliverMessages("s", box.request("q", 1).number, (now,), (b"",), (0,)))
+            held.append(now)
+        elif action == "put":
+            box.add_submission(now, senders.setdefault(now, choice % 2))
+        elif action == "ack" and held:
+            ack = box.settle([arrived := held.pop(choice % len(held))], True)
+            needs[ack.number] = {id for id, sender in senders.items() if id > arrived and sender == choice % 2}
+            sent += [] if box.defer(ack, choice % 2) else [ack.number]
+        elif action == "answer" and senders:
+            del senders[id := list(senders)[choice % len(senders)]]
+            sent += [ack.number for ack in box.answer_submissions([id])]
+        assert sorted(sent) == [number for number, ids in needs.items() if not ids & senders.keys()]
+        assert sorted(sent) == [x.number for x in box.resend()]
+    box.lose_submissions()
+    assert {x.number: x.ok for x in box.resend()} == {number: number in sent for number in needs}

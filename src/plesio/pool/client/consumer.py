@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from plesio.errors import LeaseLost
+from plesio.errors import LeaseLost, PlesioError
+from plesio.pool.client import notices
 from plesio.pool.client.future import in_loop, wait_for_event
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
@@ -18,6 +20,12 @@ from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import check_timeout, name_of
 
 ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
+
+
+def _sender() -> int:
+    """Return a number for the calling coroutine, or else for the calling thread."""
+    task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+    return threading.get_ident() if task is None else id(task)
 
 
 class MessageConsumer:
@@ -107,8 +115,34 @@ class MessageConsumer:
         """
         with self._lock:
             settlement = self.messages.settle(ids, ok, delay_s, is_unread)
-        self._link.send(settlement)
+            is_deferred = bool(self.messages.submissions) and self.messages.defer(settlement, _sender())
+        if is_deferred:
+            self._link.flush()
+        else:
+            self._link.send(settlement)
         return settlement.number
+
+    def add_submission(self, id: int) -> None:
+        """Let the caller's acks wait for the task or message that it has just submitted; see ClientMessages."""
+        if self.messages.has_unsettled:
+            with self._lock:
+                self.messages.add_submission(id, _sender())
+
+    def answer_submissions(self, ids: Sequence[int]) -> list[Callable[[], object]]:
+        """Return functions that send the acks which have waited for these submissions. Call them without any lock."""
+        with self._lock:
+            return [partial(self._link.send, ack) for ack in self.messages.answer_submissions(ids)]
+
+    def lose_submissions(self) -> None:
+        with self._lock:
+            self.messages.lose_submissions()
+
+    def note_dropped(self, id: int) -> None:
+        """Warn that the program has dropped a message without an ack or nack. The garbage collector calls this."""
+        with contextlib.suppress(PlesioError, RuntimeError):  # the client is closed, or this thread is already printing
+            self._link.check()
+            if not (self.is_inherited or self._link.address.in_task):  # a task's end requeues its messages
+                notices.note_dropped(id)
 
     def settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
         """Settle a message that another host's HTTP server has taken, and wait. Raises TimeoutError, LeaseLost."""
@@ -132,9 +166,9 @@ class MessageConsumer:
         """Wait until the pool has stored the acks or nacks of one call of `settle`. Raises TimeoutError, LeaseLost."""
         check_timeout(timeout)
         if not self._link.wait_until(lambda: not self.messages.settling(number), timeout):
-            raise TimeoutError(
-                f"the pool did not confirm the ack or nack within {timeout:g} s; it may deliver the messages again"
-            )
+            is_deferred = number in self.messages.deferred
+            what = "store the tasks or messages for which the ack waits" if is_deferred else "confirm the ack or nack"
+            raise TimeoutError(f"the pool did not {what} within {timeout:g} s; it may deliver the messages again")
         if ids := self.messages.requeued.get(number):
             more = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
             raise LeaseLost(

@@ -111,6 +111,12 @@ def note_unacked(count: int) -> None:
         )
 
 
+def note_dropped(id: int) -> None:
+    """Warn once that the program can no longer ack a message."""
+    text = f"the program has dropped message {name_of(id)} without an ack or nack, and the client still holds it"
+    _say_once("dropped", f"{text}; write `with queue.get() as value:`, which also nacks after an exception")
+
+
 def note_lost(commands: str, tasks: int, error: Exception | None) -> None:
     """Say what a closing client may lose. `commands`: a description of them, or '' if all are confirmed."""
     why = error or "the pool did not accept them in time; to wait for longer, call flush() before close()"

@@ -78,6 +78,10 @@ class ReceivedMessage:
 
     __hash__ = object.__hash__
 
+    def __del__(self) -> None:
+        if not self.settled and self.id in self._unsettled:
+            self._consumer.note_dropped(self.id)
+
     def _load(self, shares: SegmentStore) -> None:
         """Read a large value now, because an ack deletes its segment."""
         try:
@@ -88,6 +92,7 @@ class ReceivedMessage:
     def ack(self, wait: bool = False) -> None:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
 
+        If this thread or coroutine has submitted tasks or messages since the message arrived, the ack waits for them.
         With `wait`, raises LeaseLost if the pool has requeued the message, unless another program has acked it since.
         """
         self._settle(True, 0.0, wait)

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 
 from plesio.errors import PlesioError
 from plesio.pool.client.notices import say
+from plesio.pool.core.client_submissions import Group, is_message
+from plesio.pool.core.stimuli import Publish
 from plesio.pool.worker import submitted
 
 NOTICE_S = 3.0  # the client prints a refusal that the program has not read after this time
@@ -87,6 +89,13 @@ class UnreadRefusals:
         if due:
             text = f"the pool refused {due[0].what}{_more(len(due))}, and the program has not read the error"
             say(f"{text}: {due[0].error}")
+
+
+def describe_group(group: Group) -> str:
+    """Return `UnreadRefusal.what` for a task or message of this group."""
+    if isinstance(group, Publish):
+        return f"a message for topic {group.topic!r}"
+    return f"a message for queue {group.recipe.queue!r}" if is_message(group) else f"a task of {group.recipe.fn}"
 
 
 def independent_threads() -> set[int]:

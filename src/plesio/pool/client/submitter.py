@@ -13,10 +13,11 @@ import msgspec
 from plesio.deferred import check_ran
 from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import forks, lock_calls, notices
+from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.error_texts import BLOCKS_LOOP, FULL, SILENT, TOO_MANY
 from plesio.pool.client.future import Future, in_callback, run_callback
 from plesio.pool.client.link import Link
-from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals, independent_threads
+from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals, describe_group, independent_threads
 from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
@@ -38,8 +39,8 @@ class TaskSubmitter:
     `resubmit`: if a task's queue is full, submit the task again later. With resubmit=False, its Future raises QueueFull.
     """
 
-    def __init__(self, link: Link, session: str, large: ClientValues, resubmit: bool) -> None:
-        self._large, self.shares = large, large.shares
+    def __init__(self, link: Link, session: str, large: ClientValues, consumer: MessageConsumer, resubmit: bool) -> None:
+        self._large, self.shares, self._consumer = large, large.shares, consumer
         self.submissions = ClientSubmissions(session)
         self.refusals, self.failures = UnreadRefusals(), UnreadFailures()
         self._link, self._session, self._resubmit = link, session, resubmit
@@ -95,6 +96,7 @@ class TaskSubmitter:
             id = self.submissions.add(recipe, args, delay_s, key, needs)
             future = self._futures[id] = Future(self, id, recipe.fn)
             self._unflushed.add(future.thread)
+            self._consumer.add_submission(id)
             future.inputs = inputs or ()
             if self._in_slot and (tasks := submitted.current()):
                 self._by_task[id] = tasks
@@ -331,7 +333,7 @@ class TaskSubmitter:
         return True
 
     def _confirmed(self, message: e.AcceptTasks | e.DeclineTasks) -> tuple[list[Future], list[Callable[[], object]]]:
-        """Handle the pool's answer to submissions. Return the futures that end now, and the `on_durable` callbacks to call.
+        """Handle the pool's answer to submissions. Return the futures that end now, and the functions to call.
 
         The futures of messages and of refused tasks end now. The future of an accepted task waits for the task's result.
         """
@@ -340,7 +342,7 @@ class TaskSubmitter:
         if isinstance(message, e.AcceptTasks) and message.differs_from:
             notices.note_other_arguments(group, message.differs_from)
         ends = isinstance(message, e.DeclineTasks) or is_message(group)
-        needed = ends or self._on_durable or self._by_task
+        needed = ends or self._on_durable or self._by_task or self._consumer.messages.submissions
         ids = self.submissions.task_ids(group.first, len(group.args)) if needed else []
         futures = [self._futures[id] for id in ids if id in self._futures] if ends else []
         for future in futures:
@@ -349,22 +351,19 @@ class TaskSubmitter:
             else:
                 self._end_refused(future, group, message)
             del self._futures[future.id]
+        acks = self._consumer.answer_submissions(ids)
         self.submissions.confirm(message.first, message.count)  # not earlier: after Ctrl-C, the client must ask again
         self._large.release(group.args)
         if self._by_task:
             problem = message.reason if isinstance(message, e.DeclineTasks) and not message.retry_s else ""
             self._count_answered(ids, problem if is_message(group) else "")  # a task may handle the refusal of its child
-        return futures, [self._on_durable.pop(id) for id in ids if id in self._on_durable]
+        return futures, acks + [self._on_durable.pop(id) for id in ids if id in self._on_durable]
 
     def _end_refused(self, future: Future, group: Group, message: e.DeclineTasks) -> None:
         error: PlesioError = TaskFailed("refused", message.reason)
         if message.retry_s > 0:
             error = QueueFull(f"{message.reason}; try again in {message.retry_s:.2f} s", message.retry_s)
-        if isinstance(group, s.Publish):
-            what = f"a message for topic {group.topic!r}"
-        else:
-            what = f"a message for queue {group.recipe.queue!r}" if is_message(group) else f"a task of {group.recipe.fn}"
-        self._keep_refusal(future, error, what)
+        self._keep_refusal(future, error, describe_group(group))
         future.end(error)
 
     def _keep_refusal(self, future: Future, error: PlesioError, what: str) -> None:
@@ -377,6 +376,7 @@ class TaskSubmitter:
         with self._lock:
             for future in filter(None, map(self._futures.get, self.submissions.unconfirmed_ids())):
                 self._keep_refusal(future, error, "a task or message")
+            self._consumer.lose_submissions()
             self.submissions.forget()
 
     def _count_answered(self, ids: Iterable[int], problem: str) -> None:

@@ -2,17 +2,29 @@
 
 To settle a message means to acknowledge it, or to let the pool requeue it. The caller sends the requests and
 settlements that the methods return. After a reconnection the client repeats the unanswered requests and settlements.
+
+An ack is deferred until the pool has answered what the same sender has submitted since the message arrived. A sender is a
+thread or a coroutine. Otherwise a program that dies while a queue is full would lose the work that it has passed on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import bisect
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from plesio.pool.core.effects import ConfirmSettled, DeliverMessages
 from plesio.pool.core.options import check_type
 from plesio.pool.core.stimuli import SettleMessages, TakeMessages
+
+
+class DeferredAck(NamedTuple):
+    """An ack that waits for its sender's submissions. `since`: the value of `_submitted` when its oldest message arrived."""
+
+    settlement: SettleMessages
+    since: int
 
 
 class ClientMessages:
@@ -23,9 +35,19 @@ class ClientMessages:
         self._newest = 0  # number of the newest request or settlement
         self._requests: dict[int, TakeMessages] = {}  # by request number
         self._deliveries: dict[int, DeliverMessages] = {}  # by request number: messages that no caller has taken yet
-        self._unsettled: set[int] = set()  # ids of received messages whose settlement the pool has not confirmed
+        self._unsettled: dict[int, int] = {}  # id of a message without a confirmed settlement -> `_submitted` at its arrival
         self._settling: dict[int, SettleMessages] = {}  # by number: settlements that the pool has not confirmed
         self.requeued: dict[int, tuple[int, ...]] = {}  # by number of a settlement: see ConfirmSettled
+        self._submitted = 0  # the position of the newest submission that `add_submission` has recorded
+        self.submissions: dict[int, tuple[int, int]] = {}  # id of an unanswered submission -> its sender and position
+        self._positions: dict[int, list[int]] = {}  # by sender: the positions of these submissions, in order
+        self._waiting_for: dict[int, list[DeferredAck]] = {}  # by the position of the newest submission that an ack needs
+        self.deferred: set[int] = set()  # the numbers of these acks; the caller must not send them yet
+
+    @property
+    def has_unsettled(self) -> bool:
+        """Whether the client has a message. If it has none, the caller need not record submissions."""
+        return bool(self._unsettled)
 
     @property
     def is_requesting(self) -> bool:
@@ -52,7 +74,7 @@ class ClientMessages:
         """Handle messages that arrived. If their request has ended, return a withdrawal, which requeues them."""
         if delivery.number not in self._requests:
             return TakeMessages(self.session, delivery.number, "", 0)
-        self._unsettled.update(delivery.ids)
+        self._unsettled.update({id: self._unsettled.get(id, self._submitted) for id in delivery.ids})
         self._deliveries[delivery.number] = delivery
         return None
 
@@ -65,16 +87,53 @@ class ClientMessages:
         self._settling[self._newest] = settlement
         return settlement
 
+    def add_submission(self, id: int, sender: int) -> None:
+        """Record that this sender has submitted a task or a message."""
+        self._submitted += 1
+        self.submissions[id] = sender, self._submitted
+        self._positions.setdefault(sender, []).append(self._submitted)
+
+    def defer(self, settlement: SettleMessages, sender: int) -> bool:
+        """Defer a new settlement if it is an ack that must wait for this sender's submissions. Return whether it must."""
+        if settlement.ok and (positions := self._positions.get(sender)):
+            since = min((self._unsettled.get(id, self._submitted) for id in settlement.ids), default=self._submitted)
+            if positions[-1] > since:
+                self._waiting_for.setdefault(positions[-1], []).append(DeferredAck(settlement, since))
+                self.deferred.add(settlement.number)
+        return settlement.number in self.deferred
+
+    def answer_submissions(self, ids: Iterable[int]) -> list[SettleMessages]:
+        """Record that the pool has stored or refused these submissions. Return the deferred acks that are due now."""
+        due = []
+        for sender, position in [self.submissions.pop(id) for id in ids if id in self.submissions]:
+            positions = self._positions[sender]
+            del positions[index := bisect.bisect_left(positions, position)]
+            for ack in self._waiting_for.pop(position, ()):
+                if index and positions[index - 1] > ack.since:
+                    self._waiting_for.setdefault(positions[index - 1], []).append(ack)
+                else:
+                    self.deferred.remove(ack.settlement.number)
+                    due.append(ack.settlement)
+            if not positions:
+                del self._positions[sender]
+        return due
+
+    def lose_submissions(self) -> None:
+        """Record that the pool will not store the unanswered submissions. Their acks become nacks, for `resend`."""
+        for ack in self.answer_submissions(list(self.submissions)):
+            self.requeued[ack.number], self._settling[ack.number] = ack.ids, replace(ack, ok=False)
+
     def confirm(self, message: ConfirmSettled) -> None:
         """Forget a settlement and its messages, because the pool has confirmed that the settlement is durable."""
         if message.requeued:  # this is first, because another thread reads it as soon as `settling` is false
             self.requeued[message.number] = message.requeued
         settlement = self._settling.pop(message.number, None)
-        self._unsettled.difference_update(settlement.ids if settlement is not None else ())
+        for id in settlement.ids if settlement is not None else ():
+            self._unsettled.pop(id, None)
 
     def settling(self, number: int | None = None) -> bool:
-        """Is this settlement still unconfirmed? If `number` is None: is any settlement still unconfirmed?"""
-        return bool(self._settling) if number is None else number in self._settling
+        """Is this settlement still unconfirmed? If `number` is None: is any sent settlement still unconfirmed?"""
+        return len(self._settling) > len(self.deferred) if number is None else number in self._settling
 
     def unsettled(self) -> tuple[int, ...]:
         """Return the ids of received messages without a confirmed settlement. The client reports them when it reconnects."""
@@ -82,8 +141,9 @@ class ClientMessages:
 
     def held(self) -> list[int]:
         """Return the ids of received messages without any settlement."""
-        return sorted(self._unsettled.difference(*(settlement.ids for settlement in self._settling.values())))
+        return sorted(set(self._unsettled).difference(*(settlement.ids for settlement in self._settling.values())))
 
     def resend(self) -> list[SettleMessages | TakeMessages]:
         """Return what the client sends again after a reconnection: unconfirmed acks and nacks, and open requests."""
-        return [*self._settling.values(), *(x for x in self._requests.values() if not self.arrived(x.number))]
+        settlements = (x for x in self._settling.values() if x.number not in self.deferred)
+        return [*settlements, *(x for x in self._requests.values() if not self.arrived(x.number))]

@@ -11,6 +11,7 @@ from plesio.pool.core.options import MAX_NAME, QueueSettings, queue_of
 from plesio.pool.core.transaction import PoolTransaction
 
 MAX_SUBSCRIPTIONS = 256  # the largest number of subscriptions of one topic
+MAX_REMOVED = 10_000  # how many removed subscriptions the pool remembers, to tell their receivers
 MAX_TOPIC_NAME = 300  # the largest number of characters in the names of a topic and a subscription together
 
 
@@ -41,7 +42,7 @@ def _cancel_all(tx: PoolTransaction, queue: str) -> None:
 
 def subscribe(tx: PoolTransaction, stimulus: s.SubscribeTopic) -> None:
     """Add a subscription to a topic, or remove it and cancel the messages in its queue."""
-    names = tx.durable.topics.get(stimulus.topic, ())
+    names, queue = tx.durable.topics.get(stimulus.topic, ()), queue_of(stimulus.topic, stimulus.name)
     if not stimulus.topic or not stimulus.name or len(stimulus.topic) + len(stimulus.name) > MAX_TOPIC_NAME:
         rules = f"must not be empty, and may have {MAX_TOPIC_NAME} characters in total"
         tx.refuse("a client", f"the names of a topic and its subscription {rules}")
@@ -50,6 +51,10 @@ def subscribe(tx: PoolTransaction, stimulus: s.SubscribeTopic) -> None:
             tx.refuse("a client", f"topic {stimulus.topic!r} has {MAX_SUBSCRIPTIONS} subscriptions, which is the limit")
         else:
             tx.emit(f.TopicSet(stimulus.topic, (*names, stimulus.name)))
+            tx.volatile.unsubscribed.discard(queue)
     elif not stimulus.on and stimulus.name in names:
         tx.emit(f.TopicSet(stimulus.topic, tuple(name for name in names if name != stimulus.name)))
-        _cancel_all(tx, queue_of(stimulus.topic, stimulus.name))
+        _cancel_all(tx, queue)
+        if len(tx.volatile.unsubscribed) >= MAX_REMOVED:
+            tx.volatile.unsubscribed.clear()
+        tx.volatile.unsubscribed.add(queue)

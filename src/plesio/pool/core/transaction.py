@@ -140,6 +140,7 @@ class VolatilePool:
         self.watchers: dict[int, set[str]] = {}  # task -> sessions of the clients that await its outcome
         self.costs_s: dict[str, float] = {}  # function -> estimated seconds of one task on an average slot
         self.longest_task_s: dict[str, float] = {}  # function -> its highest measured cost
+        self.unsubscribed: set[str] = set()  # the queues of recently removed subscriptions
         self.longest_hold_s: dict[str, float] = {}  # queue -> the longest time that a client needed to settle a message
         self.receivers: dict[str, dict[str, ReceiverActivity]] = {}  # session -> queue -> activity, for connected clients
         self.measurements: dict[str, int] = {}  # function -> how often its cost was measured
