@@ -316,8 +316,9 @@ TRAINS_REST = "the model is also trained on the later batches"  # likewise
 OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise
 TRAINED_TWICE = "some samples were trained twice"  # likewise
 WRONG_SCORES = "return wrong scores"  # likewise
+NEW_ESTIMATE = "estimates its step size anew"  # likewise
 WRONG_RATE = (  # likewise
-    "but the run's was", "but the run had", "with the last learning rate", "the learning rate has ended at",
+    "but the run's was", "but the run had", "with the last learning rate", "the learning rate has ended at", NEW_ESTIMATE,
 )  # fmt: skip
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "learner": (

@@ -15,6 +15,7 @@ from torch.optim import SGD, Adam, Optimizer
 from plesio.errors import UserError
 from plesio.integrations.lightning import _validation_period
 from plesio.training.launch.supervisor import Supervisor
+from plesio.training.learner.momentum import warning_for
 from plesio.training.learner.replica import Replica
 from plesio.training.prepared.checkpoints import KeepState, steps_taken
 from plesio.training.prepared.objects import sort
@@ -103,6 +104,16 @@ def test_the_summary_says_that_the_epsilon_of_opacus_is_wrong(capsys: pytest.Cap
     supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=capsys.readouterr().err.splitlines())])
     (warning,) = Supervisor.lasting_warnings(supervisor)
     assert "epsilon" in warning and "no privacy guarantee" in warning
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("settings", [{}, {"d": 1e-6, "k": 0}], ids=["plain", "Prodigy"])
+def test_the_summary_says_that_a_late_learner_has_lost_its_step_size(settings: dict[str, float], is_late: bool) -> None:
+    model = nn.Linear(2, 1)
+    replica = Replica([model], [SGD([{"params": model.parameters(), **settings}], lr=1.0)], None)
+    text = warning_for(replica.optimizers, DiLoCo(), 2, is_late)
+    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=[text])])
+    assert len(Supervisor.lasting_warnings(supervisor)) == bool(settings and is_late)
 
 
 class KerasLayer(nn.Module):

@@ -27,10 +27,11 @@ UNEQUAL = (
     "other learners. Make the change in the `step` of a subclass of the optimizer, or use `--strategy localsgd`"
 )
 MERGED = (
-    "the script changes {!r} after the optimizer's step, for example with clamp_ or as a moving average. plesio merges such "
-    "changes like those of the optimizer. So the model after each epoch and in model.safetensors can lie outside of a "
-    "limit, or differ from an exact average. If that matters, repeat the change before you use these weights, or use "
-    "`--strategy sync`. Make a statistic, such as a variance, a buffer with `register_buffer`, or momentum can spoil it"
+    "the script changes {!r} after the optimizer's step, for example with clamp_ or as a moving average. A schedule-free "
+    "optimizer's `eval()` does that, too. plesio merges such changes like those of the optimizer. So the model after each "
+    "epoch and in model.safetensors can lie outside of a limit, or differ from an exact average. If that matters, repeat "
+    "the change before you use these weights, or use `--strategy sync`. Make a statistic, such as a variance, a buffer "
+    "with `register_buffer`, or momentum can spoil it"
 )
 
 

@@ -19,7 +19,7 @@ from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.units import UnitId
 from plesio.training.learner.meter import to_number
-from plesio.training.learner.momentum import SEARCHES, spoils_searches
+from plesio.training.learner.momentum import warning_for
 from plesio.training.learner.participant import Participant, Settings
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.units import units_ahead
@@ -322,10 +322,10 @@ class LearnerEngine:
         self.participant.handle_arrived()
 
     def _push_delta_when_due(self) -> None:
-        strategy, spec, searching = self.arrivals.strategy(), self.arrivals.spec, self.replica.optimizers.searching
-        if searching and not self._warned and spec is not None and spoils_searches(strategy, spec.learners):
+        strategy, spec, is_late = self.arrivals.strategy(), self.arrivals.spec, self.participant.came_late
+        if not self._warned and spec and (text := warning_for(self.replica.optimizers, strategy, spec.learners, is_late)):
             self._warned = True
-            logs.warn(SEARCHES.format(searching))
+            logs.warn(text)
         self._wait(lambda: self.push_log.must_wait(strategy))
         due = self.replica.kind == "local" and self.arrivals.is_due(self.meter.step_s, self.meter.exchange_steps)
         if not self.participant.decide("push", due):

@@ -69,7 +69,8 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
             if not isinstance(tensor, Tensor):
                 raise UserError(
                     f"the model's state {raw!r} has the type {type(tensor).__name__}, but learners exchange only tensors; "
-                    "keep it in a buffer. If it never changes, let `get_extra_state` return a tensor"
+                    "keep it in a buffer. If it never changes, let `get_extra_state` return a tensor, or leave it out of "
+                    "the model's `state_dict()`"
                 )
             if is_lazy(tensor):
                 raise UserError(f"{raw!r} has no shape yet; call the model on a batch before it joins the run")
