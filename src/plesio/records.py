@@ -52,6 +52,7 @@ class DataPosition(msgspec.Struct, frozen=True, array_like=True):
     `used`: for each loader, how many of the steps took its batches; empty if that is unknown.
     `equal_steps`: replaces `steps` if the coordinator deals a loader, but all learners take equally many steps.
     `slack`: by how many steps the complete parts of a stream can differ so far. None: `run.step` may end the script.
+    `padding`: how many of `steps` were never taken, because a stream ended before the epoch's planned length.
     """
 
     steps: StepCount | None = None
@@ -60,6 +61,7 @@ class DataPosition(msgspec.Struct, frozen=True, array_like=True):
     used: Annotated[tuple[StepCount, ...], msgspec.Meta(max_length=MOST_LOADERS)] = ()
     equal_steps: StepCount | None = None
     slack: StepCount | None = None
+    padding: StepCount = 0
 
 
 class Contribution(msgspec.Struct, frozen=True, array_like=True):

@@ -34,7 +34,7 @@ SCRIPTS = Path(__file__).parents[1] / "scripts"
 
 
 def train(folder: Path, script: str, *words: str, strategy: str = "", learners: int = 2, epochs: int = 0) -> list[str]:
-    """Train with some learners. Returns the output of each one."""
+    """Train with some learners. Returns the output of each one; the command's output is in the file `said`."""
     options = ["--strategy", strategy] * bool(strategy) + ["--epochs", str(epochs)] * bool(epochs)
     command = [sys.executable, "-m", "plesio", "run", "--learners", str(learners), "--name", "run", *options]
     ran = subprocess.run(
@@ -42,6 +42,7 @@ def train(folder: Path, script: str, *words: str, strategy: str = "", learners: 
         cwd=folder, capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     assert ran.returncode == 0, ran.stdout + ran.stderr
+    (folder / "said").write_text(ran.stdout + ran.stderr)
     return [(folder / f"runs/run/logs/learner-{index}.log").read_text() for index in range(learners)]
 
 
@@ -153,7 +154,7 @@ def test_lightning_misses_no_sample_if_it_reloads_several_loaders(tmp_path: Path
 )
 def test_a_late_learner_of_lightning_finds_its_place_in_epochs_that_differ(loaders: tuple[int, ...], expected: Any) -> None:
     strategy, trainer, parts = PlesioStrategy(Mock(alone=True, index=0)), Mock(accumulate_grad_batches=1), []
-    strategy.run.script = Mock(learners=2, missed=24, position=Mock(repeated=0, steps=24))
+    strategy.run.script = Mock(learners=2, missed=24, position=Mock(repeated=0, steps=24, padding=0))
     strategy._lightning_module, strategy._missed_steps = Mock(trainer=trainer), 13 + 5 + 6
     for epoch, batches in enumerate((26, 10, 42, 14)):
         trainer.current_epoch, trainer.num_training_batches = epoch, batches
@@ -269,6 +270,7 @@ def test_a_restarted_lightning_script_continues_a_short_stream_until_the_runs_la
     words = "counted_lightning.py", "limit", "stream", "kill"
     (output,) = train(tmp_path, *words, strategy="localsgd(every=1)", learners=1, epochs=3)
     assert re.search(r"steps \[0, 0, [3-5], 0\]", output) and "cannot tell which epochs" not in output, output
+    assert "are not in the model" not in (tmp_path / "said").read_text()
 
 
 @pytest.mark.slow

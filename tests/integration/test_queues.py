@@ -546,3 +546,21 @@ def test_the_pool_tells_a_receiver_that_its_subscription_is_removed(client: Clie
         waiting.cancel()
 
     asyncio.run(main())
+
+
+def test_a_deferred_ack_covers_the_blocks_coroutines_and_does_not_block_them(client: Client, monkeypatch: Any) -> None:
+    monkeypatch.setattr("plesio.pool.client.consumer.ALIVE_S", 0.01)
+    source, full = client.queue("relays"), client.queue("relayed", capacity=1)
+    source.put_many(["a"])
+    full.put_many(["older"])
+
+    async def main() -> None:
+        async with (message := await source.get_async(WAIT_S)) as value:
+            await asyncio.to_thread(full.put, value)
+        with pytest.raises(UserError, match="blocks the event loop"):
+            message.wait_settled()
+        full.set(capacity=2)
+        await asyncio.to_thread(message.wait_settled, WAIT_S)
+
+    asyncio.run(main())
+    assert full.drain() == ["older", "a"]

@@ -252,6 +252,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         if not (self._has_equal_parts or missed):  # in the dealt epochs so far, the learners' steps have differed
             script.position.steps = int(before)
         elif not missed:  # an epoch that has ended early counts in full, because a restarted learner cannot know its length
+            script.position.padding += max(0, int(before) - script.position.steps)
             script.position.steps = max(script.position.steps, int(before))
         self._has_equal_parts = True
         script.missed = min(script.missed, missed)  # the loaders must not skip the batches of earlier epochs, too

@@ -16,6 +16,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, task_id
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
@@ -161,6 +162,15 @@ def test_a_receiver_that_waits_for_more_messages_keeps_its_messages() -> None:
     bench = hung_receiver()
     bench.handle(s.TakeMessages(ANN, 3, DEFAULT_QUEUE, 1))
     assert receivers(live(bench, 100)) == []
+
+
+def test_a_receiver_keeps_its_messages_while_it_sends_signs_of_life() -> None:
+    bench, client = hung_receiver(), ClientMessages(ANN)
+    for number in (1, 2):
+        client.receive(e.DeliverMessages(ANN, client.request(DEFAULT_QUEUE, 1).number, (task_id(1, number),), (b"",), (0,)))
+    for _ in range(10):
+        assert receivers([*bench.handle(*client.signs_of_life()), *live(bench, 10)]) == []
+    assert receivers(live(bench, 31)) == [BOB]
 
 
 def test_a_late_ack_is_named_but_a_repeated_one_is_not() -> None:

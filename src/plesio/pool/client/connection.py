@@ -231,7 +231,7 @@ class PoolConnection:
                 self.flush()
             if self.submitter.submissions.has_postponed:
                 with self._sending:  # after a reconnection, no group may overtake the older ones
-                    self._send(self.submitter.due())
+                    self._send((*self.submitter.due(), *self.consumer.due(time.monotonic())))
             if time.perf_counter() - self._read_s < PARK_S or not self._reading.acquire(blocking=False):
                 long_wait = self.address.in_task and time.perf_counter() - self._read_s > 2 * PARK_S
                 self._wake.wait(QUICK_S if long_wait else PARK_S)  # many waiting tasks must not keep a core busy

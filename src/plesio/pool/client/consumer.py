@@ -5,25 +5,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from plesio.errors import LeaseLost, PlesioError
+from plesio.errors import LeaseLost, PlesioError, UserError
 from plesio.pool.client import notices
+from plesio.pool.client.error_texts import ACK_BLOCKS_LOOP
 from plesio.pool.client.future import in_loop, wait_for_event
 from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import check_timeout, name_of
+from plesio.pool.worker import context
 
 ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
+ALIVE_S = 5.0  # while acks are deferred, the client tells the pool this often that it does not hang
+block_owner = ContextVar("block_owner", default=0)  # the sender that has entered `with message`; coroutines inherit it
 
 
-def _sender() -> int:
-    """Return a number for the calling coroutine, or else for the calling thread."""
+def current_sender() -> int:
+    """Return a number for the calling coroutine or thread. Within `with message`, return that of the block's owner."""
+    if owner := block_owner.get():
+        return owner
     task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
     return threading.get_ident() if task is None else id(task)
 
@@ -35,6 +43,7 @@ class MessageConsumer:
         self.messages = ClientMessages(session)
         self.is_inherited = False  # whether this object belongs to the parent of this forked process
         self._link = link
+        self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
         self._lock = threading.RLock()  # guards `messages` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
@@ -115,7 +124,7 @@ class MessageConsumer:
         """
         with self._lock:
             settlement = self.messages.settle(ids, ok, delay_s, is_unread)
-            is_deferred = bool(self.messages.submissions) and self.messages.defer(settlement, _sender())
+            is_deferred = bool(self.messages.submissions) and self.messages.defer(settlement, current_sender())
         if is_deferred:
             self._link.flush()
         else:
@@ -126,7 +135,7 @@ class MessageConsumer:
         """Let the caller's acks wait for the task or message that it has just submitted; see ClientMessages."""
         if self.messages.has_unsettled:
             with self._lock:
-                self.messages.add_submission(id, _sender())
+                self.messages.add_submission(id, current_sender())
 
     def answer_submissions(self, ids: Sequence[int]) -> list[Callable[[], object]]:
         """Return functions that send the acks which have waited for these submissions. Call them without any lock."""
@@ -165,6 +174,11 @@ class MessageConsumer:
     def wait_settled(self, number: int, timeout: float | None = None) -> None:
         """Wait until the pool has stored the acks or nacks of one call of `settle`. Raises TimeoutError, LeaseLost."""
         check_timeout(timeout)
+        if timeout is None and context.in_coroutine():  # the full queue's receiver may need this event loop
+            until_s = time.monotonic() + ALIVE_S
+            self._link.wait_until(lambda: number not in self.messages.deferred or self._full_s > until_s, None)
+            if number in self.messages.deferred:
+                raise UserError(ACK_BLOCKS_LOOP)
         if not self._link.wait_until(lambda: not self.messages.settling(number), timeout):
             is_deferred = number in self.messages.deferred
             what = "store the tasks or messages for which the ack waits" if is_deferred else "confirm the ack or nack"
@@ -177,6 +191,14 @@ class MessageConsumer:
             )
 
     # -- called by the connection
+
+    def due(self, now_s: float) -> Sequence[msgspec.Struct]:
+        """Return the signs of life that are due. The connection calls this only while a queue is full."""
+        if not self.messages.deferred or now_s < self._full_s + ALIVE_S:
+            return ()
+        self._full_s = now_s
+        with self._lock:
+            return self.messages.signs_of_life()
 
     def resend(self) -> list[msgspec.Struct]:
         """Return the messages that a new connection sends first: unconfirmed acks and nacks, and unanswered requests."""

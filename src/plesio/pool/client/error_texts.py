@@ -27,3 +27,7 @@ BLOCKS_LOOP = (
     "the queue is full, so put_many would block the event loop; the client still sends these messages when there is "
     "room; in a coroutine, write `await asyncio.gather(*map(queue.put, values))`"
 )
+ACK_BLOCKS_LOOP = (
+    "the ack waits for an earlier put or submit to a full queue, and this wait blocks the event loop; the client still "
+    "sends both when there is room; write `await queue.put(value)` before the ack, or ack without `wait`"
+)

@@ -13,7 +13,7 @@ from plesio.errors import PlesioError, SegmentGone, UserError
 from plesio.pool.client import forks
 from plesio.pool.client.arguments import seconds_of
 from plesio.pool.client.connection import PoolConnection
-from plesio.pool.client.consumer import MessageConsumer
+from plesio.pool.client.consumer import MessageConsumer, block_owner, current_sender
 from plesio.pool.client.future import Future
 from plesio.pool.client.requests import ANSWER_S
 from plesio.pool.core import stimuli as s
@@ -44,7 +44,7 @@ class ReceivedMessage:
     `async with` does the same.
     """
 
-    __slots__ = ("_attempts", "_consumer", "_data", "_large", "_number", "_unsettled", "id", "settled")
+    __slots__ = ("_attempts", "_consumer", "_data", "_large", "_number", "_outer", "_unsettled", "id", "settled")
 
     def __init__(self, consumer: MessageConsumer, unsettled: set[int], id: int, data: bytes, attempts: int) -> None:
         self.id = id
@@ -55,6 +55,7 @@ class ReceivedMessage:
         self._large: Any = None  # the value if it is large, or the error that occurred while it was read
         self.settled = False  # whether this program has acked or nacked it
         self._number = 0  # the number of the ack or nack, for `wait_settled`
+        self._outer = 0  # `block_owner` before the `with` block
 
     @property
     def value(self) -> Any:
@@ -121,15 +122,18 @@ class ReceivedMessage:
         self._consumer.wait_settled(self._number, timeout)
 
     def __enter__(self) -> Any:
-        return self.value
+        value, self._outer = self.value, block_owner.get()
+        block_owner.set(current_sender())
+        return value
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self.settled and not (error is not None and self._consumer.is_inherited):
             pauses = error is not None and self.attempts > 0
             self._settle(error is None, min(30.0, 0.05 * 2 ** min(self.attempts, 10)) if pauses else 0.0, False)
+        block_owner.set(self._outer)
 
     async def __aenter__(self) -> Any:
-        return self.value
+        return self.__enter__()
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)

@@ -43,6 +43,7 @@ class ClientMessages:
         self._positions: dict[int, list[int]] = {}  # by sender: the positions of these submissions, in order
         self._waiting_for: dict[int, list[DeferredAck]] = {}  # by the position of the newest submission that an ack needs
         self.deferred: set[int] = set()  # the numbers of these acks; the caller must not send them yet
+        self._hold_s: dict[str, float] = {}  # by queue, for each queue from which the client may still have messages
 
     @property
     def has_unsettled(self) -> bool:
@@ -74,6 +75,9 @@ class ClientMessages:
         """Handle messages that arrived. If their request has ended, return a withdrawal, which requeues them."""
         if delivery.number not in self._requests:
             return TakeMessages(self.session, delivery.number, "", 0)
+        if not self._unsettled:
+            self._hold_s.clear()
+        self._hold_s[self._requests[delivery.number].queue] = self._requests[delivery.number].hold_s
         self._unsettled.update({id: self._unsettled.get(id, self._submitted) for id in delivery.ids})
         self._deliveries[delivery.number] = delivery
         return None
@@ -90,8 +94,9 @@ class ClientMessages:
     def add_submission(self, id: int, sender: int) -> None:
         """Record that this sender has submitted a task or a message."""
         self._submitted += 1
+        positions = self._positions.setdefault(sender, [])
         self.submissions[id] = sender, self._submitted
-        self._positions.setdefault(sender, []).append(self._submitted)
+        positions += [self._submitted]  # not `append`, because Ctrl-C can interrupt at a call
 
     def defer(self, settlement: SettleMessages, sender: int) -> bool:
         """Defer a new settlement if it is an ack that must wait for this sender's submissions. Return whether it must."""
@@ -103,20 +108,30 @@ class ClientMessages:
         return settlement.number in self.deferred
 
     def answer_submissions(self, ids: Iterable[int]) -> list[SettleMessages]:
-        """Record that the pool has stored or refused these submissions. Return the deferred acks that are due now."""
+        """Record that the pool has stored or refused these submissions. Return the deferred acks that are due now.
+
+        If Ctrl-C interrupts this method, the caller may repeat it.
+        """
         due = []
-        for sender, position in [self.submissions.pop(id) for id in ids if id in self.submissions]:
-            positions = self._positions[sender]
-            del positions[index := bisect.bisect_left(positions, position)]
-            for ack in self._waiting_for.pop(position, ()):
+        for id in [id for id in ids if id in self.submissions]:
+            sender, position = self.submissions[id]
+            index = bisect.bisect_left(positions := self._positions[sender], position)
+            for ack in self._waiting_for.get(position, ()):
                 if index and positions[index - 1] > ack.since:
                     self._waiting_for.setdefault(positions[index - 1], []).append(ack)
                 else:
-                    self.deferred.remove(ack.settlement.number)
+                    self.deferred.discard(ack.settlement.number)
                     due.append(ack.settlement)
+            self._waiting_for.pop(position, None)
+            del positions[index], self.submissions[id]
             if not positions:
                 del self._positions[sender]
         return due
+
+    def signs_of_life(self) -> list[TakeMessages]:
+        """Return empty requests. They tell the pool that this client does not hang while its acks are deferred."""
+        self._newest += 1
+        return [TakeMessages(self.session, self._newest, queue, 0, hold_s) for queue, hold_s in self._hold_s.items()]
 
     def lose_submissions(self) -> None:
         """Record that the pool will not store the unanswered submissions. Their acks become nacks, for `resend`."""

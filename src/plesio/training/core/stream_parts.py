@@ -104,6 +104,7 @@ def lost_steps(state: RunState) -> int:
     """Return how many steps on a stream are missing in a finished run. A running script cannot read lost records again."""
     durable, final = state.durable, state.volatile.final_steps
     read = sum(max(part.steps, final.get(number, 0)) for number, part in durable.parts.items())
+    read -= sum(part.newest.padding for part in durable.parts.values() if part.newest and part.steps)
     return max(0, read - durable.steps_merged - sum(push.steps for push in durable.held)) if durable.finished else 0
 
 

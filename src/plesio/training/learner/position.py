@@ -34,7 +34,7 @@ class PositionTracker:
         self.joined = late * (mean_steps if own_steps is None else own_steps)  # how many steps it must pass over
         self.steps = self.joined
         self.keeps_equal_steps = False  # whether a restarted learner can continue at `DataPosition.equal_steps`
-        self.slack = 0  # see DataPosition
+        self.slack, self.padding = 0, saved.padding * self.is_own  # see DataPosition
         self.checkpoint_steps = 0  # how many of them lie before a checkpoint that the script has loaded
         self.in_last_replay = False  # whether a trainer knows that the position lies in the epoch under way
         # A late learner's first steps are ignored. So it takes this many steps on batches that it has trained before.
@@ -62,7 +62,7 @@ class PositionTracker:
         used = tuple(self.used[index + 1] for index in range(len(self._means))) if steps and self._knows_used else ()
         equal_steps = self.steps if self._has_units and self.keeps_equal_steps else None
         slack = None if self._has_units or step_reads > 1 else self.slack
-        position = DataPosition(steps, tuple(self._means), idle, used, equal_steps, slack)
+        position = DataPosition(steps, tuple(self._means), idle, used, equal_steps, slack, self.padding)
         return position if self._has_loader or equal_steps else None
 
     def before_batch(self, loader_number: int, own_steps: int, in_training_mode: bool) -> None:
