@@ -26,9 +26,12 @@ def read_or_create(path: Path) -> str:
         return read(path)
     except OSError as error:
         raise UserError(f"cannot write the token file {path}: {error.strerror}; choose another --token-file") from error
-    with os.fdopen(descriptor, "w") as file:
-        token = secrets.token_hex(16)
-        file.write(token + "\n")
+    try:
+        with os.fdopen(descriptor, "w") as file:
+            file.write((token := secrets.token_hex(16)) + "\n")
+    except OSError as error:
+        path.unlink()  # an empty file would make the next start fail, too
+        raise UserError(f"cannot write the token file {path}: {error.strerror}; free some space on its disk") from error
     return token
 
 

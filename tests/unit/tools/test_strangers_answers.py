@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import os
 import socket
 import ssl
 import threading
@@ -33,7 +34,7 @@ from plesio.processes import logs
 from plesio.training import protocol as m
 from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
 from plesio.training.learner.meter import Meter
-from plesio.wire import blocking
+from plesio.wire import blocking, token_file
 from plesio.wire.frames import HEADER
 from plesio.wire.handshake import Ticket
 from plesio.wire.reconnect import ReconnectPauses, keep_connected
@@ -242,3 +243,10 @@ def test_a_token_that_is_given_as_a_files_name_is_not_printed() -> None:
     with pytest.raises(UserError, match="looks like a token") as caught:
         plesio.connect("127.0.0.1:1", token_file=(token := "5ec2e7" * 7))
     assert token not in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_full_disk_leaves_no_empty_token_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch, pytest.raises(UserError, match="token: No space left"):
+        patch.setattr(os, "fdopen", lambda descriptor, mode: os.close(descriptor) or open("/dev/full", mode))  # noqa: SIM115
+        token_file.read_or_create(tmp_path / "token")
+    assert token_file.read_or_create(tmp_path / "token")

@@ -188,7 +188,10 @@ async def _load(store: Store, url: str, spec: RunSpec, has_snapshots: bool) -> D
     """Return the state of an unfinished run. Raises UserError if the journal does not belong to the run's folder."""
     run, _ = await Journal(store, RUN).load()
     if has_snapshots if run.spec is None else run.spec.started_unix_s != spec.started_unix_s:
-        raise UserError(f"{redact(url)} has no journal of the run {spec.run!r}; give --store the URL that started the run")
+        raise UserError(
+            f"{redact(url)} has no journal of the run {spec.run!r}; give --store the URL that started the run. If you have "
+            "restored the database, use a backup that was made after the run's start"
+        )
     if run.finished:
         raise UserError(
             f"the run {spec.run!r} is finished, and has written its model to its folder; start a new run instead. If you "
