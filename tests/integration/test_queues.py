@@ -486,11 +486,11 @@ def test_a_wait_is_cancelled_although_its_answer_has_just_arrived(client: Client
 
 
 STAGE = """
-import os, sys, plesio
+import concurrent.futures, os, sys, plesio
 client = plesio.connect(folder=sys.argv[1])
 for message in (messages := client.queue("stage").get_many(2)):
     with message as value:
-        client.queue(f"stage {value}").put(value)
+        concurrent.futures.ThreadPoolExecutor().submit(client.queue(f"stage {value}").put, value).result()
 messages[0].wait_settled()
 client.ask('queues')
 os.kill(os.getpid(), 9)
@@ -505,14 +505,14 @@ def test_a_stage_that_dies_before_a_full_queue_loses_no_message(client: Client, 
         assert value == 2 and client.queue("stage 1").drain() == [1]
 
 
-def test_an_ack_waits_for_the_puts_of_its_own_thread_only(client: Client) -> None:
+def test_an_awaited_ack_needs_only_the_puts_of_its_own_thread(client: Client) -> None:
     source, full = client.queue("passes on"), client.queue("passed on", capacity=1)
     source.put_many(["a", "b"])
     full.put_many(["older"])
     own, other = source.get_many(2, WAIT_S)
     with own as value:
         full.put(value)
-    (thread := threading.Thread(target=other.ack)).start()
+    (thread := threading.Thread(target=other.ack, args=(True,), daemon=True)).start()
     thread.join(WAIT_S)
     other.wait_settled(WAIT_S)
     with pytest.raises(TimeoutError, match="for which the ack waits"):
@@ -548,7 +548,7 @@ def test_the_pool_tells_a_receiver_that_its_subscription_is_removed(client: Clie
     asyncio.run(main())
 
 
-def test_a_deferred_ack_covers_the_blocks_coroutines_and_does_not_block_them(client: Client, monkeypatch: Any) -> None:
+def test_a_coroutine_cannot_block_for_ever_on_a_deferred_ack(client: Client, monkeypatch: Any) -> None:
     monkeypatch.setattr("plesio.pool.client.consumer.ALIVE_S", 0.01)
     source, full = client.queue("relays"), client.queue("relayed", capacity=1)
     source.put_many(["a"])
@@ -556,7 +556,9 @@ def test_a_deferred_ack_covers_the_blocks_coroutines_and_does_not_block_them(cli
 
     async def main() -> None:
         async with (message := await source.get_async(WAIT_S)) as value:
-            await asyncio.to_thread(full.put, value)
+            full.put(value)
+        with pytest.raises(TimeoutError, match="for which the ack waits"):
+            await asyncio.to_thread(message.wait_settled, 0)
         with pytest.raises(UserError, match="blocks the event loop"):
             message.wait_settled()
         full.set(capacity=2)

@@ -135,7 +135,7 @@ def test_messages_of_a_withdrawn_request_are_requeued() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["get", "put", "ack", "answer"]), st.integers(0, 5)), min_size=20, max_size=80))
-def test_an_ack_is_sent_as_soon_as_its_senders_later_submissions_are_answered(actions: list[tuple[str, int]]) -> None:
+def test_an_ack_is_sent_once_the_submissions_since_its_message_are_answered(actions: list[tuple[str, int]]) -> None:
     box, held, senders, needs, sent = ClientMessages("s"), list[int](), dict[int, int](), dict[int, set[int]](), list[int]()
     for now, (action, choice) in enumerate(actions):
         if action == "get":
@@ -145,8 +145,9 @@ def test_an_ack_is_sent_as_soon_as_its_senders_later_submissions_are_answered(ac
             box.add_submission(now, senders.setdefault(now, choice % 2))
         elif action == "ack" and held:
             ack = box.settle([arrived := held.pop(choice % len(held))], True)
-            needs[ack.number] = {id for id, sender in senders.items() if id > arrived and sender == choice % 2}
-            sent += [] if box.defer(ack, choice % 2) else [ack.number]
+            needs[ack.number] = {id for id in senders if id > arrived}
+            sent += [] if box.defer(ack) else [ack.number]
+            assert set(box.needed_by(ack.number, [1])) == {id for id in needs[ack.number] if senders[id] == 1}
         elif action == "answer" and senders:
             del senders[id := list(senders)[choice % len(senders)]]
             sent += [ack.number for ack in box.answer_submissions([id])]

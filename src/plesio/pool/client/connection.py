@@ -122,10 +122,10 @@ class PoolConnection:
             raise WireError(CLOSED)
 
     def flush(self) -> None:
-        """Send all submitted tasks that were not sent yet."""
+        """Send all submitted tasks and released acks that were not sent yet."""
         with self._sending:
             try:
-                messages, self._flushed_s = self.submitter.unsent(), time.perf_counter()
+                messages, self._flushed_s = (*self.submitter.unsent(), *self.consumer.take_unsent()), time.perf_counter()
                 if messages:
                     self._send(messages)
             except KeyboardInterrupt:  # messages may be lost; a new connection repeats them

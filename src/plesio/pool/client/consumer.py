@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -25,13 +25,11 @@ from plesio.pool.worker import context
 
 ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
 ALIVE_S = 5.0  # while acks are deferred, the client tells the pool this often that it does not hang
-block_owner = ContextVar("block_owner", default=0)  # the sender that has entered `with message`; coroutines inherit it
+_last_sender = ContextVar("last_sender", default=0)  # tells a thread of `asyncio.to_thread` for which coroutine it works
 
 
-def current_sender() -> int:
-    """Return a number for the calling coroutine or thread. Within `with message`, return that of the block's owner."""
-    if owner := block_owner.get():
-        return owner
+def _sender() -> int:
+    """Return a number for the calling coroutine, or else for the calling thread."""
     task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
     return threading.get_ident() if task is None else id(task)
 
@@ -43,8 +41,9 @@ class MessageConsumer:
         self.messages = ClientMessages(session)
         self.is_inherited = False  # whether this object belongs to the parent of this forked process
         self._link = link
+        self._unsent: list[msgspec.Struct] = []  # released acks, for the next flush
         self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
-        self._lock = threading.RLock()  # guards `messages` and `_wake`
+        self._lock = threading.RLock()  # guards `messages`, `_unsent` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
     @property
@@ -124,7 +123,7 @@ class MessageConsumer:
         """
         with self._lock:
             settlement = self.messages.settle(ids, ok, delay_s, is_unread)
-            is_deferred = bool(self.messages.submissions) and self.messages.defer(settlement, current_sender())
+            is_deferred = self.messages.defer(settlement)
         if is_deferred:
             self._link.flush()
         else:
@@ -132,15 +131,22 @@ class MessageConsumer:
         return settlement.number
 
     def add_submission(self, id: int) -> None:
-        """Let the caller's acks wait for the task or message that it has just submitted; see ClientMessages."""
+        """Let acks wait for the task or message that the caller has just submitted; see ClientMessages."""
         if self.messages.has_unsettled:
+            _last_sender.set(sender := _sender())
             with self._lock:
-                self.messages.add_submission(id, current_sender())
+                self.messages.add_submission(id, sender)
 
-    def answer_submissions(self, ids: Sequence[int]) -> list[Callable[[], object]]:
-        """Return functions that send the acks which have waited for these submissions. Call them without any lock."""
+    def answer_submissions(self, ids: Sequence[int]) -> bool:
+        """Release the acks that have waited for these submissions. Return whether the caller must flush, to send them."""
         with self._lock:
-            return [partial(self._link.send, ack) for ack in self.messages.answer_submissions(ids)]
+            self._unsent += self.messages.answer_submissions(ids)
+            return bool(self._unsent)
+
+    def take_unsent(self) -> list[msgspec.Struct]:
+        with self._lock:
+            acks, self._unsent = self._unsent, []
+        return acks
 
     def lose_submissions(self) -> None:
         with self._lock:
@@ -174,21 +180,42 @@ class MessageConsumer:
     def wait_settled(self, number: int, timeout: float | None = None) -> None:
         """Wait until the pool has stored the acks or nacks of one call of `settle`. Raises TimeoutError, LeaseLost."""
         check_timeout(timeout)
-        if timeout is None and context.in_coroutine():  # the full queue's receiver may need this event loop
-            until_s = time.monotonic() + ALIVE_S
-            self._link.wait_until(lambda: number not in self.messages.deferred or self._full_s > until_s, None)
-            if number in self.messages.deferred:
-                raise UserError(ACK_BLOCKS_LOOP)
-        if not self._link.wait_until(lambda: not self.messages.settling(number), timeout):
-            is_deferred = number in self.messages.deferred
-            what = "store the tasks or messages for which the ack waits" if is_deferred else "confirm the ack or nack"
-            raise TimeoutError(f"the pool did not {what} within {timeout:g} s; it may deliver the messages again")
+        began_s = time.monotonic()
+        if number in self.messages.deferred:
+            self._send_after_own(number, timeout)
+        left_s = None if timeout is None else began_s + timeout - time.monotonic()
+        if not self._link.wait_until(lambda: not self.messages.settling(number), left_s):
+            raise TimeoutError(
+                f"the pool did not confirm the ack or nack within {timeout:g} s; it may deliver the messages again"
+            )
         if ids := self.messages.requeued.get(number):
             more = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
             raise LeaseLost(
                 f"the ack came too late: the pool has requeued message {name_of(ids[0])}{more} for another delivery, "
                 "because this program was disconnected or slow; if it is slow, use client.queue(name, hold_s=...)"
             )
+
+    def _send_after_own(self, number: int, timeout: float | None) -> None:
+        """Send a deferred ack as soon as the pool has answered the caller's own submissions.
+
+        Waiting for other senders could deadlock, because they may need room in a queue that the caller empties.
+        """
+        on_loop = context.in_coroutine()
+        with self._lock:
+            own = self.messages.needed_by(number, (_sender(), 0 if on_loop else _last_sender.get()))
+        until_s = time.monotonic() + ALIVE_S if on_loop and timeout is None else math.inf
+        unanswered = self.messages.submissions
+
+        def is_answered() -> bool:
+            return not any(id in unanswered for id in own)
+
+        if not self._link.wait_until(lambda: is_answered() or self._full_s > until_s, timeout):
+            raise TimeoutError(f"within {timeout:g} s, the pool did not store the tasks or messages for which the ack waits")
+        if not is_answered():  # the full queue's receiver may need this event loop
+            raise UserError(ACK_BLOCKS_LOOP)
+        with self._lock:
+            self._unsent += self.messages.release(number)
+        self._link.flush()
 
     # -- called by the connection
 

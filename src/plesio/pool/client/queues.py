@@ -13,7 +13,7 @@ from plesio.errors import PlesioError, SegmentGone, UserError
 from plesio.pool.client import forks
 from plesio.pool.client.arguments import seconds_of
 from plesio.pool.client.connection import PoolConnection
-from plesio.pool.client.consumer import MessageConsumer, block_owner, current_sender
+from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.future import Future
 from plesio.pool.client.requests import ANSWER_S
 from plesio.pool.core import stimuli as s
@@ -44,7 +44,7 @@ class ReceivedMessage:
     `async with` does the same.
     """
 
-    __slots__ = ("_attempts", "_consumer", "_data", "_large", "_number", "_outer", "_unsettled", "id", "settled")
+    __slots__ = ("_attempts", "_consumer", "_data", "_large", "_number", "_unsettled", "id", "settled")
 
     def __init__(self, consumer: MessageConsumer, unsettled: set[int], id: int, data: bytes, attempts: int) -> None:
         self.id = id
@@ -55,7 +55,6 @@ class ReceivedMessage:
         self._large: Any = None  # the value if it is large, or the error that occurred while it was read
         self.settled = False  # whether this program has acked or nacked it
         self._number = 0  # the number of the ack or nack, for `wait_settled`
-        self._outer = 0  # `block_owner` before the `with` block
 
     @property
     def value(self) -> Any:
@@ -93,7 +92,8 @@ class ReceivedMessage:
     def ack(self, wait: bool = False) -> None:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
 
-        If this thread or coroutine has submitted tasks or messages since the message arrived, the ack waits for them.
+        The client sends the ack after the pool has answered the tasks and messages that were submitted since this message
+        arrived. With `wait`, only those of the calling thread or coroutine count.
         With `wait`, raises LeaseLost if the pool has requeued the message, unless another program has acked it since.
         """
         self._settle(True, 0.0, wait)
@@ -122,18 +122,15 @@ class ReceivedMessage:
         self._consumer.wait_settled(self._number, timeout)
 
     def __enter__(self) -> Any:
-        value, self._outer = self.value, block_owner.get()
-        block_owner.set(current_sender())
-        return value
+        return self.value
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self.settled and not (error is not None and self._consumer.is_inherited):
             pauses = error is not None and self.attempts > 0
             self._settle(error is None, min(30.0, 0.05 * 2 ** min(self.attempts, 10)) if pauses else 0.0, False)
-        block_owner.set(self._outer)
 
     async def __aenter__(self) -> Any:
-        return self.__enter__()
+        return self.value
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)
@@ -199,7 +196,9 @@ class MessageQueue:
     def get_many(self, count: int, timeout: float | None = None) -> list[ReceivedMessage]:
         """Take up to `count` messages as soon as the queue has at least one. See `get` for the timeout."""
         self._connection.requirements.watch_queue(self.name)
-        return self._received(self._connection.consumer.take(self.name, count, timeout, float(self.hold_s)))
+        delivered = self._connection.consumer.take(self.name, count, timeout, float(self.hold_s))
+        messages = self._received(delivered)
+        return self._load(messages) if delivered is not None and segments_of(delivered.values) else messages
 
     async def get_async(self, timeout: float | None = None) -> ReceivedMessage | None:
         """Do what `get` does, for coroutines. There is no `put_async`: await the Future that `put` returns."""
@@ -209,11 +208,14 @@ class MessageQueue:
     async def get_many_async(self, count: int, timeout: float | None = None) -> list[ReceivedMessage]:
         self._connection.requirements.watch_queue(self.name)
         delivered = await self._connection.consumer.take_async(self.name, count, timeout, float(self.hold_s))
+        messages = self._received(delivered)
         if delivered is None or not segments_of(delivered.values):
-            return self._received(delivered)
+            return messages
         try:
-            return await asyncio.to_thread(self._received, delivered)
+            return await asyncio.to_thread(self._load, messages)
         except asyncio.CancelledError:
+            for message in messages:
+                message.settled = True
             self._unsettled.difference_update(delivered.ids)
             self._connection.consumer.settle(delivered.ids, False, is_unread=True)
             raise
@@ -223,8 +225,10 @@ class MessageQueue:
             return []
         self._unsettled.update(delivered.ids)
         rows = zip(delivered.ids, delivered.values, delivered.attempts, strict=True)
-        messages = [ReceivedMessage(self._connection.consumer, self._unsettled, *row) for row in rows]
-        for message in messages if segments_of(delivered.values) else ():
+        return [ReceivedMessage(self._connection.consumer, self._unsettled, *row) for row in rows]
+
+    def _load(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        for message in messages:
             message._load(self._connection.large.shares)
         return messages
 
@@ -296,7 +300,8 @@ class MessageQueue:
         try:
             # The last request waits for the pool's answer. So it gets the messages again if an outage has requeued them.
             while messages := self.get_many(DRAINED, timeout or 0) or (timeout and taken and self.get_many(DRAINED, 0)):
-                taken |= {message.id: message for message in messages}
+                for message in messages:
+                    taken[message.id], message.settled = message, True  # this call settles it in any case
             values = [message.value for message in taken.values()]
         except BaseException:
             with contextlib.suppress(PlesioError):  # the client may be closed

@@ -154,14 +154,14 @@ class TaskSubmitter:
         waiting, thread = self.submissions, threading.get_ident()
         with self._lock:
             others = independent_threads() if thread in self._unflushed else set()
-            ids = [id for id in waiting.unconfirmed_ids() if self._in_slot or self._thread_of(id) not in others]
+            ids = sorted(id for id in waiting.unconfirmed_ids() if self._in_slot or self._thread_of(id) not in others)
         self._link.flush()
-        ids.sort()
         if not self._wait(lambda: not waiting.any_unconfirmed(ids), timeout=timeout):
             with self._lock:
                 count = len(set(ids).intersection(waiting.unconfirmed_ids()))
             why = FULL if waiting.has_postponed else SILENT.format(self._link.address)
             raise TimeoutError(f"the pool did not accept {count} tasks or messages within {timeout:g} s; {why}")
+        self._link.flush()  # for the acks that have waited
         self._unflushed.discard(thread)
         self.refusals.raise_first(others)
 
@@ -351,13 +351,13 @@ class TaskSubmitter:
             else:
                 self._end_refused(future, group, message)
             del self._futures[future.id]
-        acks = self._consumer.answer_submissions(ids)
+        flushes = [self._link.flush] if self._consumer.answer_submissions(ids) else []
         self.submissions.confirm(message.first, message.count)  # not earlier: after Ctrl-C, the client must ask again
         self._large.release(group.args)
         if self._by_task:
             problem = message.reason if isinstance(message, e.DeclineTasks) and not message.retry_s else ""
             self._count_answered(ids, problem if is_message(group) else "")  # a task may handle the refusal of its child
-        return futures, acks + [self._on_durable.pop(id) for id in ids if id in self._on_durable]
+        return futures, [*flushes, *(self._on_durable.pop(id) for id in ids if id in self._on_durable)]
 
     def _end_refused(self, future: Future, group: Group, message: e.DeclineTasks) -> None:
         error: PlesioError = TaskFailed("refused", message.reason)

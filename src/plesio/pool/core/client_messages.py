@@ -3,28 +3,20 @@
 To settle a message means to acknowledge it, or to let the pool requeue it. The caller sends the requests and
 settlements that the methods return. After a reconnection the client repeats the unanswered requests and settlements.
 
-An ack is deferred until the pool has answered what the same sender has submitted since the message arrived. A sender is a
-thread or a coroutine. Otherwise a program that dies while a queue is full would lose the work that it has passed on.
+An ack is deferred until the pool has answered all that the client has submitted since the message arrived. Otherwise a
+program that dies while a queue is full would lose the work that it has passed on.
 """
 
 from __future__ import annotations
 
 import bisect
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Container, Iterable, Sequence
 
 from msgspec.structs import replace
 
 from plesio.pool.core.effects import ConfirmSettled, DeliverMessages
 from plesio.pool.core.options import check_type
 from plesio.pool.core.stimuli import SettleMessages, TakeMessages
-
-
-class DeferredAck(NamedTuple):
-    """An ack that waits for its sender's submissions. `since`: the value of `_submitted` when its oldest message arrived."""
-
-    settlement: SettleMessages
-    since: int
 
 
 class ClientMessages:
@@ -40,9 +32,9 @@ class ClientMessages:
         self.requeued: dict[int, tuple[int, ...]] = {}  # by number of a settlement: see ConfirmSettled
         self._submitted = 0  # the position of the newest submission that `add_submission` has recorded
         self.submissions: dict[int, tuple[int, int]] = {}  # id of an unanswered submission -> its sender and position
-        self._positions: dict[int, list[int]] = {}  # by sender: the positions of these submissions, in order
-        self._waiting_for: dict[int, list[DeferredAck]] = {}  # by the position of the newest submission that an ack needs
-        self.deferred: set[int] = set()  # the numbers of these acks; the caller must not send them yet
+        self._positions: list[int] = []  # the positions of these submissions, in order
+        self.deferred: dict[int, range] = {}  # number of an unsent ack -> the positions of the submissions that it needs
+        self._waiting_for: dict[int, list[int]] = {}  # these numbers, by the newest unanswered position that they need
         self._hold_s: dict[str, float] = {}  # by queue, for each queue from which the client may still have messages
 
     @property
@@ -92,40 +84,44 @@ class ClientMessages:
         return settlement
 
     def add_submission(self, id: int, sender: int) -> None:
-        """Record that this sender has submitted a task or a message."""
+        """Record a submitted task or message. `sender`: a number for the thread or coroutine that has submitted it."""
         self._submitted += 1
-        positions = self._positions.setdefault(sender, [])
         self.submissions[id] = sender, self._submitted
-        positions += [self._submitted]  # not `append`, because Ctrl-C can interrupt at a call
+        self._positions += [self._submitted]  # not `append`, because Ctrl-C can interrupt at a call
 
-    def defer(self, settlement: SettleMessages, sender: int) -> bool:
-        """Defer a new settlement if it is an ack that must wait for this sender's submissions. Return whether it must."""
-        if settlement.ok and (positions := self._positions.get(sender)):
+    def defer(self, settlement: SettleMessages) -> bool:
+        """Defer a new settlement if it is an ack that must wait for submissions. Return whether it must."""
+        if settlement.ok and self._positions:
             since = min((self._unsettled.get(id, self._submitted) for id in settlement.ids), default=self._submitted)
-            if positions[-1] > since:
-                self._waiting_for.setdefault(positions[-1], []).append(DeferredAck(settlement, since))
-                self.deferred.add(settlement.number)
+            if (newest := self._positions[-1]) > since:
+                self._waiting_for.setdefault(newest, []).append(settlement.number)
+                self.deferred[settlement.number] = range(since + 1, newest + 1)
         return settlement.number in self.deferred
+
+    def needed_by(self, number: int, senders: Container[int]) -> list[int]:
+        """Return the ids of these senders' submissions for which an ack waits, newest first."""
+        needs = self.deferred.get(number, ())
+        return [id for id, (sender, at) in reversed(self.submissions.items()) if sender in senders and at in needs]
+
+    def release(self, number: int) -> list[SettleMessages]:
+        """Stop deferring an ack. Return it, unless it was released before."""
+        return [self._settling[number]] if self.deferred.pop(number, None) else []
 
     def answer_submissions(self, ids: Iterable[int]) -> list[SettleMessages]:
         """Record that the pool has stored or refused these submissions. Return the deferred acks that are due now.
 
         If Ctrl-C interrupts this method, the caller may repeat it.
         """
-        due = []
+        due, positions = [], self._positions
         for id in [id for id in ids if id in self.submissions]:
-            sender, position = self.submissions[id]
-            index = bisect.bisect_left(positions := self._positions[sender], position)
-            for ack in self._waiting_for.get(position, ()):
-                if index and positions[index - 1] > ack.since:
-                    self._waiting_for.setdefault(positions[index - 1], []).append(ack)
+            index = bisect.bisect_left(positions, position := self.submissions[id][1])
+            for number in self._waiting_for.get(position, ()):
+                if index and positions[index - 1] in self.deferred.get(number, ()):
+                    self._waiting_for.setdefault(positions[index - 1], []).append(number)
                 else:
-                    self.deferred.discard(ack.settlement.number)
-                    due.append(ack.settlement)
+                    due += self.release(number)
             self._waiting_for.pop(position, None)
             del positions[index], self.submissions[id]
-            if not positions:
-                del self._positions[sender]
         return due
 
     def signs_of_life(self) -> list[TakeMessages]:
