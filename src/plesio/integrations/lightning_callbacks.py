@@ -132,7 +132,10 @@ class SharedCallbacks:
         """Continue the record if this learner's replay has ended, or if it has become the first learner."""
         if self._replays and not self._run.replaying:
             self._replays = False
-            _restore(self._trainer.early_stopping_callbacks, self._read().get("stopping", {}))
+            _restore(self._trainer.early_stopping_callbacks, (record := self._read()).get("stopping", {}))
+            for callback in self._trainer.early_stopping_callbacks if record else ():
+                # The first learner may be ahead. The epochs that it has judged must not use up the patience again.
+                callback.wait_count -= max(0, record["epoch"] + record["ended"] - self._epoch)
         saved, self.saves = self.saves, self._run.first and not self._replays
         if self.saves and not saved:
             self._take_over()
