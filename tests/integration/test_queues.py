@@ -566,3 +566,14 @@ def test_a_coroutine_cannot_block_for_ever_on_a_deferred_ack(client: Client, mon
 
     asyncio.run(main())
     assert full.drain() == ["older", "a"]
+
+
+def test_a_receiver_that_refills_its_own_queue_can_wait_for_its_ack(client: Client) -> None:
+    (queue := client.queue("refilled", capacity=1)).put_many(["first"])
+    with (message := queue.get(WAIT_S)):
+        queue.put_many(["second"])
+        queue.put("third")
+    message.wait_settled(WAIT_S)
+    for expected in ("second", "third"):
+        with queue.get(WAIT_S) as value:
+            assert value == expected

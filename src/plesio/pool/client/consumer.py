@@ -21,10 +21,13 @@ from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import check_timeout, name_of
+from plesio.pool.core.stimuli import TakeMessages
 from plesio.pool.worker import context
 
 ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
 ALIVE_S = 5.0  # while acks are deferred, the client tells the pool this often that it does not hang
+MAX_SOURCES = 10_000  # how many names of queues a client remembers
+NOBODY = -1  # the sender of a message to a queue that this client reads; a wait for it could deadlock
 _last_sender = ContextVar("last_sender", default=0)  # tells a thread of `asyncio.to_thread` for which coroutine it works
 
 
@@ -42,6 +45,7 @@ class MessageConsumer:
         self.is_inherited = False  # whether this object belongs to the parent of this forked process
         self._link = link
         self._unsent: list[msgspec.Struct] = []  # released acks, for the next flush
+        self._sources: set[str] = set()  # the queues and topics that this client reads
         self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
         self._lock = threading.RLock()  # guards `messages`, `_unsent` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
@@ -62,7 +66,7 @@ class MessageConsumer:
         self._link.ensure_open()
         self._link.refuse_in_callback()
         with self._lock:
-            request = self.messages.request(queue, count, hold_s)
+            request = self._request(queue, count, hold_s)
         try:
             self._link.send(request)
             if timeout == 0:
@@ -80,7 +84,7 @@ class MessageConsumer:
         self._link.ensure_open()
         with self._lock:
             self._link.check()
-            request = self.messages.request(queue, count, hold_s)
+            request = self._request(queue, count, hold_s)
             self._wake[request.number] = lambda: in_loop(loop, arrived.set)
         try:
             self._link.send(request)
@@ -95,6 +99,12 @@ class MessageConsumer:
             self._end(request.number, keep=False)
             raise
         return self._end(request.number)
+
+    def _request(self, queue: str, count: int, hold_s: float) -> TakeMessages:
+        if len(self._sources) > MAX_SOURCES:
+            self._sources.clear()
+        self._sources.update((queue, queue.rpartition("/")[0]))
+        return self.messages.request(queue, count, hold_s)
 
     def _is_due(self, timeout: float | None) -> bool:
         """Return whether a delivery may be on its way after this timeout has expired."""
@@ -119,23 +129,23 @@ class MessageConsumer:
     def settle(self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False) -> int:
         """Ack messages, or with ok=False requeue them after `delay_s` seconds. Return the `number` for `wait_settled`.
 
-        `is_unread`: the program has not seen the messages. They are requeued at once, and no attempt counts as failed.
+        `is_unread`: the program has not seen the messages. Then an ack is not deferred, and a nack counts no attempt.
         """
         with self._lock:
             settlement = self.messages.settle(ids, ok, delay_s, is_unread)
-            is_deferred = self.messages.defer(settlement)
+            is_deferred = not is_unread and self.messages.defer(settlement)
         if is_deferred:
             self._link.flush()
         else:
             self._link.send(settlement)
         return settlement.number
 
-    def add_submission(self, id: int) -> None:
+    def add_submission(self, id: int, queue: str) -> None:
         """Let acks wait for the task or message that the caller has just submitted; see ClientMessages."""
         if self.messages.has_unsettled:
             _last_sender.set(sender := _sender())
             with self._lock:
-                self.messages.add_submission(id, sender)
+                self.messages.add_submission(id, NOBODY if queue in self._sources else sender)
 
     def answer_submissions(self, ids: Sequence[int]) -> bool:
         """Release the acks that have waited for these submissions. Return whether the caller must flush, to send them."""

@@ -93,7 +93,7 @@ class ReceivedMessage:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
 
         The client sends the ack after the pool has answered the tasks and messages that were submitted since this message
-        arrived. With `wait`, only those of the calling thread or coroutine count.
+        arrived. With `wait`, only the caller's own count, and none for queues that this client reads.
         With `wait`, raises LeaseLost if the pool has requeued the message, unless another program has acked it since.
         """
         self._settle(True, 0.0, wait)
@@ -313,7 +313,7 @@ class MessageQueue:
     def _settle_drained(self, ids: list[int], ok: bool) -> None:
         self._unsettled.difference_update(ids)
         for start in range(0, len(ids), DRAINED):
-            self._connection.consumer.settle(ids[start : start + DRAINED], ok, is_unread=not ok)
+            self._connection.consumer.settle(ids[start : start + DRAINED], ok, is_unread=True)
 
     def _settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
         self._connection.consumer.settle_for_other(id, ok, delay_s, timeout)

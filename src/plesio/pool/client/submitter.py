@@ -96,7 +96,7 @@ class TaskSubmitter:
             id = self.submissions.add(recipe, args, delay_s, key, needs)
             future = self._futures[id] = Future(self, id, recipe.fn)
             self._unflushed.add(future.thread)
-            self._consumer.add_submission(id)
+            self._consumer.add_submission(id, recipe.queue)
             future.inputs = inputs or ()
             if self._in_slot and (tasks := submitted.current()):
                 self._by_task[id] = tasks
