@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import gc
 import os
 import shlex
 import signal
@@ -523,6 +524,8 @@ def test_an_awaited_ack_needs_only_the_puts_of_its_own_thread(client: Client) ->
 
 
 def test_a_dropped_message_causes_a_warning(folder: Path, client: Client, capsys: Any, monkeypatch: Any) -> None:
+    gc.collect()  # an earlier test's message must not cause the warning
+    capsys.readouterr()
     monkeypatch.setattr("plesio.pool.client.notices._said", set())
     with plesio.connect(folder=folder) as own:
         (queue := own.queue("dropped")).put_many(["a", "b"])

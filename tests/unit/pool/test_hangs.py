@@ -164,12 +164,12 @@ def test_a_receiver_that_waits_for_more_messages_keeps_its_messages() -> None:
     assert receivers(live(bench, 100)) == []
 
 
-def test_a_receiver_keeps_its_messages_while_it_sends_signs_of_life() -> None:
+def test_a_receiver_keeps_its_messages_while_it_sends_heartbeats() -> None:
     bench, client = hung_receiver(), ClientMessages(ANN)
     for number in (1, 2):
         client.receive(e.DeliverMessages(ANN, client.request(DEFAULT_QUEUE, 1).number, (task_id(1, number),), (b"",), (0,)))
     for _ in range(10):
-        assert receivers([*bench.handle(*client.signs_of_life()), *live(bench, 10)]) == []
+        assert receivers([*bench.handle(*client.heartbeats()), *live(bench, 10)]) == []
     assert receivers(live(bench, 31)) == [BOB]
 
 

@@ -230,12 +230,12 @@ class MessageConsumer:
     # -- called by the connection
 
     def due(self, now_s: float) -> Sequence[msgspec.Struct]:
-        """Return the signs of life that are due. The connection calls this only while a queue is full."""
+        """Return the heartbeats that are due. The connection calls this only while a queue is full."""
         if not self.messages.deferred or now_s < self._full_s + ALIVE_S:
             return ()
         self._full_s = now_s
         with self._lock:
-            return self.messages.signs_of_life()
+            return self.messages.heartbeats()
 
     def resend(self) -> list[msgspec.Struct]:
         """Return the messages that a new connection sends first: unconfirmed acks and nacks, and unanswered requests."""

@@ -93,7 +93,7 @@ class ReceivedMessage:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
 
         The client sends the ack after the pool has answered the tasks and messages that were submitted since this message
-        arrived. With `wait`, only the caller's own count, and none for queues that this client reads.
+        arrived. With `wait`, the ack waits only for the caller's submissions to queues that this client does not read.
         With `wait`, raises LeaseLost if the pool has requeued the message, unless another program has acked it since.
         """
         self._settle(True, 0.0, wait)

@@ -124,7 +124,7 @@ class ClientMessages:
             del positions[index], self.submissions[id]
         return due
 
-    def signs_of_life(self) -> list[TakeMessages]:
+    def heartbeats(self) -> list[TakeMessages]:
         """Return empty requests. They tell the pool that this client does not hang while its acks are deferred."""
         self._newest += 1
         return [TakeMessages(self.session, self._newest, queue, 0, hold_s) for queue, hold_s in self._hold_s.items()]
