@@ -134,9 +134,9 @@ class ImportGuard(abc.ABC):
         return None  # Python's own finder searches; see `_check_each_search`
 
     def find_distributions(self, context: object = None) -> tuple[()]:
-        """Hide the packages' metadata in folders such as /tmp.
+        """Make Python skip shared folders, such as /tmp, when it searches `sys.path` for the metadata of packages.
 
-        Libraries such as torch call the entry points that they find there, and another user can add these at any time.
+        Another user could put metadata there at any time, and libraries such as torch would call its entry points.
         """
         if context is not None:  # Python passes the same object to the later finders
             vars(context).setdefault("path", [x for x in sys.path if str(x).endswith("-packages") or not _is_shared(x)])

@@ -305,6 +305,14 @@ def test_a_message_is_requeued_when_its_lease_ends(up: Up) -> None:
     up.post(f"/v1/queues/leased/messages/{again['id']}/ack")
 
 
+def test_an_ack_or_nack_that_names_another_queue_leaves_the_message_leased(up: Up) -> None:
+    up.post("/v1/queues/orders/messages", {"value": "x"}, 201)
+    (taken,) = up.post("/v1/queues/orders/take", {"wait_s": 30, "lease_s": 600})["messages"]
+    for action in ("ack", "nack"):
+        assert up.call("POST", f"/v1/queues/invoices/messages/{taken['id']}/{action}").status == 404
+    up.post(f"/v1/queues/orders/messages/{taken['id']}/ack")
+
+
 def test_a_message_may_be_deeply_nested_or_hold_values_that_json_does_not_have(up: Up, client: Client) -> None:
     deep = json.loads("[" * 300 + "]" * 300)
     up.post("/v1/queues/values/messages", {"value": deep}, 201)

@@ -330,6 +330,18 @@ def test_a_request_that_would_deadlock_is_refused_with_the_whole_cycle(client: C
         assert thread() is None
 
 
+def test_coroutines_that_share_a_lock_with_a_plain_with_are_told_to_use_async_with(client: Client) -> None:
+    async def handle() -> None:
+        with client.lock("handlers"):
+            await asyncio.sleep(0)
+
+    async def main() -> None:
+        await asyncio.gather(handle(), handle())
+
+    with pytest.raises(WouldDeadlock, match="write `async with`"):
+        asyncio.run(main())
+
+
 def test_a_thread_cannot_wait_for_a_lock_that_it_holds(client: Client) -> None:
     lock = client.rwlock("mine")
     with lock.read(), pytest.raises(WouldDeadlock, match=r"'mine', which client .* holds"):

@@ -291,6 +291,7 @@ def test_a_mistake_of_the_operator_costs_no_message_and_shows_no_password(pool: 
         ("jobs:work", broker.url + "/nowhere", "NOT_ALLOWED"),
         ("jobs:work", broker.url.replace("@", "/x@"), "URL is invalid"),
         ("jobs:work", f"amqp://user%3A{PASSWORD}%40localhost", "URL is invalid"),
+        ("jobs:work", broker.url + "?ssl_options={'cafile':'missing.pem'}", "ssl_options of the broker's URL"),
     ):
         with plesio(pool, f"rabbitmq kept {words}", reason, PLESIO_AMQP_URL=url) as refused:
             assert refused.process.wait(WAIT_S) == 2 and PASSWORD not in refused.text()

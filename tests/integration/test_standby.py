@@ -350,7 +350,7 @@ def test_calls_of_locks_and_counters_say_that_they_wait_for_the_pool_and_blame_n
             with ThreadPoolExecutor() as threads, postgres.stalled():
                 capsys.readouterr()
                 future = threads.submit(call)
-                wait_printed("barrier waits, because the pool")
+                wait_printed("event or barrier is waiting")
             assert future.result()
         client.ask("waiting", timeout=WAIT_S)  # the pool answers the client's earlier queries first
         assert "held by" not in capsys.readouterr().err

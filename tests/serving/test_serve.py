@@ -311,7 +311,7 @@ def test_a_pool_runs_the_stages_of_a_model(tmp_path: Path) -> None:
 
 def test_a_second_ctrl_c_ends_a_stream_with_an_error(tmp_path: Path) -> None:
     with serve(tmp_path, f"{SERVED}:Words") as served:
-        events = served.events("/predict?stream=true", {"size": STREAM_BYTES})
+        events = served.events("/predict?stream=True", {"size": STREAM_BYTES})
         assert [next(events)["result"]["number"] for _ in range(5)] == list(range(5))
         served.terminal.process.send_signal(signal.SIGINT)
         wait_for(lambda: "Ctrl-C again" in served.terminal.text(), "the server waits for the stream", WAIT_S)

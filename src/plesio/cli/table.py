@@ -121,7 +121,7 @@ def _table(status: Status) -> Table:
         table.add_column(name, justify="right", no_wrap=True)
     for x in status.learners:
         table.add_row(
-            printable_lines(x.name), printable_lines(x.state), f"{x.tokens_per_s:.0f}", str(x.tokens), _loss(x.loss),
+            printable_lines(x.name), printable_lines(_state(x)), f"{x.tokens_per_s:.0f}", str(x.tokens), _loss(x.loss),
             f"{x.last_push_s:.0f} s ago", _bytes(x.up_bytes), _bytes(x.down_bytes),
         )  # fmt: skip
     return table
@@ -147,9 +147,14 @@ def describe(status: Status) -> str:
     return ", ".join(filter(None, parts))
 
 
+def _state(x: LearnerStatus) -> str:
+    """Return the state to show. Users read "gone" as a fault, so a learner that has ended without one shows "left"."""
+    return "left" if x.state == "gone" and not x.removed else x.state
+
+
 def _line(x: LearnerStatus) -> str:
     return (
-        f"{x.name}: {x.state}, generation {x.generation}, {x.tokens_per_s:.0f} tokens/s, {x.tokens} tokens, "
+        f"{x.name}: {_state(x)}, generation {x.generation}, {x.tokens_per_s:.0f} tokens/s, {x.tokens} tokens, "
         f"loss {_loss(x.loss)}, {x.staleness} versions behind, last push {x.last_push_s:.0f} s ago, "
         f"sent {_bytes(x.up_bytes)}, received {_bytes(x.down_bytes)}"
         + "".join(f", {name} {short(value)}" for name, value in x.values.items())

@@ -34,7 +34,10 @@ def read_url(url: str) -> Any:
             # pika closes the connection at a larger body, and the broker would deliver that message again for ever.
             parameters.max_inbound_message_body_size = BROKER_MAX_BYTES
             return parameters
-    except (ValueError, TypeError, SyntaxError):
+    except OSError as error:
+        reason = f"the ssl_options of the broker's URL cannot be used ({error.strerror or type(error).__name__})"
+        raise UserError(f"{reason}; check the files and ciphers that they name") from None
+    except (ValueError, TypeError, SyntaxError, AttributeError):
         pass
     raise UserError(
         "the broker's URL is invalid; write amqp://USER:PASSWORD@HOST:5672/VHOST, with %XX for special characters"

@@ -130,7 +130,7 @@ def _tasks(ids: Iterable[int], owner: str = "") -> str:
 
 
 def _owner(name: str) -> str:
-    """Return the text for the owner of a lease: a slot's name, or for example 'client 3' for a client that has messages."""
+    """Return the name to show for a lease's owner. A slot keeps its name; a client is shown as, for example, 'client 3'."""
     return f"client {name[len(CLIENT_PREFIX) :]}" if name.startswith(CLIENT_PREFIX) else name
 
 

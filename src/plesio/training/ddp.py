@@ -1,13 +1,17 @@
 """Codecs under torch's DistributedDataParallel (DDP): `ddp_model.register_comm_hook(None, ddp_hook("int8"))`.
 
-Each parameter has its own codec state, so no state is lost when DDP regroups the parameters after the first step.
-PowerSGD averages its factors over all ranks, with two all-reduces per bucket. With any codec except PowerSGD, each rank
-gets the packets of all ranks, and averages the decoded gradients in the order of the ranks. So all ranks compute exactly
-the same gradient.
-If a codec cannot encode a gradient (NaN, Inf), the gradient becomes NaN on all ranks, as it would without a hook, and
-no state changes. Values are encoded in the order in which they lie in memory. So if a parameter is a transposed view,
-PowerSGD gets a matrix of the same shape with the values in another order. Each rank has its own codec states, so save
-`hook.state_dict(model)` in each rank's checkpoint.
+Each rank has a separate codec state for each parameter, so no state is lost when DDP regroups its buckets after the first
+step. Save `hook.state_dict(model)` in each rank's checkpoint.
+
+All ranks compute exactly the same gradient:
+- With plain PowerSGD, the ranks average their factors, with two all-reduces per bucket.
+- With any other codec, each rank decodes the packets of all ranks, and averages them in the order of the ranks.
+
+If a codec cannot encode a parameter's gradient (NaN, Inf), that gradient becomes NaN on all ranks, and that parameter's
+codec state stays unchanged.
+
+Values are encoded in the order in which they lie in memory. So if a parameter is a transposed view, PowerSGD gets a matrix
+of the same shape with the values in another order.
 """
 # No `from __future__ import annotations` here, because DDP compares the hook's annotations with classes.
 

@@ -246,10 +246,10 @@ class Run(StateKeeper):
         """Measure held-out data together with the other learners: each one measures a part, and all get the whole result.
 
         `measure(batch)` returns the batch's mean: a number, or a dict of numbers. The result is the mean over all samples.
-        If `collate_fn` joins the samples' rows, as `torch.cat` does, each row counts as a sample.
+        If samples have several rows and `collate_fn` concatenates them (`torch.cat`), the mean is over all rows instead.
         If the dict has the key `loss`, the run's table and report show this value as the held-out loss.
-        Learners share the work if they call it from the same line, at the same point of the training. Otherwise each one
-        measures all data. The best place for the call is after a training loop, when all models are equal.
+        Learners share the work if they call this method from the same line, at the same point of the training. Otherwise
+        each measures all data. Call it after a training loop if you can, because all learners have the same model then.
         """
         from plesio.training.prepared.evaluation import evaluate, next_name
 

@@ -82,7 +82,7 @@ async def take(name: QueueName, body: m.Take, request: Request) -> JSONResponse:
     if not taken and body.wait_s:
         await gateway.ask("waiting", name)  # raises 503 if no message came because the pool does not answer
     rows = [
-        {"id": leased.add(message, body.lease_s), "value": _value(message), "attempts": message.attempts}
+        {"id": leased.add(name, message, body.lease_s), "value": _value(message), "attempts": message.attempts}
         for message in taken
     ]
     return JSONResponse({"messages": rows})
@@ -129,11 +129,11 @@ def _value(message: ReceivedMessage) -> Any:
 
 async def _settle(gateway: Gateway, name: str, id: str, ok: bool, delay_s: float) -> None:
     """Ack a message if `ok`, otherwise nack it. Wait until the pool has stored this. A repeated request changes nothing."""
-    if (message := gateway.unacknowledged.get(id)) is not None:
+    if (message := gateway.unacknowledged.get(name, id)) is not None:
         if not message.settled:
             await gateway.call(message.ack if ok else partial(message.nack, delay_s))
         was_held = await gateway.call(_is_accepted, message.wait_settled, ANSWER_S)
-        if gateway.unacknowledged.get(id) is message:  # after a nack, a client may have taken it again already
+        if gateway.unacknowledged.get(name, id) is message:  # after a nack, a client may have taken it again already
             gateway.unacknowledged.remove(id)
         if was_held:
             return
@@ -141,7 +141,7 @@ async def _settle(gateway: Gateway, name: str, id: str, ok: bool, delay_s: float
     number, settle = id_of(id), gateway.client.queue(name)._settle_for_other
     is_valid = number < 1 << 63 and name_of(number) == id  # a larger number cannot be sent, or means another message
     if not (is_valid and await gateway.call(_is_accepted, settle, number, ok, delay_s, ANSWER_S)):
-        reason = "its lease has ended, it is already acked or nacked, or it was not taken over HTTP"
+        reason = f"its lease has ended, it is already acked or nacked, or it was not taken from {name!r} over HTTP"
         raise Refusal(404, "unknown", f"message {id} is not leased: {reason}")
 
 

@@ -16,23 +16,23 @@ class UnacknowledgedMessages:
 
     def __init__(self, run: Callable[[Callable[[], object]], object]) -> None:
         self._run = run
-        self._messages: dict[str, tuple[ReceivedMessage, asyncio.TimerHandle]] = {}
+        self._messages: dict[str, tuple[ReceivedMessage, asyncio.TimerHandle, str]] = {}
 
     def __len__(self) -> int:
         return len(self._messages)
 
-    def add(self, message: ReceivedMessage, lease_s: float) -> str:
+    def add(self, queue: str, message: ReceivedMessage, lease_s: float) -> str:
         """Lease a message to a client and return the message's name."""
         name = name_of(message.id)
         self.remove(name)  # an earlier lease, which has ended through another host
         timer = asyncio.get_running_loop().call_later(lease_s, self._expire, name)
-        self._messages[name] = (message, timer)
+        self._messages[name] = (message, timer, queue)
         return name
 
-    def get(self, name: str) -> ReceivedMessage | None:
-        """Return a leased message. None if its lease has expired, its ack or nack is stored, or it was never leased."""
+    def get(self, queue: str, name: str) -> ReceivedMessage | None:
+        """Return a leased message of this queue, or None. A lease lasts until it expires, or an ack or nack is stored."""
         found = self._messages.get(name)
-        return found[0] if found is not None else None
+        return found[0] if found is not None and found[2] == queue else None
 
     def remove(self, name: str) -> None:
         """Remove a message, because the pool has stored its ack or nack."""
@@ -41,6 +41,6 @@ class UnacknowledgedMessages:
             found[1].cancel()
 
     def _expire(self, name: str) -> None:
-        message, _ = self._messages.pop(name)
+        message, _, _ = self._messages.pop(name)
         if not message.settled:
             self._run(message.nack)

@@ -158,6 +158,13 @@ def test_the_live_table_warns_once_and_shows_logged_values(capsys: pytest.Captur
     assert shown.count("warning: mend this") == 1 and "accuracy 0.25" in shown
 
 
+def test_the_live_table_tells_a_learner_that_has_left_from_one_that_has_died(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = tuple(m.LearnerStatus(name, "gone", 1, 0.0, 8, 0.5, 0, 1.0, 0, 0, removed=name == "b") for name in "ab")
+    LiveTable("r").keep(m.Status(None, None, "sync", 0, 0, None, (0, 0), 0, 0, (), rows, "", 1, ()))
+    shown = capsys.readouterr().err
+    assert "a: left," in shown and "b: gone," in shown
+
+
 @pytest.mark.parametrize("is_terminal", ["0", "1"])
 def test_a_status_cannot_control_the_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_terminal: str

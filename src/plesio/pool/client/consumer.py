@@ -141,7 +141,11 @@ class MessageConsumer:
         return settlement.number
 
     def add_submission(self, id: int, queue: str) -> None:
-        """Let acks wait for the task or message that the caller has just submitted; see ClientMessages."""
+        """Record that the caller has submitted a task or message.
+
+        If the client then acks a message that it had received earlier, the ack waits until the pool has stored or refused
+        this submission. The module `pool.core.client_messages` says why.
+        """
         if self.messages.has_unsettled:
             _last_sender.set(sender := _sender())
             with self._lock:
@@ -169,10 +173,10 @@ class MessageConsumer:
             if not (self.is_inherited or self._link.address.in_task):  # a task's end requeues its messages
                 notices.note_dropped(id)
 
-    def settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
+    def settle_for_other(self, queue: str, id: int, ok: bool, delay_s: float, timeout: float) -> None:
         """Settle a message that another host's HTTP server has taken, and wait. Raises TimeoutError, LeaseLost."""
         with self._lock:
-            settlement = self.messages.settle((id,), ok, delay_s, of_others=True)
+            settlement = self.messages.settle((id,), ok, delay_s, others_queue=queue)
         self._link.send(settlement)
         try:
             self.wait_settled(settlement.number, timeout)

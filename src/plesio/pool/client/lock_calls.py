@@ -36,7 +36,7 @@ SILENT_S = 5.0  # the client tells the user if the pool does not even answer thi
 CHECK_S = 1.0  # a thread that may hold a lock and waits for a task asks this often whether that is a deadlock
 AGAIN_S = 60.0  # seconds between further notices
 HOLDERS = -2  # the query about a request has this number, minus the request's number
-SILENT = "a call of a lock, counter, event or barrier waits, because the pool at {} does not answer; see its output"
+SILENT = "the pool at {} does not answer, so a call to a lock, counter, event or barrier is waiting; see the pool's output"
 TASK_ENDED = "this code's task has failed, timed out or been cancelled, so only the task's retry may wait at a barrier"
 ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BUSY: TimeoutError}
 

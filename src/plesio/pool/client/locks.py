@@ -18,13 +18,14 @@ from contextvars import ContextVar
 from typing import Literal, NoReturn, overload
 from weakref import ref
 
-from plesio.errors import LeaseLost, UserError
+from plesio.errors import LeaseLost, UserError, WouldDeadlock
 from plesio.pool.client import forks
 from plesio.pool.client.lock_calls import LockRequests, this_generator, this_task, this_thread
 from plesio.pool.core.client_locks import ClientLocks, Outcome
 from plesio.pool.core.effects import GrantLock, SendReply
 from plesio.pool.core.lock_table import CHECK, RWLOCK
 from plesio.pool.core.stimuli import Acquire
+from plesio.pool.worker.context import in_coroutine
 
 NEWEST = 8  # so many locks of a thread or an asyncio task are remembered for `held_here`
 # The references are weak, because the end of a task releases the locks that its code has dropped.
@@ -149,6 +150,11 @@ class Lock:
             if number:
                 self.abandon(number)
             raise
+        except WouldDeadlock as error:
+            if not in_coroutine():
+                raise
+            advice = "In a coroutine, write `async with`; with a plain `with`, all coroutines of a thread count as one owner"
+            raise WouldDeadlock(f"{error}. {advice}") from None
         return False
 
     @overload

@@ -316,7 +316,7 @@ class MessageQueue:
             self._connection.consumer.settle(ids[start : start + DRAINED], ok, is_unread=True)
 
     def _settle_for_other(self, id: int, ok: bool, delay_s: float, timeout: float) -> None:
-        self._connection.consumer.settle_for_other(id, ok, delay_s, timeout)
+        self._connection.consumer.settle_for_other(self.name, id, ok, delay_s, timeout)
 
     def remove(self, timeout: float | None = ANSWER_S) -> None:
         """Remove the queue. This deletes its messages, and cancels all tasks that were submitted to it.

@@ -75,11 +75,15 @@ class ClientMessages:
         return None
 
     def settle(
-        self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False, of_others: bool = False
+        self, ids: Sequence[int], ok: bool, delay_s: float = 0.0, is_unread: bool = False, others_queue: str = ""
     ) -> SettleMessages:
-        """Create a settlement. `ok` True: acknowledge the messages. False: requeue them after `delay_s` seconds."""
+        """Create a settlement. `ok` True: acknowledge the messages. False: requeue them after `delay_s` seconds.
+
+        `others_queue`: if other clients hold the messages, the queue from which they have taken them.
+        """
         self._newest += 1
-        settlement = SettleMessages(self.session, self._newest, tuple(ids), ok, delay_s, is_unread, of_others)
+        of_others = bool(others_queue)
+        settlement = SettleMessages(self.session, self._newest, tuple(ids), ok, delay_s, is_unread, of_others, others_queue)
         self._settling[self._newest] = settlement
         return settlement
 

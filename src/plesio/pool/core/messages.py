@@ -146,7 +146,7 @@ def settle(tx: PoolTransaction, stimulus: s.SettleMessages) -> None:
     if client is None:
         return
     if stimulus.of_others:
-        holders = {id: _unlimited_holder(tx, id) for id in stimulus.ids}
+        holders = {id: _unlimited_holder(tx, id, stimulus.queue) for id in stimulus.ids}
         tx.order(e.ConfirmSettled(client.session, stimulus.number, tuple(id for id in holders if holders[id] is None)))
         for id, holder in holders.items():
             if holder is not None:
@@ -160,12 +160,14 @@ def settle(tx: PoolTransaction, stimulus: s.SettleMessages) -> None:
     _settle_held(tx, client, stimulus)
 
 
-def _unlimited_holder(tx: PoolTransaction, id: int) -> ClientRecord | None:
-    """Return the connected client that has this message, if it has taken it with an infinite `hold_s`."""
+def _unlimited_holder(tx: PoolTransaction, id: int, queue: str) -> ClientRecord | None:
+    """Return the connected client that has this message, if it has taken it from `queue` with an infinite `hold_s`."""
     for session, activities in tx.volatile.receivers.items():
         client = tx.durable.clients.get(session)
         message = None if client is None else tx.tasks.leases.get(owner_of(client.number), {}).get(id)
-        activity = None if message is None else activities.get(message.recipe.queue)
+        if message is None or queue not in ("", message.recipe.queue):
+            continue
+        activity = activities.get(message.recipe.queue)
         if activity is not None and activity.hold_s == math.inf:
             return client
     return None

@@ -240,6 +240,7 @@ class SettleMessages(Stimulus, frozen=True):
     delay_s: float = 0.0
     is_unread: bool = False  # the program has not seen the rejected messages, so their delivery is no failed attempt
     of_others: bool = False  # other clients hold the messages without a time limit, as the HTTP server of another host does
+    queue: str = ""  # with `of_others`: the messages must be of this queue; older clients send ""
 
 
 class Publish(Stimulus, frozen=True):

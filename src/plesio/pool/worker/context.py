@@ -116,7 +116,10 @@ def execution() -> TaskExecution | None:
 
 
 def in_coroutine() -> bool:
-    """Does the caller run on an event loop? A plain task does not count, even if it runs on the slot's event loop."""
+    """Return whether an event loop runs in the calling thread.
+
+    One exception: the slot's own loop may call a task's plain (not async) function. In that function, the result is False.
+    """
     asyncio = sys.modules.get("asyncio")  # a slot imports it only for coroutines
     loop = asyncio and asyncio._get_running_loop()
     return loop is not None and (loop is not slot_loop or concurrent_task.get(None) is not None)

@@ -75,7 +75,10 @@ def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
     if room_bytes and (disk := os.statvfs(run_dir)).f_files and disk.f_favail < FREE_FILES:
         return f"this standby cannot take over: the disk of {run_dir} has too few free inodes; delete some files"
     if room_bytes and (run_dir / UNREACHABLE).exists():
-        return "this standby cannot take over: it sees no snapshot in the folder of --dir; check that it can be reached"
+        return (
+            "this standby cannot take over: it sees no snapshot in the folder of --dir; "
+            "check that the standby's machine can read that folder"
+        )
     return f"this standby cannot take over: {why}" if (why := why_invalid(tls)) else ""
 
 

@@ -41,7 +41,11 @@ ROLLED_BACK = (
 
 
 class WeightChange(NamedTuple):
-    """A change by the script. `total`: the sum of the changed weights. Other hardware can round it differently."""
+    """Describes how the script has changed its weights, so that learners can check whether all have made the same change.
+
+    `total`: the sum of all values in the changed parameters, after the change.
+    `tolerance`: by how much two learners' totals may differ, because their hardware can round differently.
+    """
 
     name: str  # of one changed parameter
     key: str  # the same for all learners that have changed this version

@@ -86,9 +86,10 @@ class ServingApp(Guard):
 
     async def _predict(self, scope: Scope, data: bytes, send: Send) -> None:
         read_json(data, msgspec.Raw)
-        if scope["query_string"] not in (b"", b"stream=true", b"stream=false"):
+        query = scope["query_string"].lower()  # the library `requests` writes stream=True
+        if query not in (b"", b"stream=true", b"stream=false"):
             raise invalid("/predict takes only the query ?stream=true; send the record as the body")
-        stream = scope["query_string"] == b"stream=true"
+        stream = query == b"stream=true"
         await self._answer(
             scope, send, answers.prediction_events if stream else answers.prediction, "predict", data, stream
         )
