@@ -161,6 +161,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             raise UserError("trainer.fit() was called twice, but a learner can train only once in a run")
         self.run.prepare(self.lightning_module, *self.optimizers)
         assert self.run.script is not None
+        self.run.script.engine.participant.first.restores_best = True
         self._missed_steps = self.run.script.missed if self.run.script.position.has_own_steps else self.run.step
         ignore_checkpoint(trainer._checkpoint_connector, self.run.script.resumption.may_ignore)
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too

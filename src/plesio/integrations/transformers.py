@@ -89,6 +89,8 @@ class AttachedTrainer(Trainer):
         _, _, loader = self.run.prepare(self.model, self.create_optimizer(), loader)
         loader.divided.trains = True  # else the loader could assume that the script only reads its data
         loader.divided.explains_replay = False  # RunFlow keeps a replay from logging and saving
+        if self.run.script is not None:
+            self.run.script.engine.participant.first.restores_best = True
         if self.args.max_steps > 0 and self.lr_scheduler is not None and self.run.script is not None:
             set_scale(self.lr_scheduler, self.run.script.learners)  # the script's schedule counts one learner's steps
         if self._checkpoint and self.run.script is not None:

@@ -2,6 +2,7 @@
 # prints: ...the run is finished...
 # prints: the best epoch is 1
 # never: Traceback
+# never: the script ended while it replayed
 import os
 import signal
 from pathlib import Path

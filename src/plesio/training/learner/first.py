@@ -19,6 +19,11 @@ NOT_SAVED = (
     "learner's last {} steps; model.safetensors in the run's folder has them. If the script counts its steps itself, this "
     "learner's counter and schedule began anew, which can make that model worse; compare the two models, and use `run.step`"
 )
+SAVED_AGAIN = (
+    "`run.first` moved to a restarted learner after the first learner's script had ended. If the script saves its best "
+    "model, a worse one may have replaced that file, because the restarted learner has missed earlier results. "
+    "To prevent that, keep the best score in a dict, and give the dict to `run.register_for_checkpointing`"
+)
 
 
 class FirstRole:
@@ -28,6 +33,7 @@ class FirstRole:
     script ends by itself, the successor gets the role only when it trains on. Otherwise both would save the same result.
     `on_take_over`: called on the connection's thread when this learner takes the role from a dead one.
     `steps`: returns how many steps this learner has taken.
+    `restores_best`: whether a restarted script gets its best score back, from a trainer or from a registered object.
     """
 
     def __init__(self, name: str, steps: Callable[[], int] = lambda: 0) -> None:
@@ -36,7 +42,7 @@ class FirstRole:
         self._unsaved_from: int | None = None  # `steps()` when the first learner's script ended, if no other one saves
         self._told = name in ("learner-0", "pool-0")  # owned by the main thread
         self.took_over = False  # whether the last holder has died; owned by the connection's thread
-        self._announced = False
+        self._announced = self._saw_less = self.restores_best = False
         self.on_take_over: Callable[[], None] = lambda: None
 
     @property
@@ -57,15 +63,18 @@ class FirstRole:
     def on_handled(self, message: SetFirst, came_late: bool) -> None:
         """Take or give up the role. Called on the main thread, when the script calls plesio."""
         self._told = _gives_role(message, came_late)
+        self._saw_less |= message.saw_less
         if message.first and not self._told and self._unsaved_from is None:
             self._unsaved_from = self._steps()
 
     def check_end(self, last_seen: bool | None) -> None:
-        """Warn if no script has saved the last model. `last_seen`: the last `run.first` that the script has read."""
+        """Warn if a saved model may be missing or wrong. `last_seen`: the last `run.first` that the script has read."""
         if self.took_over and last_seen is False:
             logs.warn(TOO_LATE)
         elif self._unsaved_from is not None and (unsaved := self._steps() - self._unsaved_from):
             logs.warn(NOT_SAVED.format(unsaved))
+        elif last_seen and self._saw_less and not self.restores_best:
+            logs.warn(SAVED_AGAIN)
 
 
 def _gives_role(message: SetFirst, came_late: bool) -> bool:

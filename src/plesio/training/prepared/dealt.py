@@ -22,9 +22,8 @@ from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
 from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_counter, warn_of_rest, watching_the_end
 from plesio.training.prepared.rates import EpochRates
-from plesio.training.prepared.restarts import REPLAY_BEGINS, REPLAY_ENDS
+from plesio.training.prepared.restarts import REPLAY_ADVICE, REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.protocol import ENDED_IN_REPLAY
 
 MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
 UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume that it only reads the data
@@ -33,11 +32,6 @@ LEAVES = "leaves its loop before the DataLoader ends"
 FIRST_ENDED = (
     "the script of the first learner has ended, so this learner ends, too. This learner was restarted or joined late, "
     "so it missed the epochs that may have caused an early stop. The first learner's log has the script's last output"
-)
-REPLAY_ADVICE = (
-    f"{ENDED_IN_REPLAY}, so this learner trains no more. A learner that joins late begins with the first epoch, and its "
-    "model does not change until the run's current one. If the script stops early, put that check under "
-    "`if not run.replaying:`. If it skips epochs because of a checkpoint, load the optimizer's state, too"
 )
 BEHIND = (
     "the other learners have trained a whole epoch while the first learner (`run.first`) paused, because they wait for it "
@@ -122,13 +116,17 @@ class DealtLoader(PreparedLoader):
         if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
         self.accumulation.warn_of_left_over()
-        if not (script.replaying or script.equal_parts or script.ends_alone):
+        units, first = engine.participant.units, engine.participant.first
+        # With equal parts, a late learner trains on, and usually saves its newer model. But a loop that `len(loader)` ends
+        # has ordinary epochs, and only a learner that has seen them all knows the best one.
+        keeps_files = not script.equal_parts or (units.capped and not (engine.participant.came_late or first.restores_best))
+        if keeps_files and not (script.replaying or script.ends_alone):
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
             engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
         fewest = 2 if script.counts_steps else 1  # `run.step` can end a script in its first pass, and rightly so
-        if script.replaying and self._epoch >= fewest:
+        if script.replaying and self._epoch >= fewest and not 0 < units.epochs <= self._epoch:
             share = -(-self._dataset().units // script.learners)
-            if engine.participant.units.dealt > self._epoch * share * script.learners:
+            if units.dealt > self._epoch * share * script.learners:
                 logs.warn(REPLAY_ADVICE)
 
     def check_step(self) -> None:

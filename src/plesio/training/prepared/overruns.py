@@ -60,12 +60,16 @@ def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) 
 
 def warn_of_counter(script: PreparedScript) -> bool:
     """Before a pass, warn if a late learner could not skip the steps that it has missed. Return whether it has warned."""
+    is_capped = script.engine.participant.units.capped
+    if is_capped and script.replaying and not script.position.keeps_equal_steps and is_for_loop():
+        logs.warn(GUARD)
+        return True
     knows_position = script.position.keeps_equal_steps or script.counts_steps or script.resumed
     if not (script.equal_parts and script.position.joined) or knows_position or script.replaying:
         return False
     if script.epochs or ((spec := script.engine.arrivals.spec) is not None and spec.until_tokens):
         return False
-    if script.engine.participant.units.capped and is_for_loop():  # a limit of `len(loader)` does not disturb a replay
+    if is_capped and is_for_loop():  # a limit of `len(loader)` does not disturb a replay
         return False
     logs.warn(COUNTS_ANEW)
     return True

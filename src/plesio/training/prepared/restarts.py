@@ -22,9 +22,14 @@ from plesio.training.core.evaluations import NEWEST
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
 from plesio.training.prepared.schedules import unwrap
-from plesio.training.protocol import OTHER_COPY
+from plesio.training.protocol import ENDED_IN_REPLAY, OTHER_COPY
 
 NO_STATE = (0.0,)  # for NewestPlateau; sharing an empty tuple would only ask
+REPLAY_ADVICE = (
+    f"{ENDED_IN_REPLAY}, so this learner trains no more. A learner that joins late begins with the first epoch, and its "
+    "model does not change until the run's current one. If the script stops early, put that check under "
+    "`if not run.replaying:`. If it skips epochs because of a checkpoint, load the optimizer's state, too"
+)
 REPLAY_BEGINS = (
     "the run has finished some epochs already, so this learner replays them: the script goes through them without "
     "training, and its output for them is not a result.\n"
