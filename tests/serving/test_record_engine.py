@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import gc
 import json
 import re
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +14,10 @@ import numpy as np
 import pytest
 import torch
 from msgspec.structs import replace
+from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from plesio.errors import UserError
-from plesio.serving import loading, shrinking
+from plesio.serving import loading, shrinking, sources
 from plesio.serving.engines.base import Engine, InvalidRequest
 from plesio.serving.messages import STREAM_BYTES, STREAM_WINDOW, ReplicaSettings, ServeRequest
 from tests.serving import tiny
@@ -159,6 +162,43 @@ def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Pat
     expected = tiny.model("bert", **options)(torch.tensor([tiny.tokenizer().encode("good")])).logits[0].softmax(0)
     assert list(found["scores"].values()) == pytest.approx(expected.tolist(), abs=1e-5)
     assert found["label"] == ("no", "yes")[expected.argmax()]
+
+
+@pytest.mark.parametrize(
+    ("family", "sizes"),
+    [("fnet", {"intermediate_size": 32}), ("convbert", {"num_attention_heads": 2}), ("xlnet", {"n_head": 2, "d_model": 32})],
+)
+def test_a_result_does_not_depend_on_its_batch_even_if_the_model_notices_padding(
+    tmp_path: Path, family: str, sizes: dict[str, int]
+) -> None:
+    tokenizer, texts = tiny.tokenizer(), ["good", "a much longer text", "nice"]
+    torch.manual_seed(0)
+    config = AutoConfig.for_model(
+        family, vocab_size=len(tokenizer), hidden_size=32, num_hidden_layers=2, initializer_range=0.2, **sizes
+    )
+    model = AutoModelForSequenceClassification.from_config(config).eval()
+    for part in (model, tokenizer):
+        part.save_pretrained(tmp_path)
+    outputs = run(engine_of(str(tmp_path), *texts))
+    for number, words in enumerate(texts):
+        expected = model(torch.tensor([tokenizer.encode(words)])).logits[0].softmax(0).tolist()
+        assert list(json.loads(text(outputs[number]))["scores"].values()) == pytest.approx(expected, abs=1e-5)
+
+
+def test_refused_texts_do_not_stay_in_memory(tmp_path: Path) -> None:
+    engine: Any = engine_of(tiny.save(tmp_path, "bert", kind=""))
+    words = "x" * (engine.model.longest + 1)
+    references = sys.getrefcount(words)
+    with pytest.raises(InvalidRequest, match="split longer texts"):
+        engine.model.tokens(words)
+    gc.collect()
+    assert sys.getrefcount(words) == references
+
+
+def test_an_adapter_is_refused_with_advice(tmp_path: Path) -> None:
+    (tmp_path / "adapter_config.json").touch()
+    with pytest.raises(UserError, match="merge_and_unload"):
+        sources.check_exists(str(tmp_path))
 
 
 def test_a_classifier_ranks_pairs_of_texts_but_makes_no_embeddings(tmp_path: Path) -> None:

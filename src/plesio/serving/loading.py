@@ -157,9 +157,10 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
     elif not kind and read_json(folder, "modules.json") is None:
         warning = warning or NO_MODULES.format(settings.model)
     limits = (read_json(folder, "sentence_bert_config.json") or {}).get("max_seq_length"), tokenizer.model_max_length
-    longest = min(x for x in (*limits, getattr(config, "max_position_embeddings", None), 1 << 17) if x)
+    longest = min(x for x in (*limits, getattr(config, "max_position_embeddings", None), 1 << 17) if x and x > 0)
     encoder = TextEncoder(model, tokenizer, longest, read_recipe(folder, classifies=bool(kind)))
     texts = [text[: longest // 2] for text in SAMPLES]
+    encoder.check_padding(texts)
     return LoadedModel(
         [model], lambda: encoder.batch(texts), lambda name: RecordEngine(encoder, [model], name, settings), warning=warning
     )

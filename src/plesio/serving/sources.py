@@ -66,6 +66,8 @@ def check_exists(model: str) -> None:
         return
     if model.endswith(".py"):
         raise UserError(f"{model} names no class or function; write {model}:NAME")
+    if Path(model, "adapter_config.json").exists():
+        raise UserError(f"{model} has only a PEFT adapter; save `model.merge_and_unload()` to a folder, and serve that one")
     if Path(model).exists():
         raise UserError(
             f"{model} is no model's folder (it has no config.json), and no run's; serve a class: FILE.py:CLASS"

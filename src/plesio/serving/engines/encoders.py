@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import json
 from typing import Any, NamedTuple
 
@@ -14,7 +13,10 @@ from plesio.errors import UserError
 from plesio.serving.engines.base import InvalidRequest
 from plesio.serving.engines.prompts import is_far_too_long
 
+KEPT_SIZE = 1 << 21  # how many characters and tokens an encoder keeps between `tokens` and `batch`
+ROW_SIZE = 32  # each kept text counts this much more
 POOLINGS = {"pooling_mode_mean_tokens": "mean", "pooling_mode_cls_token": "cls", "pooling_mode_lasttoken": "lasttoken"}
+Row = dict[str, list[int]]  # the tokenizer's result for one text or pair
 
 
 def read_json(source: str, name: str) -> Any:
@@ -68,10 +70,6 @@ class TextEncoder:
     """Turns each text into a vector or, with the pooling 'labels', into the probabilities of the model's labels."""
 
     def __init__(self, model: Any, tokenizer: Any, longest: int, recipe: TextRecipe) -> None:
-        def tokenize(first: str, *others: str) -> Any:
-            texts = recipe.prompt + first, *others
-            return tokenizer(*(text.lower() if recipe.lowers else text for text in texts), verbose=False)
-
         self.model = model
         self.longest = longest
         self.recipe = recipe
@@ -79,7 +77,21 @@ class TextEncoder:
         self._device = model.device
         self._padding = getattr(model.config, "pad_token_id", None)
         self._tokenizer = tokenizer
-        self._tokenize = functools.lru_cache(4096)(tokenize)  # for `batch`
+        self._may_pad = True
+        self._kept: dict[tuple[str, ...], Row] = {}  # lets `batch` use the tokens that `tokens` has found
+        self._kept_size = 0  # of all rows since `_kept` was last cleared
+
+    def check_padding(self, texts: list[str]) -> None:
+        """From now on, batch only texts of equal length if padding changes the model's results, as with FNet or XLNet."""
+        tolerance = max(1e-4, 4 * torch.finfo(self.model.dtype).eps)
+        for row in map(self._tokenize, texts):
+            if 0 < (length := len(row["input_ids"])) < self.longest:
+                plain, padded = self._outputs([row], length), self._outputs([row], min(2 * length + 1, self.longest))
+                self._may_pad &= bool((padded - plain).norm() <= tolerance * plain.norm())
+
+    def _tokenize(self, first: str, *others: str) -> Row:
+        texts = self.recipe.prompt + first, *others
+        return dict(self._tokenizer(*(text.lower() if self.recipe.lowers else text for text in texts), verbose=False))
 
     def tokens(self, record: Any) -> int:
         texts = _texts(record)
@@ -87,17 +99,32 @@ class TextEncoder:
             pair = "" if self.embeds else ', or a pair such as ["a query", "a document"]'
             raise InvalidRequest(f'this model needs a text; send a JSON string, such as "a sentence"{pair}')
         fits = not is_far_too_long("".join(texts), self._tokenizer, self.longest)
-        if not fits or not 0 < (count := len(self._tokenize(*texts)["input_ids"])) <= self.longest:
+        if not fits or not 0 < (count := len((row := self._tokenize(*texts))["input_ids"])) <= self.longest:
             raise InvalidRequest(
                 f"a text must have 1 to {self.longest} tokens for this model, unlike {texts[0][:40]!r}; split longer texts"
             )
+        if self._kept_size > KEPT_SIZE:  # cancelled requests leave their rows behind
+            self._kept, self._kept_size = {}, 0
+        self._kept[tuple(texts)] = row
+        self._kept_size += ROW_SIZE + count + sum(map(len, texts))
         return count
 
     @torch.inference_mode()
     def batch(self, records: list[Any]) -> Any:
-        rows = [self._tokenize(*_texts(record)) for record in records]
+        rows = [self._kept.pop(tuple(texts), {}) or self._tokenize(*texts) for texts in map(_texts, records)]
+        lengths = [len(row["input_ids"]) for row in rows]
+        if self._may_pad:
+            outputs = self._outputs(rows, max(lengths))
+        else:
+            groups = {n: iter(self._outputs([row for row in rows if len(row["input_ids"]) == n], n)) for n in set(lengths)}
+            outputs = torch.stack([next(groups[length]) for length in lengths])
+        return outputs if self.embeds else self._labels(outputs)
+
+    @torch.inference_mode()
+    def _outputs(self, rows: list[Row], longest: int) -> Any:
+        """Pad the rows to `longest` tokens. Return their vectors (texts, width), or their logits (texts, labels)."""
         lengths = torch.tensor([[len(row["input_ids"])] for row in rows], device=self._device)
-        longest, pads = int(lengths.max()), {"input_ids": self._padding or 0}
+        pads = {"input_ids": self._padding or 0}
         if any(any(row.get("token_type_ids", ())) for row in rows):
             pads["token_type_ids"] = 0
         inputs = {
@@ -107,7 +134,7 @@ class TextEncoder:
         mask = torch.arange(longest, device=self._device) < lengths  # (texts, longest)
         output = self.model(**inputs, attention_mask=mask.long())
         if self.recipe.pooling == "labels":
-            return self._labels(output.logits.float())
+            return output.logits.float()
         states = output.last_hidden_state.float()  # (texts, longest, width)
         if self.recipe.pooling == "mean":
             vectors = (states * mask[..., None]).sum(1) / lengths
