@@ -12,7 +12,9 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -333,6 +335,30 @@ def test_a_timeout_below_the_round_trip_gets_the_messages_in_order(client: Clien
 
     wait_for(poll, "all messages have arrived")
     assert got == [(value, 0) for value in range(40)]
+
+
+@pytest.mark.parametrize("in_coroutine", [False, True])
+def test_a_loop_gets_its_message_from_a_pool_that_answers_after_the_timeout(
+    client: Client, monkeypatch: pytest.MonkeyPatch, in_coroutine: bool
+) -> None:
+    def send_at(due_s: float, message: Any) -> None:
+        time.sleep(max(0.0, due_s - time.monotonic()))
+        send(message)
+
+    def poll() -> Any:
+        assert empty.get(0.5) is None
+        if message := asyncio.run(queue.get_async(0.5)) if in_coroutine else queue.get(0.5):
+            got.append((message.value, message.attempts))
+            message.ack()
+        return got
+
+    queue, empty, send = client.queue(f"far-{in_coroutine}"), client.queue("far-empty"), client._connection.send
+    got: list[tuple[str, int]] = []
+    queue.put_many(["x"])
+    with ThreadPoolExecutor(1) as link, monkeypatch.context() as patch:
+        patch.setattr(client._connection, "send", lambda message: link.submit(send_at, time.monotonic() + 0.8, message))
+        wait_for(poll, "the message has arrived")
+    assert got == [("x", 0)]
 
 
 def test_commands_outlast_a_crash_of_the_coordinator(client: Client, folder: Path) -> None:

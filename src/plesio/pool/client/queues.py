@@ -187,6 +187,8 @@ class MessageQueue:
         With timeout 0, take only a message that is in the queue now, and raise TimeoutError if the pool does not answer.
         If a timeout between 0 and 0.5 s expires, the call waits up to 0.5 s more for a message that is on its way.
         On a slow link, the call also waits for messages that have begun to arrive.
+        If the pool answers more slowly than `timeout`, a call can return None although the queue has messages. Later calls
+        then wait for the pool's answer, for up to 30 s more.
         """
         if timeout is True:  # the first argument of `queue.Queue.get` is `block`
             raise UserError("get(True) would wait for only one second; write get() to wait without a limit")
