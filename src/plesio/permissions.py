@@ -52,6 +52,16 @@ def read(path: Path) -> bytes:
     return path.read_bytes()
 
 
+def write(path: Path, content: bytes) -> None:
+    """Write a file, but never through a planted link. Raises UserError as `check` does, and OSError."""
+    check_way(path.parent, must_exist=True)
+    try:
+        path.touch(exist_ok=False)  # this follows no link
+    except FileExistsError:
+        check_way(path, must_exist=True)
+    path.write_bytes(content)
+
+
 def check_way(path: Path, *, must_exist: bool = False) -> None:
     """Raise UserError if another user has created a part of this path in a public folder.
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy
 import pytest
 from safetensors.numpy import save_file
@@ -26,10 +27,12 @@ from plesio.pool import address
 from plesio.pool.client import embedded
 from plesio.pool.client.functions import from_anywhere
 from plesio.runs import code
+from plesio.training.core.spec import RunSpec
 from plesio.training.followers.shared import private_root, try_lock
 from plesio.training.launch import run_lock
 from plesio.training.remote import commands
 from plesio.training.reports.files import replace
+from plesio.training.strategies.text import parse
 from plesio.wire import token_file
 
 STRANGER, COLLEAGUE, NOBODY = 60001, 60002, 65534
@@ -305,3 +308,46 @@ def test_git_runs_no_command_of_a_planted_configuration(tmp_path: Path) -> None:
     with contextlib.suppress(UserError):  # a git before 2.38 accepts the repository
         code._find_files(tmp_path / "project")
     assert not (tmp_path / "ran").exists()
+
+
+def plant(file: Path, text: str) -> None:
+    file.write_text(text)
+    os.chown(file, STRANGER, STRANGER)
+
+
+@as_root
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize(
+    "command", ["resume run", "simulate public/cluster.toml", "run --strategy public/planted/a.py:plan script.py"]
+)
+def test_no_command_runs_a_planted_script_or_strategy(public: Path, command: str, typed_in: Callable[..., Any]) -> None:
+    plant(script := public / "planted/a.py", "open(__file__ + '.ran', 'w')")
+    plant(public / "cluster.toml", f"parameters = 100\nduration_s = 5\nstrategy = '{script}:x'\n[[learners]]\nstep_s = 1\n")
+    (public.parent / "script.py").write_text("import plesio\nplesio.join()\n")
+    spec = RunSpec(run="run", learners=1, schedule=parse("sync"), script=str(script))
+    (made(public.parent / "run", 0o755) / "run.json").write_bytes(msgspec.json.encode(spec))
+    assert f"belongs to the user {STRANGER}" in typed_in(public.parent, *command.split(), code=2)
+    assert not (public / "planted/a.py.ran").exists()
+
+
+@as_root
+def test_a_link_that_is_planted_while_a_trace_is_made_is_refused(
+    public: Path, typed_in: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def trace_and_plant(_: object) -> bytes:
+        (public / "trace.json").symlink_to(own)
+        os.lchown(public / "trace.json", STRANGER, STRANGER)
+        return b"{}"
+
+    (own := public.parent / "cluster.toml").write_text("parameters = 100\nduration_s = 5\n[[learners]]\nstep_s = 1\n")
+    monkeypatch.setattr("plesio.planning.wording.SimulationResult.trace", trace_and_plant)
+    assert "belongs to the user" in typed_in(public.parent, "simulate", own.name, "--trace", "public/trace.json", code=2)
+    assert own.read_text().startswith("parameters")
+
+
+@as_root
+def test_a_planted_gitignore_cannot_hide_the_users_code(public: Path) -> None:
+    (public / "settings.py").touch()
+    plant(public / ".gitignore", ".gitignore\nsettings.py\n")
+    with pytest.raises(UserError, match=".gitignore belongs to the user"):
+        code.pack(public)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import msgspec
 import pytest
 import torch
 
@@ -32,6 +33,8 @@ from plesio.training.regions.client import RegionClient
 from plesio.training.regions.root import Regions
 from plesio.training.regions.topology import SiteLink
 from plesio.training.reports.events import read_events
+from plesio.training.synchronizer.outer_state import OuterState
+from plesio.training.synchronizer.rounds import regional_sums
 from plesio.training.synchronizer.snapshots import digest
 from plesio.training.tensors.flat import Layout
 from plesio.wire import calls, server
@@ -215,13 +218,15 @@ def test_a_sum_is_not_decoded_unless_it_has_the_requested_shape() -> None:
     assert not decodes.called
 
 
-@pytest.mark.parametrize("fault", ["fails", "stalls", "floods"])
+@pytest.mark.parametrize("fault", ["fails", "stalls", "floods", "exaggerates"])
 def test_only_a_faulty_regional_synchronizer_is_dropped(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "STALLED_S", 1 if fault == "stalls" else calls.STALLED_S)
 
     async def answer(link: calls.CallLink, request: Any, payload: Any) -> bytes:
         if request.tree.site.name == "good":
             return sums.encode(torch.ones(4), "none").to_bytes()
+        if fault == "exaggerates":
+            return sums.encode(torch.full((4,), 1e5), "none").to_bytes()
         if fault == "floods":
             await link.call(m.Echo(), b"a payload")
         return await asyncio.Future() if fault == "stalls" else b"garbage"
@@ -235,10 +240,13 @@ def test_only_a_faulty_regional_synchronizer_is_dropped(fault: str, monkeypatch:
         for name in ("good", "bad"):
             link = await calls.connect(*listener.address, "t" * 32, None, m.CALLS, answer)
             await link.call(m.RegisterSite(m.Site(name, name, "127.0.0.1", 1)))
-        pushes = [(m.StoredPush(name, (), 0.0), "", 1.0) for name in ("good", "bad")]
+        held: Any = [(mock.Mock(digest=""), mock.Mock(stored=m.StoredPush(name, ((0, 4),), 0.0))) for name in regions.sites]
+        order, outer = mock.Mock(version=Version(1, 1), factors=(0.5, 0.5), codec="none"), OuterState("none")
+        regions.versions = mock.Mock(strategy_of=lambda _: mock.Mock(kind="local"))
+        assert not outer.excess(1.0, "local")  # an ordinary push
         while "bad" in regions.sites:
             with pytest.raises(WireError, match="region bad: "):
-                await regions.sum(Version(1, 1), (0, 4), pushes, "none", "")
+                await regional_sums(order, held, regions, outer)
         assert list(regions.sites) == ["good"]
         await listener.close()
 
@@ -283,3 +291,9 @@ def test_a_region_reaches_a_run_whose_address_is_the_first_of_a_list(stack: cont
     sites = Sites(stack, tmp_path, "--strategy localsgd --until-tokens 160", "exact")
     sites.start(f"run --parent {sites.address},127.0.0.1:{free_port()} --region eu --learners 0 --name n")
     wait_for(lambda: any(x["regions"] for x in sites.events("RegionsChanged")), "the region is connected", WAIT_S)
+
+
+def test_a_request_for_a_sum_cannot_carry_a_long_name_to_each_node_of_its_tree() -> None:
+    request = m.SumChunk(Version(1, 1), m.Subtree(m.Site("a", "a", "a", 1), (), ()), (0, 1), (0, 1), "none", "x" * 900_000)
+    with pytest.raises(msgspec.ValidationError, match="length"):
+        msgspec.msgpack.decode(m.encode(request), type=m.SumChunk)

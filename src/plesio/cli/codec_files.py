@@ -168,7 +168,7 @@ def write(out: Path, tensors: dict[str, Tensor], metadata: dict[str, str]) -> No
     if out.exists():
         raise UserError(f"{out} exists; choose another name with --out, or delete that file")
     partial = out.with_name(f".{out.name}.{os.getpid()}")
-    permissions.check_way(partial)
+    permissions.write(partial, b"")
     try:
         save_file(tensors, partial, metadata=metadata)
         partial.rename(out)

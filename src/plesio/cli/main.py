@@ -299,7 +299,7 @@ def resume(
     if ranks and spec.ranks == 1:
         raise UserError(f"{run_dir} was started without --ranks, so it cannot be resumed with that option")
     _check_total(spec.learners, spec.started_learners, listen)
-    found = scripts.find(script, False) if script else spec.script
+    found = scripts.find(script, False) if script else scripts.trusted(spec.script)
     kept = keep_snapshots or spec.keep_snapshots
     spec = msgspec.structs.replace(spec, script=found, ranks=ranks or spec.ranks, keep_snapshots=kept)
     options = launch.RunOptions(

@@ -9,6 +9,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from plesio import permissions
 from plesio.version import VERSION
 
 
@@ -27,5 +28,5 @@ def write_results(path: Path, result: dict[str, Any]) -> None:
     """Replace a result file. An interruption leaves the old file intact."""
     path.parent.mkdir(parents=True, exist_ok=True)
     unfinished = path.with_suffix(".tmp")
-    unfinished.write_text(json.dumps(result, indent=1) + "\n")
+    permissions.write(unfinished, f"{json.dumps(result, indent=1)}\n".encode())
     unfinished.replace(path)

@@ -10,6 +10,7 @@ from typing import Any
 
 from typer.core import TyperCommand
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.processes.launcher import MODULE
 
@@ -78,6 +79,14 @@ def check(script: str) -> None:
         )
     if not script.startswith(MODULE) and not Path(script).is_file():
         raise UserError(f"script {script!r} does not exist any more; name its new path with `plesio resume --script`")
+
+
+def trusted(script: str) -> str:
+    """Return the script that a run has stored. Raises UserError if it is missing, or if another user may have planted it."""
+    check(script)
+    if not script.startswith(MODULE):
+        permissions.check_way(Path(script), must_exist=True)
+    return script
 
 
 def name_of(script: str) -> str:

@@ -108,7 +108,9 @@ def run(job: ProcessJob) -> None:
                 permissions.import_from(os.getcwd())
             runpy.run_module(script.removeprefix(MODULE), run_name="__main__", alter_sys=True)
         elif script:
-            permissions.import_from(os.path.dirname(os.path.abspath(script)))
+            permissions.import_from(folder := os.path.dirname(os.path.abspath(script)))
+            if permissions.is_public(folder):
+                permissions.check_way(Path(script), must_exist=True)
             runpy.run_path(os.path.abspath(script), run_name="__main__")
         else:
             ignore_sigterm()

@@ -102,6 +102,7 @@ def _is_secret(path: Path, token: str) -> bool:
 
 def _find_files(folder: Path) -> Iterable[Path]:
     """Return the files that git does not ignore, but of `runs` only tracked ones. Raises UserError if git cannot tell."""
+    permissions.check_way(folder / ".gitignore")  # a planted one could ignore itself, and so escape the check in `pack`
     if any((x / ".git").exists() for x in (folder, *folder.resolve().parents)):
         names = _git(folder, "ls-files", "-z", "-t", "--cached", "--others", "--exclude-standard")
         if names is not None:

@@ -10,6 +10,7 @@ from typing import Annotated, Optional
 import typer
 from msgspec.structs import replace
 
+from plesio import permissions
 from plesio.cli.options import AsJson, writing_to
 from plesio.cli.output import print_json, say
 from plesio.errors import UserError
@@ -53,7 +54,7 @@ def simulate(
     for path, content in ((trace, result.trace), (picture, lambda: result.picture().encode())):
         if path is not None:
             with writing_to(path, "choose another file"):
-                path.write_bytes(content())
+                permissions.write(path, content())
     if as_json:
         print_json(result.numbers())
 

@@ -97,7 +97,7 @@ def save(cells: list[Cell], conditions: Conditions, what: str, out: Path | None)
     if out is not None:
         with writing_to(out, "choose another folder with --out"):
             write_results(out / "results.json", found)
-            (out / "report.html").write_text(results.as_page(cells, rows, what))
+            permissions.write(out / "report.html", results.as_page(cells, rows, what).encode())
     return found
 
 

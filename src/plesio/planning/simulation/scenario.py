@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, inspect
 
+from plesio import permissions
 from plesio.errors import UserError
 
 Positive = Annotated[float, Meta(gt=0, le=1e18)]
@@ -165,7 +166,7 @@ def load_scenario(source: str | Path | Mapping[str, Any]) -> ClusterScenario:
     if isinstance(source, Mapping):
         return _checked(source)
     try:
-        return _checked(tomllib.loads(Path(source).read_text(encoding="utf-8-sig")))
+        return _checked(tomllib.loads(permissions.read(Path(source)).decode("utf-8-sig")))
     except (OSError, ValueError, UserError) as error:
         raise UserError(f"{source}: {getattr(error, 'strerror', error)}") from error
 

@@ -14,6 +14,7 @@ ROLE = "regional"
 EVERYWHERE = ("0.0.0.0", "::")  # noqa: S104
 NAME_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,59}\Z"
 RegionName = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
+ShortText = Annotated[str, msgspec.Meta(max_length=64)]  # each node of a tree gets a copy, so it must be small
 Offset = Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
 
 
@@ -84,8 +85,8 @@ class SumChunk(WireMessage, frozen=True):
     tree: Subtree
     span: tuple[Offset, Offset]
     chunk: tuple[Offset, Offset]
-    codec: str
-    stream: str
+    codec: ShortText
+    stream: ShortText
 
 
 class StoredVersion(msgspec.Struct, frozen=True, array_like=True):

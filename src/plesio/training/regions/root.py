@@ -146,7 +146,7 @@ class Regions:
             try:
                 sums.add_packet(await link.call(request), part := sums.zeros(request.chunk[1] - request.chunk[0], layout))
                 if (largest := float(part.abs().max())) > limit:
-                    raise CodecError(f"its sum has the value {largest:.3g}; the limit for joined learners is {limit:.3g}")
+                    raise CodecError(f"its sum has the value {largest:.3g}, but the limit is {limit:.3g}")
             except (WireError, CodecError) as error:
                 failed.setdefault(request.tree.site.name, request.tree)
                 raise WireError(f"region {request.tree.site.region}: {error}") from error

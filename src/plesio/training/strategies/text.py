@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.registry import STRATEGIES
 from plesio.training.strategies.barrier import All, Bounded, Free, Quorum
@@ -117,6 +118,7 @@ def _from_python(text: str) -> list[Phase]:
     path, _, name = text.rpartition(":") if not text.endswith(".py") else (text, "", "")
     if not name or not Path(path).is_file():
         raise UserError(f"--strategy {text!r} must name a file and a variable in it, such as plans.py:mine")
+    permissions.check_way(Path(path), must_exist=True)
     try:
         found = runpy.run_path(path, run_name="strategy").get(name)
         subclass = _subclass_in(found)

@@ -196,10 +196,14 @@ class OuterState:
         elif kind == "replicated":
             read_step(rule)
 
+    def limit(self, kind: Kind) -> float:
+        """Return the largest absolute value that `excess` accepts now."""
+        known = max(1.0, self._largest_parameter, self._largest_delta)
+        return min(LARGEST, GROWTH * known) if kind == "local" and self._largest_delta else LARGEST
+
     def excess(self, largest: float, kind: Kind) -> str:
         """Return why a push with this largest absolute value would destroy the model, or '' if it would not."""
-        known = max(1.0, self._largest_parameter, self._largest_delta)
-        if not largest <= (min(LARGEST, GROWTH * known) if kind == "local" and self._largest_delta else LARGEST):
+        if not largest <= self.limit(kind):
             return f"its update contains the value {largest:.3g}, which is far too large"
         if kind == "local":
             self._largest_delta = max(self._largest_delta, largest)
