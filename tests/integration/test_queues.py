@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import gc
 import os
@@ -337,28 +338,43 @@ def test_a_timeout_below_the_round_trip_gets_the_messages_in_order(client: Clien
     assert got == [(value, 0) for value in range(40)]
 
 
-@pytest.mark.parametrize("in_coroutine", [False, True])
-def test_a_loop_gets_its_message_from_a_pool_that_answers_after_the_timeout(
-    client: Client, monkeypatch: pytest.MonkeyPatch, in_coroutine: bool
-) -> None:
+@pytest.fixture
+def far(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """Yield the client, whose requests now take 0.8 s to reach the pool."""
+
     def send_at(due_s: float, message: Any) -> None:
         time.sleep(max(0.0, due_s - time.monotonic()))
         send(message)
 
-    def poll() -> Any:
-        assert empty.get(0.5) is None
-        if message := asyncio.run(queue.get_async(0.5)) if in_coroutine else queue.get(0.5):
-            got.append((message.value, message.attempts))
-            message.ack()
-        return got
-
-    queue, empty, send = client.queue(f"far-{in_coroutine}"), client.queue("far-empty"), client._connection.send
-    got: list[tuple[str, int]] = []
-    queue.put_many(["x"])
+    send = client._connection.send
     with ThreadPoolExecutor(1) as link, monkeypatch.context() as patch:
         patch.setattr(client._connection, "send", lambda message: link.submit(send_at, time.monotonic() + 0.8, message))
-        wait_for(poll, "the message has arrived")
-    assert got == [("x", 0)]
+        yield client
+
+
+@pytest.mark.parametrize("in_coroutine", [False, True])
+def test_a_loop_gets_its_message_from_a_pool_that_answers_after_the_timeout(far: Client, in_coroutine: bool) -> None:
+    def poll() -> bool:
+        assert far.queue("far-empty").get(0.5) is None
+        if message := asyncio.run(queue.get_async(0.5)) if in_coroutine else queue.get(0.5):
+            assert (message.value, message.attempts) == ("x", 0)
+            message.ack()
+        return message is not None
+
+    (queue := far.queue(f"far-{in_coroutine}")).put_many(["x"])
+    wait_for(poll, "the message has arrived")
+
+
+def test_a_loop_sees_an_event_and_gets_a_lock_if_the_pool_answers_after_the_timeout(far: Client) -> None:
+    def try_lock() -> bool:
+        with contextlib.suppress(TimeoutError):
+            far.lock("far").acquire(0.1).release()
+            return True
+        return False
+
+    far.event("far").set()
+    wait_for(lambda: asyncio.run(far.event("far").wait_async(0.5)), "the event is seen")
+    wait_for(try_lock, "the lock is acquired")
 
 
 def test_commands_outlast_a_crash_of_the_coordinator(client: Client, folder: Path) -> None:

@@ -17,16 +17,13 @@ from plesio.errors import LeaseLost, PlesioError, UserError
 from plesio.pool.client import notices
 from plesio.pool.client.error_texts import ACK_BLOCKS_LOOP
 from plesio.pool.client.future import in_loop, wait_for_event
-from plesio.pool.client.link import Link
+from plesio.pool.client.link import LateAnswers, Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import check_timeout, name_of
 from plesio.pool.core.stimuli import TakeMessages
 from plesio.pool.worker import context
 
-ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
-LATE_S = 30.0  # a call waits at most this long after its timeout, if the previous delivery came too late
-MAX_EXPIRED = 1000  # how many expired requests a client remembers
 ALIVE_S = 5.0  # while acks are deferred, the client tells the pool this often that it does not hang
 MAX_SOURCES = 10_000  # how many names of queues a client remembers
 NOBODY = -1  # the sender of a message to a queue that this client reads; a wait for it could deadlock
@@ -48,10 +45,9 @@ class MessageConsumer:
         self._link = link
         self._unsent: list[msgspec.Struct] = []  # released acks, for the next flush
         self._sources: set[str] = set()  # the queues and topics that this client reads
-        self._expired: dict[int, tuple[str, float]] = {}  # number of an expired request -> its queue, and when it expired
-        self._late_s: dict[str, float] = {}  # by queue: how long after its request's timeout the newest delivery came
+        self._late = LateAnswers(link)
         self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
-        self._lock = threading.RLock()  # guards `messages`, `_expired`, `_unsent` and `_wake`
+        self._lock = threading.RLock()  # guards `messages`, `_unsent` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
     @property
@@ -75,8 +71,10 @@ class MessageConsumer:
             self._link.send(request)
             if timeout == 0:
                 self._link.ask("waiting", queue)  # the pool answers after it has sent the messages that the queue has now
-            elif not self._link.wait_until(lambda: self.messages.arrived(request.number), timeout):
-                self._wait_for_pool(request, self._extra_s(request, timeout))
+            else:
+                self._link.wait_until(lambda: self.messages.arrived(request.number), timeout)
+                if extra_s := self._extra_s(request, timeout):
+                    self._late.wait(extra_s)
         except BaseException:
             self._end(request.number, keep=False)
             raise
@@ -96,8 +94,8 @@ class MessageConsumer:
                 await asyncio.to_thread(self._link.ask, "waiting", queue)
             else:
                 await wait_for_event(arrived, timeout)
-                if not self.messages.arrived(request.number) and (extra_s := self._extra_s(request, timeout)):
-                    await asyncio.to_thread(self._wait_for_pool, request, extra_s)
+                if extra_s := self._extra_s(request, timeout):
+                    await asyncio.to_thread(self._late.wait, extra_s)
             self._link.check()
         except BaseException:
             self._end(request.number, keep=False)
@@ -107,25 +105,11 @@ class MessageConsumer:
     def _request(self, queue: str, count: int, hold_s: float) -> TakeMessages:
         if len(self._sources) > MAX_SOURCES:
             self._sources.clear()
-            self._late_s.clear()
         self._sources.update((queue, queue.rpartition("/")[0]))
         return self.messages.request(queue, count, hold_s)
 
     def _extra_s(self, request: TakeMessages, timeout: float | None) -> float:
-        """Record that a request's timeout has expired. Return how long to wait for a delivery that may be on its way."""
-        with self._lock:
-            self._expired[request.number] = request.queue, time.monotonic()
-            if len(self._expired) > MAX_EXPIRED:
-                del self._expired[next(iter(self._expired))]
-        if late_s := self._late_s.pop(request.queue, 0.0):
-            return min(ROUND_TRIP_S + 2 * late_s, LATE_S)
-        return ROUND_TRIP_S if timeout is not None and (timeout < ROUND_TRIP_S or self._link.is_receiving()) else 0.0
-
-    def _wait_for_pool(self, request: TakeMessages, extra_s: float) -> None:
-        """Wait for one round trip. Otherwise a shorter timeout would never get a message, even from a full queue."""
-        if extra_s:
-            with contextlib.suppress(TimeoutError):
-                self._link.ask("waiting", request.queue, extra_s)
+        return self._late.extra_s(request.number, request.queue, timeout, arrived=self.messages.arrived(request.number))
 
     def _end(self, number: int, keep: bool = True) -> e.DeliverMessages | None:
         """End a request. Return its messages, or None if none have arrived. With keep=False, also requeue them."""
@@ -264,8 +248,7 @@ class MessageConsumer:
             with self._lock:
                 unwanted = self.messages.receive(message)
                 wake = self._wake.get(message.number)
-                if expired := self._expired.pop(message.number, None):
-                    self._late_s[expired[0]] = time.monotonic() - expired[1]
+            self._late.add_answer(message.number)
             if wake is not None:
                 wake()
             if unwanted is not None:

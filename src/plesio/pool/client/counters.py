@@ -116,7 +116,10 @@ class Event:
         return _value(await self._requests.call_async(self._change(GET))) == 1
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the event is set. Return False if that takes longer than `timeout` seconds."""
+        """Wait until the event is set. Return False if that takes longer than `timeout` seconds.
+
+        If the pool answers slowly, the call can wait beyond its timeout, as `MessageQueue.get` does.
+        """
         with contextlib.suppress(TimeoutError):
             self._requests.call(self._wait(this_thread(), timeout), timeout or None)
             return True

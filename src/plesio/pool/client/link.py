@@ -1,13 +1,20 @@
-"""The methods of PoolConnection that TaskSubmitter, MessageConsumer and LockRequests call."""
+"""The connection as TaskSubmitter, MessageConsumer and LockRequests see it: its methods, and how late its answers are."""
 
 from __future__ import annotations
 
+import contextlib
+import threading
+import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
 import msgspec
 
 from plesio.pool.client.dial import Address
+
+ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
+LATE_S = 30.0  # a call waits at most this long after its timeout
+REMEMBERED = 1000  # how many expired requests, and how many subjects, LateAnswers keeps
 
 
 class Link(Protocol):
@@ -27,3 +34,41 @@ class Link(Protocol):
     def command(self, command: msgspec.Struct) -> None: ...
     def ask(self, what: str, argument: str = "", timeout: float = ...) -> Any: ...
     def wait_until(self, condition: Callable[[], bool], timeout: float | None) -> bool: ...
+
+
+class LateAnswers:
+    """Decides how long a call waits after its timeout, for an answer that may be on its way. Any thread may use it.
+
+    Without this wait, a timeout below the round trip would never get a message from a full queue, or a free lock.
+    A `subject` is the queue, lock or event that a request waits for.
+    """
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._lock = threading.RLock()
+        self._expired: dict[int, tuple[str, float]] = {}  # number of an expired request -> its subject, and when it expired
+        self._late_s: dict[str, float] = {}  # by subject: how long after its request's timeout the newest answer came
+
+    def extra_s(self, number: int, subject: str, timeout: float | None, *, arrived: bool) -> float:
+        """Call this when the wait for a request's answer has ended. Return the seconds for `wait`, or 0."""
+        with self._lock:
+            late_s = self._late_s.pop(subject, 0.0)
+            if arrived or timeout is None:
+                return 0.0
+            self._expired[number] = subject, time.monotonic()
+            for table in (self._expired, self._late_s):
+                while len(table) > REMEMBERED:
+                    del table[next(iter(table))]  # type: ignore[arg-type]
+        is_due = late_s or timeout < ROUND_TRIP_S or self._link.is_receiving()
+        return min(ROUND_TRIP_S + 2 * late_s, LATE_S) if is_due else 0.0
+
+    def wait(self, extra_s: float) -> None:
+        """Wait for one round trip, but for at most `extra_s` seconds."""
+        with contextlib.suppress(TimeoutError):
+            self._link.ask("embedded", "", extra_s)
+
+    def add_answer(self, number: int) -> None:
+        """Record that the answer to a request has arrived."""
+        with self._lock:
+            if expired := self._expired.pop(number, None):
+                self._late_s[expired[0]] = time.monotonic() - expired[1]

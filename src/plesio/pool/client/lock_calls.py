@@ -21,7 +21,7 @@ import msgspec
 
 from plesio.errors import LeaseLost, UserError, WouldDeadlock
 from plesio.pool.client.future import Future, in_loop, wait_for_event
-from plesio.pool.client.link import Link
+from plesio.pool.client.link import LateAnswers, Link
 from plesio.pool.client.notices import say
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
@@ -116,6 +116,7 @@ class LockRequests:
     def begin_session(self, session: str) -> None:
         """Begin without requests. A forked process calls this again, so that its inherited locks and counters work."""
         self._requests = ClientLocks(session)
+        self._late = LateAnswers(self._link)
         self._lock = threading.Lock()  # guards `_requests` and `_wake`; its holder must not acquire another lock
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
         self._unreported: dict[int, tuple[float, LockRequest]] = {}  # by request number: (when its notice is due, request)
@@ -147,6 +148,8 @@ class LockRequests:
             self._link.wait_until(lambda: self._requests.arrived(request.number), timeout)
             if self._left_barrier(request):
                 self.call(lambda requests: requests.release(request.number))
+            elif extra_s := self._extra_s(request, timeout):
+                self._late.wait(extra_s)
         except BaseException:
             self._give_up(request.number)
             raise
@@ -166,6 +169,8 @@ class LockRequests:
             self._link.check()
             if self._left_barrier(request):
                 await self.call_async(lambda requests: requests.release(request.number))
+            elif extra_s := self._extra_s(request, timeout):
+                await asyncio.to_thread(self._late.wait, extra_s)
         except BaseException:
             self._give_up(request.number)
             raise
@@ -180,6 +185,10 @@ class LockRequests:
             self._at_barriers[request.number] = execution
         self._unreported[request.number] = time.monotonic() + NOTICE_S, request
         return request
+
+    def _extra_s(self, request: LockRequest, timeout: float | None) -> float:
+        subject = f"{request.kind} {request.name}" if isinstance(request, Acquire) else ""
+        return self._late.extra_s(request.number, subject, timeout, arrived=self._requests.arrived(request.number))
 
     def _left_barrier(self, request: LockRequest) -> bool:
         """Did a wait at a barrier time out? If so, the caller must tell the pool, or the pool still counts the wait."""
@@ -240,6 +249,7 @@ class LockRequests:
                 release = self._requests.receive(message)
                 wake = self._wake.get(message.number)
                 self._unreported.pop(message.number, None)
+            self._late.add_answer(message.number)
             if wake is not None:
                 wake()
             if release is not None:

@@ -133,6 +133,7 @@ class Lock:
         """Acquire the lock, as soon as it is free. Raises TimeoutError if that takes longer than `timeout` seconds.
 
         With `blocking=False`, return False if the lock is not free now, as `threading.Lock` does.
+        If the pool answers slowly, the call can wait beyond its timeout, as `MessageQueue.get` does.
         """
         owner, (timeout, blocking) = this_thread(), _read_wait(timeout, blocking)
         make, number = self._acquire(owner, timeout, timeout is None), 0
