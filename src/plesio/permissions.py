@@ -58,6 +58,9 @@ def write(path: Path, content: bytes) -> None:
     try:
         path.touch(exist_ok=False)  # this follows no link
     except FileExistsError:
+        if path.is_symlink() and not os.path.lexists(target := path.parent / path.readlink()) and not path.exists():
+            _check_owner(path.absolute())
+            write(target, b"")  # the user's own link to a file that does not exist yet
         check_way(path, must_exist=True)
     path.write_bytes(content)
 

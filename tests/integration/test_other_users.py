@@ -351,3 +351,28 @@ def test_a_planted_gitignore_cannot_hide_the_users_code(public: Path) -> None:
     plant(public / ".gitignore", ".gitignore\nsettings.py\n")
     with pytest.raises(UserError, match=".gitignore belongs to the user"):
         code.pack(public)
+
+
+@as_root
+@pytest.mark.timeout(60)
+def test_a_planted_link_to_a_script_is_refused(public: Path, typed_in: Callable[..., Any]) -> None:
+    plant(script := public / "planted/a.py", "import plesio\nplesio.join()\n")
+    (public / "train.py").symlink_to(script)
+    os.lchown(public / "train.py", STRANGER, STRANGER)
+    assert "train.py belongs to the user" in typed_in(public.parent, "run", "public/train.py", code=2)
+
+
+def test_a_file_is_written_through_the_users_own_dangling_link(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("new")
+    permissions.write(tmp_path / "link", b"x")
+    assert (tmp_path / "new").read_bytes() == b"x"
+
+
+@pytest.mark.timeout(60)
+def test_resume_does_not_start_the_script_of_a_pools_member(tmp_path: Path, typed_in: Callable[..., Any]) -> None:
+    (folder := tmp_path / "runs/r").mkdir(parents=True)
+    spec = RunSpec(run="r", learners=1, schedule=parse("sync"), script="-m this")
+    (folder / "run.json").write_bytes(msgspec.json.encode(spec))
+    for file in (tmp_path / "lock", folder / run_lock.POOLED_FILE):
+        file.touch()
+    assert f"`plesio runs resume r --dir {tmp_path}`" in typed_in(tmp_path, "resume", "runs/r", code=2)

@@ -24,6 +24,7 @@ from tests.serving import tiny
 from tests.serving.test_text_engine import run, text
 
 pytestmark = pytest.mark.usefixtures("one_thread")
+LONG_ROPE = {"rope_parameters": {"rope_type": "longrope", "short_factor": [1.0] * 4, "long_factor": [8.0] * 4}}
 
 
 def settings(name: str, **options: Any) -> ReplicaSettings:
@@ -166,10 +167,16 @@ def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("family", "sizes"),
-    [("fnet", {"intermediate_size": 32}), ("convbert", {"num_attention_heads": 2}), ("xlnet", {"n_head": 2, "d_model": 32})],
+    [
+        ("fnet", {"intermediate_size": 32}),
+        ("convbert", {"num_attention_heads": 2}),
+        ("xlnet", {"n_head": 2, "d_model": 32}),
+        ("gpt2", {"n_head": 2, "pad_token_id": -1}),
+        ("phi3", {"num_attention_heads": 4, "pad_token_id": 0, "original_max_position_embeddings": 8, **LONG_ROPE}),
+    ],
 )
 def test_a_result_does_not_depend_on_its_batch_even_if_the_model_notices_padding(
-    tmp_path: Path, family: str, sizes: dict[str, int]
+    tmp_path: Path, family: str, sizes: dict[str, Any]
 ) -> None:
     tokenizer, texts = tiny.tokenizer(), ["good", "a much longer text", "nice"]
     torch.manual_seed(0)

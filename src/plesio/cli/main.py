@@ -292,10 +292,16 @@ def resume(
 ) -> None:
     """Continue a run that was stopped or killed."""
     from plesio.cli import launch
+    from plesio.training.launch.run_lock import POOLED_FILE, resume_command
     from plesio.training.remote.commands import locate
 
     run_dir, url = locate(folder, runs)
     spec = launch.read_spec(run_dir, url)
+    if (pooled := run_dir / POOLED_FILE).exists():
+        raise UserError(
+            f"{run_dir} is a pool's run, and any member of the pool can choose its script; use `{resume_command(run_dir)}`. "
+            f"To continue a copy on this machine, check `script` and `argv` in its run.json, and delete its {pooled.name}"
+        )
     if ranks and spec.ranks == 1:
         raise UserError(f"{run_dir} was started without --ranks, so it cannot be resumed with that option")
     _check_total(spec.learners, spec.started_learners, listen)

@@ -67,6 +67,8 @@ def find(script: str, module: bool) -> str:
     if not Path(script).is_file():
         hint = f"; to start a module, write `-m {script}`" if _module_exists(script) else ""
         raise UserError(f"script {script!r} does not exist; give the path of a Python file{hint}")
+    if permissions.is_public(str(Path(script).parent)):  # `resolve` would hide a planted link from the learners' check
+        permissions.check_way(Path(script), must_exist=True)
     return str(Path(script).resolve())
 
 

@@ -123,6 +123,7 @@ def newest_run(runs: Path) -> Path:
 def follow(run_dir: Path, screen: Screen, once: bool) -> None:
     """Show a run from its files until it has ended. Raises UserError if the run has written nothing after START_S."""
     folder, until_s, quiet = RunFolder(run_dir), time.monotonic() + START_S, False
+    resume = run_lock.resume_command(run_dir)
     while True:
         abandoned = run_lock.is_abandoned(run_dir)  # first, because the run may finish while its files are read
         status = folder.status(time.time())
@@ -130,16 +131,14 @@ def follow(run_dir: Path, screen: Screen, once: bool) -> None:
             last = once or bool(status.finished) or abandoned
             screen.show(status, last)
             if abandoned and not status.finished:
-                screen.say(f"the run was stopped or has crashed; continue it with `plesio resume {run_dir}`")
+                screen.say(f"the run was stopped or has crashed; continue it with `{resume}`")
             if last:
                 return
         elif time.monotonic() > until_s:
             raise UserError(f"the run in {run_dir} has written nothing yet; see its logs in {run_dir / 'logs'}")
         was_quiet, quiet = quiet, status is not None and time.time() - folder.written_unix_s > QUIET_S
         if quiet and not was_quiet:
-            screen.say(
-                f"nothing new for {QUIET_S:.0f} s; if the run was stopped, continue it with `plesio resume {run_dir}`"
-            )
+            screen.say(f"nothing new for {QUIET_S:.0f} s; if the run was stopped, continue it with `{resume}`")
         time.sleep(POLL_S)
 
 

@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import tarfile
 import tempfile
+from codecs import BOM_UTF8, BOM_UTF16
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path, PurePosixPath
 
@@ -37,7 +38,7 @@ TOKEN_BYTES = 1 << 14  # no token is longer
 # The first line of a key in PEM format, and the beginning of its content. The key may be indented, in a string, or in XML.
 PRIVATE_KEY = re.compile(
     rb"PRIVATE KEY-----(?:\\[rn]|b['\"]|&#\w{1,4};|<br ?/?>|\W){1,80}(?:Proc-Type:|(?:\\?[A-Za-z0-9+/](?:\r?\n)?){40})"
-    rb"|PRIVATE KEY-----[\s\S]{1,200}?(?:M|b3Bl)[A-Za-z0-9+/]{60}"  # DER or OpenSSH, after code or markup
+    rb"|PRIVATE KEY-----[\s\S]{1,200}?(?:(?:M|b3Bl)[A-Za-z0-9+/]{60}|DEK-Info: [\w-]+,\w{16})"  # after code or markup
 )
 
 
@@ -47,7 +48,7 @@ def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda word
     `token`: the pool's token, whose file is left out under any name. `say`: gets a line for each secret or link left out.
     """
     buffer, total = io.BytesIO(), 0
-    with tarfile.open(fileobj=buffer, mode="w", format=tarfile.USTAR_FORMAT) as archive:
+    with tarfile.open(fileobj=buffer, mode="w", format=tarfile.PAX_FORMAT) as archive:
         for count, path in enumerate(_find_code(folder, token, say), 1):
             total += path.stat().st_size
             if total > MAX_BYTES or count > MAX_FILES:
@@ -68,11 +69,11 @@ def _find_code(folder: Path, token: str, say: Callable[[str], None]) -> Iterator
     """Yield the plain files in `folder` that are neither secrets nor in a folder of plesio, sorted by name."""
 
     @functools.cache
-    def is_own(inner: Path) -> bool:
-        return inner != folder and (is_own(inner.parent) or _is_own_folder(inner))
+    def is_skipped(inner: Path) -> bool:  # git still lists the tracked files of a folder that a link has replaced
+        return inner != folder and (is_skipped(inner.parent) or inner.is_symlink() or _is_own_folder(inner))
 
     for path in sorted(_find_files(folder)):
-        if is_own(path.parent):
+        if is_skipped(path.parent):
             continue
         if path.is_symlink():
             say(f"{path.relative_to(folder)} is not sent to the pool, because it is a symbolic link")
@@ -93,7 +94,8 @@ def _is_secret(path: Path, token: str) -> bool:
     if is_private and path.name.startswith("journal.db"):
         return True
     content = path.read_bytes().strip() if status.st_size <= MAX_BYTES else b""  # `pack` refuses a larger file
-    if (token and content == token.encode()) or PRIVATE_KEY.search(content.replace(b"\0", b"")):  # UTF-16 has zeros
+    text = content.replace(b"\0", b"").lstrip(BOM_UTF8 + BOM_UTF16).strip()  # UTF-16 has zeros
+    if (token and token.encode() in (content, text)) or PRIVATE_KEY.search(text):
         return True
     if SECRET_NAME.fullmatch(path.name) and len(content) <= TOKEN_BYTES:
         return re.fullmatch(rb"\S{16,}", content) is not None

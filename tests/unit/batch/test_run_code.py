@@ -221,3 +221,24 @@ def test_each_symbolic_link_that_is_left_out_is_named(source: Path, in_git: bool
     said: list[str] = []
     assert not {"data", "main.py"} & set(names(code.pack(source, say=said.append)[1]))
     assert said == [f"{name} is not sent to the pool, because it is a symbolic link" for name in ("data", "main.py")]
+
+
+def test_no_file_is_sent_through_a_link_that_has_replaced_a_tracked_folder(source: Path) -> None:
+    for words in (["init", "-q"], ["add", "pkg"]):
+        subprocess.run(["git", *words], cwd=source, check=True, timeout=60)
+    (source / "pkg").symlink_to((source / "pkg").rename(source.with_name(f"{source.name}-private")))
+    assert not [name for name in names(code.pack(source)[1]) if name.startswith("pkg")]
+
+
+def test_a_file_with_a_long_name_arrives(source: Path, tmp_path: Path) -> None:
+    (source / (name := "ü" * 101)).write_text("x")
+    code.unpack(code.pack(source)[1], tmp_path / "unpacked")
+    assert (tmp_path / "unpacked" / name).read_text() == "x"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_secrets_that_a_windows_editor_has_saved_are_left_out(source: Path, encoding: str) -> None:
+    (source / "a.txt").write_text(f"{(token := 'a1' * 16)}\r\n", encoding)
+    lines = "BEGIN RSA PRIVATE KEY" + "-" * 5, "Proc-Type: 4,ENCRYPTED", "DEK-Info: AES-128-CBC," + "0F" * 16
+    (source / "b.xml").write_text("".join(f"<l>{line}</l>" for line in lines), encoding)
+    assert not {"a.txt", "b.xml"} & set(names(code.pack(source, token)[1]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import Any, NamedTuple
 
 import torch
@@ -83,6 +84,12 @@ class TextEncoder:
 
     def check_padding(self, texts: list[str]) -> None:
         """From now on, batch only texts of equal length if padding changes the model's results, as with FNet or XLNet."""
+        config = self.model.config
+        rope = str(getattr(config, "rope_parameters", ""))  # longrope scales all positions by the batch's longest text
+        is_sparse = getattr(config, "attention_type", "") == "block_sparse"  # a short text would switch BigBird's mode
+        if "longrope" in rope or is_sparse or not 0 <= (self._padding or 0) < getattr(config, "vocab_size", math.inf):
+            self._may_pad = False
+            return
         tolerance = max(1e-4, 4 * torch.finfo(self.model.dtype).eps)
         for row in map(self._tokenize, texts):
             if 0 < (length := len(row["input_ids"])) < self.longest:

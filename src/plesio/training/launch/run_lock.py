@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shlex
 import signal
 import socket
 import time
@@ -43,6 +44,15 @@ def holding(run_dir: Path, address: str, say: Callable[[str], None], take_over: 
         file.truncate(0)
         file.write(msgspec.json.encode(RunOwner(os.getpid(), socket.gethostname(), address)))
         yield
+
+
+def resume_command(run_dir: Path) -> str:
+    """Return the command that continues a run. A pool's run continues on the pool, because a member chose its script."""
+    if not (run_dir / POOLED_FILE).exists():
+        return shlex.join(["plesio", "resume", str(run_dir)])
+    pool = (folder := run_dir.resolve()).parent.parent
+    where = ["--dir", str(pool)] if (pool / "lock").exists() else []  # a fetched copy lies elsewhere
+    return shlex.join(["plesio", "runs", "resume", folder.name, *where])
 
 
 def is_abandoned(run_dir: Path) -> bool:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import itertools
-import shlex
 from typing import Any
 
 from plesio.errors import PlesioError
+from plesio.training.launch.run_lock import resume_command
 from plesio.training.protocol import Status
 from plesio.training.reports import chart_sections as sections
 from plesio.training.reports.charts import Point, Series, line_chart, short, strip
@@ -54,7 +54,7 @@ def _warnings(run: WatchedRun, status: Status | None) -> list[Html]:
         found.append(m.warning(f"The command has failed: {run.end}"))
     if run.state == "stopped":
         what = "The run was stopped or has crashed." if run.end is None else "The run is stopped."
-        found.append(m.warning(f"{what} Continue it: ", code(shlex.join(["plesio", "resume", str(run.folder)]))))
+        found.append(m.warning(f"{what} Continue it: ", code(resume_command(run.folder))))
     if run.state == "silent":
         found.append(m.warning("The run writes nothing at present. See its logs in ", code(str(run.folder / "logs"))))
     return found
