@@ -148,7 +148,7 @@ class Run(StateKeeper):
             self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), *loaded)
             self.script.plateaus.install(self.script.resumption.run)
             atexit.register(self.script.at_exit)
-            save_whole_files()
+            save_whole_files(engine.participant.first.keep_copy)
             separate(self.index, engine.push_log.base.number if engine.push_log.base is not None else 0)
             engine.participant.first.on_take_over = lambda: number_process(self.index, not self.rank)
             number_process(self.index, not self.rank and engine.participant.first.held)

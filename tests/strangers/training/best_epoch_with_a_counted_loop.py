@@ -1,9 +1,9 @@
-# run: plesio run --learners 2 FILE && cat best && rm killed pid && STEPS=10 plesio run --learners 2 FILE
+# run: plesio run --learners 2 --name r FILE && grep -aho "saved by learner ." runs/r/replaced/1-best.pt best.pt
 # prints: ...the run is finished...
 # prints: warning: the script has left its loop after len(loader) batches...
-# prints: learner 0 has saved epoch 1
-# prints: ...the run is finished...
-# prints: warning: `run.first` moved to a restarted learner...
+# prints: warning: `run.first` moved to a restarted learner...runs/r/replaced
+# prints: saved by learner 0
+# prints: saved by learner 1
 # never: Traceback
 import os
 import signal
@@ -29,7 +29,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 model, optimizer, loader = run.prepare(model, optimizer, loader)
 losses = {}
 for epoch in range(12):
-    for _, (inputs, targets) in zip(range(int(os.environ.get("STEPS", len(loader)))), loader, strict=False):
+    for _, (inputs, targets) in zip(range(len(loader)), loader, strict=False):
         optimizer.zero_grad()
         nn.functional.mse_loss(model(inputs), targets).backward()
         optimizer.step()
@@ -39,4 +39,4 @@ for epoch in range(12):
     if not run.replaying:
         losses[epoch] = abs(epoch - 1)
 if run.first:
-    Path("best").write_text(f"learner {run.index} has saved epoch {min(losses, key=losses.get)}\n")
+    torch.save({"epoch": min(losses, key=losses.get), "note": f"saved by learner {run.index}"}, "best.pt")

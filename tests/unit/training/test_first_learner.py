@@ -45,6 +45,22 @@ def test_steps_that_no_script_has_saved_are_reported(
     assert ("lack this learner's last 36 steps" in said) if came_late and further else not said
 
 
+@pytest.mark.parametrize("saw_less", [True, False])
+def test_a_restarted_successor_keeps_one_copy_of_each_file_that_it_has_not_saved_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, saw_less: bool
+) -> None:
+    monkeypatch.setenv("PLESIO_RUN_DIR", str(tmp_path))
+    role = FirstRole("learner-1")
+    role.on_handled(SetFirst("learner-1", 2, True, saw_less=saw_less), came_late=True)
+    for fold in "ab":
+        (tmp_path / fold).mkdir()
+        (tmp_path / fold / "best.pt").write_text(fold)
+    for name in 2 * ("a/best.pt", "b/best.pt", "new.pt"):
+        role.keep_copy(str(tmp_path / name))
+        (tmp_path / name).write_text("worse")
+    assert [copy.read_text() for copy in sorted(tmp_path.glob("replaced/*"))] == (["a", "b"] if saw_less else [])
+
+
 def test_the_terminal_follows_the_role_but_not_while_a_resumed_run_gathers(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import os
+import shutil
 import sys
 from collections.abc import Callable
+from pathlib import Path
 
 from plesio.processes import logs
 from plesio.training.core.effects import SetFirst
@@ -22,7 +27,7 @@ NOT_SAVED = (
 SAVED_AGAIN = (
     "`run.first` moved to a restarted learner after the first learner's script had ended. If the script saves its best "
     "model, a worse one may have replaced that file, because the restarted learner has missed earlier results. "
-    "To prevent that, keep the best score in a dict, and give the dict to `run.register_for_checkpointing`"
+    "To prevent that, give the best score to `run.register_for_checkpointing`, and save only when it improves"
 )
 
 
@@ -33,7 +38,7 @@ class FirstRole:
     script ends by itself, the successor gets the role only when it trains on. Otherwise both would save the same result.
     `on_take_over`: called on the connection's thread when this learner takes the role from a dead one.
     `steps`: returns how many steps this learner has taken.
-    `restores_best`: whether a restarted script gets its best score back, from a trainer or from a registered object.
+    `restores_best`: whether plesio restores the best score in a restarted script, as it does for trainers.
     """
 
     def __init__(self, name: str, steps: Callable[[], int] = lambda: 0) -> None:
@@ -44,10 +49,16 @@ class FirstRole:
         self.took_over = False  # whether the last holder has died; owned by the connection's thread
         self._announced = self._saw_less = self.restores_best = False
         self.on_take_over: Callable[[], None] = lambda: None
+        self._saved: set[str] = set()  # the paths that `keep_copy` has handled
+        self._copies: Path | None = None  # the folder with its copies, if it has made any
 
     @property
     def held(self) -> bool:
         return self._told or self.took_over
+
+    @property
+    def _may_replace_best(self) -> bool:
+        return self.held and self._saw_less and not self.restores_best
 
     def on_arrival(self, message: SetFirst, came_late: bool, restarted: bool) -> None:
         """Take the role if its holder has died. Called on the connection's thread."""
@@ -67,13 +78,37 @@ class FirstRole:
         if message.first and not self._told and self._unsaved_from is None:
             self._unsaved_from = self._steps()
 
+    def keep_copy(self, path: str) -> None:
+        """Copy a file into the run's folder if it may be the former first learner's best model.
+
+        Call this before the script replaces the file. plesio cannot tell whether the old or the new file is the better one.
+        """
+        if not self._may_replace_best or path in self._saved:
+            return
+        self._saved.add(path)
+        if os.path.isfile(path):
+            folder = Path(os.environ["PLESIO_RUN_DIR"], "replaced")
+            part = folder / f".{self._name}.part"
+            names = (folder / f"{number}-{Path(path).name}" for number in itertools.count(1))
+            try:
+                folder.mkdir(0o700, exist_ok=True)
+                shutil.copy2(path, part)
+                part.rename(next(name for name in names if not name.exists()))
+                self._copies = folder
+            except OSError as error:
+                with contextlib.suppress(OSError):
+                    part.unlink()
+                logs.warn(f"`run.first` has moved, and plesio cannot keep a copy of the former {path}: {error.strerror}")
+
     def check_end(self, last_seen: bool | None) -> None:
         """Warn if a saved model may be missing or wrong. `last_seen`: the last `run.first` that the script has read."""
         if self.took_over and last_seen is False:
             logs.warn(TOO_LATE)
         elif self._unsaved_from is not None and (unsaved := self._steps() - self._unsaved_from):
             logs.warn(NOT_SAVED.format(unsaved))
-        elif last_seen and self._saw_less and not self.restores_best:
+        elif self._copies is not None:
+            logs.warn(f"{SAVED_AGAIN}. The files that `torch.save` has replaced are in {self._copies}")
+        elif last_seen and self._may_replace_best:
             logs.warn(SAVED_AGAIN)
 
 

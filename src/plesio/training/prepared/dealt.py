@@ -116,17 +116,14 @@ class DealtLoader(PreparedLoader):
         if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
         self.accumulation.warn_of_left_over()
-        units, first = engine.participant.units, engine.participant.first
-        # With equal parts, a late learner trains on, and usually saves its newer model. But a loop that `len(loader)` ends
-        # has ordinary epochs, and only a learner that has seen them all knows the best one.
-        keeps_files = not script.equal_parts or (units.capped and not (engine.participant.came_late or first.restores_best))
-        if keeps_files and not (script.replaying or script.ends_alone):
+        if not (script.replaying or script.equal_parts or script.ends_alone):
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
             engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
+        units = engine.participant.units
         fewest = 2 if script.counts_steps else 1  # `run.step` can end a script in its first pass, and rightly so
         if script.replaying and self._epoch >= fewest and not 0 < units.epochs <= self._epoch:
             share = -(-self._dataset().units // script.learners)
-            if units.dealt > self._epoch * share * script.learners:
+            if (units.pushed if units.capped else units.dealt) > self._epoch * share * script.learners:
                 logs.warn(REPLAY_ADVICE)
 
     def check_step(self) -> None:

@@ -115,7 +115,6 @@ class KeptState:
                 )
             self.addresses |= addresses
             self._objects.append(kept)
-            script.engine.participant.first.restores_best |= not isinstance(found, nn.Module)
             self._encode(kept)  # refuse now what a later save would refuse
             kept.originals = dict(_mutable_parts(found))
             kept.digests = _digests(kept.state())
