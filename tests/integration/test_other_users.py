@@ -375,4 +375,6 @@ def test_resume_does_not_start_the_script_of_a_pools_member(tmp_path: Path, type
     (folder / "run.json").write_bytes(msgspec.json.encode(spec))
     for file in (tmp_path / "lock", folder / run_lock.POOLED_FILE):
         file.touch()
-    assert f"`plesio runs resume r --dir {tmp_path}`" in typed_in(tmp_path, "resume", "runs/r", code=2)
+    for place in ("runs/r", folder.as_uri()):
+        refusal = typed_in(tmp_path, "resume", place, "--runs", "copies", code=2)
+        assert f"`plesio runs resume r --dir {tmp_path}`" in refusal

@@ -365,6 +365,29 @@ def test_a_loop_gets_its_message_from_a_pool_that_answers_after_the_timeout(far:
     wait_for(poll, "the message has arrived")
 
 
+def test_drain_does_not_take_a_slow_answer_for_an_empty_queue(far: Client) -> None:
+    (queue := far.queue("far-drained")).put_many([1, 2])
+    assert queue.drain(0.5) == [1, 2]
+
+
+def test_a_coroutines_timeout_needs_no_thread_of_its_event_loop(client: Client) -> None:
+    """These threads could be waiting for a lock that the pool has meanwhile granted to the coroutine."""
+
+    async def main() -> None:
+        await asyncio.get_running_loop().shutdown_default_executor()
+        assert not await client.event("never").wait_async(0.01)
+        assert await client.queue("never").get_async(0.01) is None
+
+    asyncio.run(main())
+
+
+def test_the_command_takes_no_message_if_its_output_is_closed(client: Client, folder: Path) -> None:
+    (queue := client.queue("unprinted")).put_many([1])
+    command = shlex.join([sys.executable, "-m", "plesio", "queue", "get", queue.name, "--dir", str(folder)])
+    assert subprocess.run(["sh", "-c", f"{command} >&-"], timeout=WAIT_S).returncode == 2
+    assert queue.drain() == [1]
+
+
 def test_a_loop_sees_an_event_and_gets_a_lock_if_the_pool_answers_after_the_timeout(far: Client) -> None:
     def try_lock() -> bool:
         with contextlib.suppress(TimeoutError):

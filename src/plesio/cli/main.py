@@ -297,10 +297,10 @@ def resume(
 
     run_dir, url = locate(folder, runs)
     spec = launch.read_spec(run_dir, url)
-    if (pooled := run_dir / POOLED_FILE).exists():
+    if place := next((x for x in (run_dir, Path(folder.removeprefix("file://"))) if (x / POOLED_FILE).exists()), None):
         raise UserError(
-            f"{run_dir} is a pool's run, and any member of the pool can choose its script; use `{resume_command(run_dir)}`. "
-            f"To continue a copy on this machine, check `script` and `argv` in its run.json, and delete its {pooled.name}"
+            f"{place} is a pool's run, and any member of the pool can choose its script; use `{resume_command(place)}`. "
+            f"To continue a copy on this machine, check `script` and `argv` in its run.json, and delete its {POOLED_FILE}"
         )
     if ranks and spec.ranks == 1:
         raise UserError(f"{run_dir} was started without --ranks, so it cannot be resumed with that option")

@@ -148,6 +148,8 @@ def get(
     """
     from plesio.cli.submit import plain
 
+    if sys.stdout is None:
+        raise UserError("the standard output is closed, so the messages would be lost; redirect it to a file")
     taken, queue = 0, client.queue(name)
     try:
         while (not count or taken < count) and (messages := queue.get_many(count - taken if count else MANY, timeout_s)):

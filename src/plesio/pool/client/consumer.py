@@ -45,7 +45,7 @@ class MessageConsumer:
         self._link = link
         self._unsent: list[msgspec.Struct] = []  # released acks, for the next flush
         self._sources: set[str] = set()  # the queues and topics that this client reads
-        self._late = LateAnswers(link)
+        self._late = LateAnswers(link, of_queues=True)
         self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
         self._lock = threading.RLock()  # guards `messages`, `_unsent` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
@@ -95,7 +95,7 @@ class MessageConsumer:
             else:
                 await wait_for_event(arrived, timeout)
                 if extra_s := self._extra_s(request, timeout):
-                    await asyncio.to_thread(self._late.wait, extra_s)
+                    await self._late.wait_async(extra_s)
             self._link.check()
         except BaseException:
             self._end(request.number, keep=False)

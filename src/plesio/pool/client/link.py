@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
 from collections.abc import Callable
@@ -13,8 +12,15 @@ import msgspec
 from plesio.pool.client.dial import Address
 
 ROUND_TRIP_S = 0.5  # a request and its answer take at most this long, unless the pool has trouble
-LATE_S = 30.0  # a call waits at most this long after its timeout
+LATE_S = 30.0  # a call waits at most this long after its timeout, unless its delivery may be arriving
 REMEMBERED = 1000  # how many expired requests, and how many subjects, LateAnswers keeps
+
+
+class RoundTrips(Protocol):
+    """OpenRequests describes these methods."""
+
+    def round_trip(self, timeout: float, outlasts_delivery: bool) -> None: ...
+    async def round_trip_async(self, timeout: float, outlasts_delivery: bool) -> None: ...
 
 
 class Link(Protocol):
@@ -22,6 +28,8 @@ class Link(Protocol):
 
     address: Address
 
+    @property
+    def requests(self) -> RoundTrips: ...
     def check(self) -> None: ...
     def ensure_open(self) -> None: ...
     def flush(self) -> None: ...
@@ -41,10 +49,11 @@ class LateAnswers:
 
     Without this wait, a timeout below the round trip would never get a message from a full queue, or a free lock.
     A `subject` is the queue, lock or event that a request waits for.
+    `of_queues`: whether the answers are deliveries. A large delivery can take any time, so the wait then outlasts it.
     """
 
-    def __init__(self, link: Link) -> None:
-        self._link = link
+    def __init__(self, link: Link, *, of_queues: bool) -> None:
+        self._link, self._of_queues = link, of_queues
         self._lock = threading.RLock()
         self._expired: dict[int, tuple[str, float]] = {}  # number of an expired request -> its subject, and when it expired
         self._late_s: dict[str, float] = {}  # by subject: how long after its request's timeout the newest answer came
@@ -59,13 +68,16 @@ class LateAnswers:
             for table in (self._expired, self._late_s):
                 while len(table) > REMEMBERED:
                     del table[next(iter(table))]  # type: ignore[arg-type]
-        is_due = late_s or timeout < ROUND_TRIP_S or self._link.is_receiving()
+        is_due = late_s or timeout < ROUND_TRIP_S or (self._of_queues and self._link.is_receiving())
         return min(ROUND_TRIP_S + 2 * late_s, LATE_S) if is_due else 0.0
 
     def wait(self, extra_s: float) -> None:
-        """Wait for one round trip, but for at most `extra_s` seconds."""
-        with contextlib.suppress(TimeoutError):
-            self._link.ask("embedded", "", extra_s)
+        """Wait for one round trip, with `extra_s` as its timeout."""
+        self._link.requests.round_trip(extra_s, self._of_queues)
+
+    async def wait_async(self, extra_s: float) -> None:
+        """Do what `wait` does, but without a thread: all threads of the event loop may be waiting for the caller's lock."""
+        await self._link.requests.round_trip_async(extra_s, self._of_queues)
 
     def add_answer(self, number: int) -> None:
         """Record that the answer to a request has arrived."""

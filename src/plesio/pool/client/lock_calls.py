@@ -116,7 +116,7 @@ class LockRequests:
     def begin_session(self, session: str) -> None:
         """Begin without requests. A forked process calls this again, so that its inherited locks and counters work."""
         self._requests = ClientLocks(session)
-        self._late = LateAnswers(self._link)
+        self._late = LateAnswers(self._link, of_queues=False)
         self._lock = threading.Lock()  # guards `_requests` and `_wake`; its holder must not acquire another lock
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
         self._unreported: dict[int, tuple[float, LockRequest]] = {}  # by request number: (when its notice is due, request)
@@ -170,7 +170,7 @@ class LockRequests:
             if self._left_barrier(request):
                 await self.call_async(lambda requests: requests.release(request.number))
             elif extra_s := self._extra_s(request, timeout):
-                await asyncio.to_thread(self._late.wait, extra_s)
+                await self._late.wait_async(extra_s)
         except BaseException:
             self._give_up(request.number)
             raise

@@ -297,11 +297,12 @@ class MessageQueue:
         `timeout`: wait this many seconds for another message before the call returns; None: do not wait.
         The acks come last. So if Ctrl-C or an error ends the wait, the messages return to the queue.
         If the connection is lost for some seconds during the call, another receiver can get the same messages.
+        Raises TimeoutError if the pool does not answer.
         """
         taken: dict[int, ReceivedMessage] = {}  # by id, because a message can arrive again after a reconnection
         try:
-            # The last request waits for the pool's answer. So it gets the messages again if an outage has requeued them.
-            while messages := self.get_many(DRAINED, timeout or 0) or (timeout and taken and self.get_many(DRAINED, 0)):
+            # The last request waits for the pool's answer. So it gets messages that came late, or after an outage.
+            while messages := self.get_many(DRAINED, timeout or 0) or (timeout and self.get_many(DRAINED, 0)):
                 for message in messages:
                     taken[message.id], message.settled = message, True  # this call settles it in any case
             values = [message.value for message in taken.values()]

@@ -5,6 +5,8 @@ A command has no answer of its own. So a query follows it: the pool answers only
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import itertools
 import math
 import secrets
@@ -15,6 +17,7 @@ import msgspec
 
 from plesio.errors import UserError
 from plesio.pool import protocol as m
+from plesio.pool.client.future import in_loop, wait_for_event
 from plesio.pool.client.link import Link
 from plesio.pool.core import stimuli as s
 
@@ -39,8 +42,12 @@ class OpenRequests:
         self._numbers = itertools.count(1)
         self._open: dict[int, OpenRequest] = {}  # by query number
         self._replies: dict[int, list[m.QueryReply]] = {}  # by number of a query for which a thread waits
+        self._wake: dict[int, Callable[[], object]] = {}  # by number of a query for which a coroutine waits
 
-    def ask(self, what: str, argument: str, timeout: float | None, command: msgspec.Struct | None = None) -> Any:
+    def ask(
+        self, what: str, argument: str, timeout: float | None, command: msgspec.Struct | None = None,
+        outlasts_delivery: bool = True,
+    ) -> Any:  # fmt: skip
         """Send `command`, if any, and return the pool's answer to a query. After this call, neither is repeated."""
         if command is not None:
             self._link.refuse_in_callback()
@@ -49,7 +56,7 @@ class OpenRequests:
         try:
             self._send(m.Query(number, what, argument), command)
             while not self._link.wait_until(lambda: bool(replies), timeout):
-                if not (timeout and self._link.is_receiving()):  # the answer can only come after that delivery
+                if not (timeout and outlasts_delivery and self._link.is_receiving()):  # the answer comes after it
                     raise TimeoutError(f"the pool at {self._link.address} did not answer within {timeout:g} s; try again")
         finally:
             self._open.pop(number, None)
@@ -57,6 +64,26 @@ class OpenRequests:
         if replies[0].error:
             raise UserError(replies[0].error)
         return msgspec.json.decode(replies[0].body)
+
+    def round_trip(self, timeout: float, outlasts_delivery: bool) -> None:
+        """Wait for the answer to a query, or for the timeout. `outlasts_delivery`: wait on while a delivery is arriving."""
+        with contextlib.suppress(TimeoutError):
+            self.ask("embedded", "", timeout, None, outlasts_delivery)
+
+    async def round_trip_async(self, timeout: float, outlasts_delivery: bool) -> None:
+        number, loop, woken = next(self._numbers), asyncio.get_running_loop(), asyncio.Event()
+        self._wake[number] = lambda: in_loop(loop, woken.set)
+        try:
+            self._send(m.Query(number, "embedded"), None)
+            await wait_for_event(woken, timeout)
+            while number in self._open and outlasts_delivery and self._link.is_receiving():
+                self._link.check()
+                woken.clear()
+                await wait_for_event(woken, timeout)
+            self._link.check()
+        finally:
+            self._open.pop(number, None)
+            del self._wake[number]
 
     def command(self, command: msgspec.Struct) -> None:
         """Send a command without waiting."""
@@ -104,6 +131,8 @@ class OpenRequests:
     def receive(self, reply: m.QueryReply) -> None:
         self._replies.get(reply.number, []).append(reply)
         self._open.pop(reply.number, None)
+        if wake := self._wake.get(reply.number):
+            wake()
 
     def resend(self, messages: Iterable[msgspec.Struct]) -> list[msgspec.Struct]:
         """Return `messages` with each open command at its original place among the submissions, and then the queries."""

@@ -18,8 +18,6 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     first, done = tx.durable.first, tx.volatile.done.pop(member.name, False)
     tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial, done))
     volatile = tx.volatile
-    if done and member.name == first and volatile.first_joined is None:
-        volatile.first_joined = member.joined
     for table in (
         volatile.heartbeats, volatile.unit_requests, volatile.denied_requests, volatile.leaving, volatile.first_pushes,
         volatile.pauses, volatile.largest_pushes, volatile.early_requests,
@@ -43,7 +41,7 @@ def tell_first(tx: RunTransaction, member: Member, died: bool = False) -> None:
             tell_first(tx, former)
     elif not first and tx.volatile.first == member.name:
         tx.volatile.first = ""
-    saw_less = tx.volatile.first_joined is not None and member.joined > tx.volatile.first_joined
+    saw_less = tx.durable.first_joined is not None and member.joined > tx.durable.first_joined
     tx.order(e.SetFirst(member.name, member.generation, first, tx.volatile.script_epochs, died, saw_less))
 
 

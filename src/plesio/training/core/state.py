@@ -94,6 +94,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
     owners: dict[str, str] = {}  # name -> see MemberJoined; kept for deleted members, too, or a guest could take their names
     undone: bool = False  # whether a fault has undone merged work, and no round has been merged since
     parts: dict[int, StreamPart] = {}  # by number; see stream_parts.py
+    first_joined: int | None = None  # `Member.joined` of the earliest first learner whose script has ended by itself
 
     @property
     def live_members(self) -> list[Member]:
@@ -102,10 +103,7 @@ class DurableRun(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def first(self) -> str:
-        """The learner that prints and saves for the run: the live learner that joined first on the run's machine or pool.
-
-        Its script has seen the largest part of the run, and knows for example which version was the best.
-        """
+        """The learner that prints and saves: the oldest live one on the run's machine or pool; see decision 16."""
         on_pool = self.spec is not None and not self.spec.own_learners and any(x.startswith("pool-") for x in self.members)
         prefix = "pool-" if on_pool else "learner-"  # `plesio join` refuses the second prefix
         has_begun = self.merged is not None and self.merged.number > 0
@@ -188,6 +186,8 @@ def _forget_ended_members(state: DurableRun) -> None:
 
 def _member_ended(state: DurableRun, fact: f.MemberEnded) -> None:
     member = state.members[fact.name]
+    if fact.done and fact.name == state.first and state.first_joined is None:
+        state.first_joined = member.joined
     member.live, member.ended_at = False, state.fact_count
     if (number := state.part_of(fact.name)) != NO_PART:
         state.parts[number].done = fact.done

@@ -34,7 +34,6 @@ class VolatileRun(msgspec.Struct):
     merged_in: dict[str, Version] = {}  # learner -> the newest version with one of its pushes
     first: str = ""  # the learner that was last told that it is the first one
     script_epochs: int = 0  # see SetFirst.epochs
-    first_joined: int | None = None  # `Member.joined` of the earliest first learner whose script has ended by itself
     all_ended: bool = False  # whether every learner's script has ended by itself
     donor: str = ""  # the learner that was asked to upload a state file
     opened_s: float | None = None  # since when the round under way has had a push and could have closed
