@@ -294,6 +294,7 @@ def resume(
     from plesio.cli import launch
     from plesio.training.launch.run_lock import POOLED_FILE, resume_command
     from plesio.training.remote.commands import locate
+    from plesio.training.reports.events import is_finished
 
     run_dir, url = locate(folder, runs)
     spec = launch.read_spec(run_dir, url)
@@ -305,7 +306,9 @@ def resume(
     if ranks and spec.ranks == 1:
         raise UserError(f"{run_dir} was started without --ranks, so it cannot be resumed with that option")
     _check_total(spec.learners, spec.started_learners, listen)
-    found = scripts.find(script, False) if script else scripts.trusted(spec.script)
+    if not script and (url or not is_finished(run_dir)):  # `execute` refuses a finished run, with better advice
+        scripts.check_stored(spec.script)
+    found = scripts.find(script, False) if script else spec.script
     kept = keep_snapshots or spec.keep_snapshots
     spec = msgspec.structs.replace(spec, script=found, ranks=ranks or spec.ranks, keep_snapshots=kept)
     options = launch.RunOptions(

@@ -83,12 +83,11 @@ def check(script: str) -> None:
         raise UserError(f"script {script!r} does not exist any more; name its new path with `plesio resume --script`")
 
 
-def trusted(script: str) -> str:
-    """Return the script that a run has stored. Raises UserError if it is missing, or if another user may have planted it."""
+def check_stored(script: str) -> None:
+    """Raise UserError if the script that a run's folder names is missing, or if another user may have planted it."""
     check(script)
     if not script.startswith(MODULE):
         permissions.check_way(Path(script), must_exist=True)
-    return script
 
 
 def name_of(script: str) -> str:

@@ -47,9 +47,9 @@ class Link(Protocol):
 class LateAnswers:
     """Decides how long a call waits after its timeout, for an answer that may be on its way. Any thread may use it.
 
-    Without this wait, a timeout below the round trip would never get a message from a full queue, or a free lock.
+    Without this wait, a call whose timeout is below the round trip would never get a waiting message or a free lock.
     A `subject` is the queue, lock or event that a request waits for.
-    `of_queues`: whether the answers are deliveries. A large delivery can take any time, so the wait then outlasts it.
+    `of_queues`: whether the answers are deliveries. A large delivery can take any time, so the call waits for its end.
     """
 
     def __init__(self, link: Link, *, of_queues: bool) -> None:

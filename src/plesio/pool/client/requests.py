@@ -56,7 +56,7 @@ class OpenRequests:
         try:
             self._send(m.Query(number, what, argument), command)
             while not self._link.wait_until(lambda: bool(replies), timeout):
-                if not (timeout and outlasts_delivery and self._link.is_receiving()):  # the answer comes after it
+                if not (timeout and outlasts_delivery and self._link.is_receiving()):  # a delivery delays the answer
                     raise TimeoutError(f"the pool at {self._link.address} did not answer within {timeout:g} s; try again")
         finally:
             self._open.pop(number, None)

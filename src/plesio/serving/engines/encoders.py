@@ -15,7 +15,7 @@ from plesio.serving.engines.base import InvalidRequest
 from plesio.serving.engines.prompts import is_far_too_long
 
 KEPT_SIZE = 1 << 21  # how many characters and tokens an encoder keeps between `tokens` and `batch`
-ROW_SIZE = 32  # each kept text counts this much more
+ROW_SIZE = 32  # the overhead of one kept text, in the unit of KEPT_SIZE
 POOLINGS = {"pooling_mode_mean_tokens": "mean", "pooling_mode_cls_token": "cls", "pooling_mode_lasttoken": "lasttoken"}
 Row = dict[str, list[int]]  # the tokenizer's result for one text or pair
 
@@ -83,7 +83,7 @@ class TextEncoder:
         self._kept_size = 0  # of all rows since `_kept` was last cleared
 
     def check_padding(self, texts: list[str]) -> None:
-        """From now on, batch only texts of equal length if padding changes the model's results, as with FNet or XLNet."""
+        """Check whether padding changes the model's results, as with FNet. If it does, `batch` will not pad any text."""
         config = self.model.config
         rope = str(getattr(config, "rope_parameters", ""))  # longrope scales all positions by the batch's longest text
         is_sparse = getattr(config, "attention_type", "") == "block_sparse"  # a short text would switch BigBird's mode

@@ -38,7 +38,7 @@ async def regional_sums(
 
     async def one(span: Range) -> tuple[Range, Terms]:
         share, stream = sum(factor for *_, factor in by_range[span]), f"{order.version.lineage}.{kind}"
-        limit = min(outer.guests.of_update(kind), outer.limit(kind)) * max(1.0, share)  # a push's header can lie
+        limit = min(outer.guests.of_update(kind), outer.limit(kind)) * max(1.0, share)  # a push's header can be false
         packet = sums.encode(await regions.sum(order.version, span, by_range[span], codec, stream, limit), "none")
         if reason := outer.excess(largest_in(Update({span: packet})) / max(1.0, share), kind):
             raise CodecError(reason)
