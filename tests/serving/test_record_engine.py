@@ -178,18 +178,42 @@ def test_a_classifier_answers_with_the_probabilities_of_its_labels(tmp_path: Pat
 def test_a_result_does_not_depend_on_its_batch_even_if_the_model_notices_padding(
     tmp_path: Path, family: str, sizes: dict[str, Any]
 ) -> None:
-    tokenizer, texts = tiny.tokenizer(), ["good", "a much longer text", "nice"]
-    torch.manual_seed(0)
-    config = AutoConfig.for_model(
-        family, vocab_size=len(tokenizer), hidden_size=32, num_hidden_layers=2, initializer_range=0.2, **sizes
-    )
-    model = AutoModelForSequenceClassification.from_config(config).eval()
-    for part in (model, tokenizer):
-        part.save_pretrained(tmp_path)
+    texts, model = ["good", "a much longer text", "nice"], saved_classifier(tmp_path, family, initializer_range=0.2, **sizes)
     outputs = run(engine_of(str(tmp_path), *texts))
     for number, words in enumerate(texts):
-        expected = model(torch.tensor([tokenizer.encode(words)])).logits[0].softmax(0).tolist()
-        assert list(json.loads(text(outputs[number]))["scores"].values()) == pytest.approx(expected, abs=1e-5)
+        assert list(json.loads(text(outputs[number]))["scores"].values()) == scores_of(model, words)
+
+
+def saved_classifier(folder: Path, family: str, **sizes: Any) -> Any:
+    torch.manual_seed(0)
+    config = AutoConfig.for_model(family, vocab_size=len(tiny.tokenizer()), hidden_size=32, num_hidden_layers=2, **sizes)
+    model = AutoModelForSequenceClassification.from_config(config).eval()
+    for part in (model, tiny.tokenizer()):
+        part.save_pretrained(folder)
+    return model
+
+
+def scores_of(model: Any, words: str) -> Any:
+    return pytest.approx(model(torch.tensor([tiny.tokenizer().encode(words)])).logits[0].softmax(0).tolist(), abs=1e-5)
+
+
+def test_a_new_version_is_not_padded_if_only_its_weights_notice_padding(tmp_path: Path) -> None:
+    texts, model = ["good", "a much longer text"], saved_classifier(tmp_path, "fnet", initializer_range=0.2)
+    zeros = {name: torch.zeros_like(tensor) for name, tensor in model.state_dict().items()}
+    model.save_pretrained(tmp_path, state_dict=zeros)
+    engine: Any = engine_of(str(tmp_path), *texts)
+    run(engine)
+    engine.update("2", [model])
+    run(engine)
+    assert list(engine.model.batch(texts)[0]["scores"].values()) == scores_of(model, "good")
+
+
+def test_a_short_text_does_not_change_bigbirds_later_results(tmp_path: Path) -> None:
+    sizes = {"num_attention_heads": 2, "block_size": 2, "num_random_blocks": 1, "initializer_range": 0.2}
+    model, long = saved_classifier(tmp_path, "big_bird", **sizes), "a much longer text than the first one" * 2
+    engine: Any = engine_of(str(tmp_path))
+    short_result, long_result = (list(engine.model.batch([words])[0]["scores"].values()) for words in ("good", long))
+    assert long_result == scores_of(model, long) and short_result == scores_of(model, "good")
 
 
 def test_refused_texts_do_not_stay_in_memory(tmp_path: Path) -> None:

@@ -161,9 +161,11 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
     encoder = TextEncoder(model, tokenizer, longest, read_recipe(folder, classifies=bool(kind)))
     texts = [text[: longest // 2] for text in SAMPLES]
     encoder.check_padding(texts)
-    return LoadedModel(
-        [model], lambda: encoder.batch(texts), lambda name: RecordEngine(encoder, [model], name, settings), warning=warning
-    )
+
+    def engine(version: str) -> RecordEngine:  # it checks each version, because untrained weights can hide the padding
+        return RecordEngine(encoder, [model], version, settings, lambda: encoder.check_padding(texts))
+
+    return LoadedModel([model], lambda: encoder.batch(texts), engine, warning=warning)
 
 
 def _tokenizer_warning(tokenizer: Any, config: Any, settings: ReplicaSettings) -> str:

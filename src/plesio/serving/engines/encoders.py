@@ -78,6 +78,7 @@ class TextEncoder:
         self._device = model.device
         self._padding = getattr(model.config, "pad_token_id", None)
         self._tokenizer = tokenizer
+        self._is_sparse = getattr(model.config, "attention_type", "") == "block_sparse"  # as in BigBird
         self._may_pad = True
         self._kept: dict[tuple[str, ...], Row] = {}  # lets `batch` use the tokens that `tokens` has found
         self._kept_size = 0  # of all rows since `_kept` was last cleared
@@ -86,13 +87,12 @@ class TextEncoder:
         """Check whether padding changes the model's results, as with FNet. If it does, `batch` will not pad any text."""
         config = self.model.config
         rope = str(getattr(config, "rope_parameters", ""))  # longrope scales all positions by the batch's longest text
-        is_sparse = getattr(config, "attention_type", "") == "block_sparse"  # a short text would switch BigBird's mode
-        if "longrope" in rope or is_sparse or not 0 <= (self._padding or 0) < getattr(config, "vocab_size", math.inf):
+        if "longrope" in rope or self._is_sparse or not 0 <= (self._padding or 0) < getattr(config, "vocab_size", math.inf):
             self._may_pad = False
             return
         tolerance = max(1e-4, 4 * torch.finfo(self.model.dtype).eps)
         for row in map(self._tokenize, texts):
-            if 0 < (length := len(row["input_ids"])) < self.longest:
+            if self._may_pad and 0 < (length := len(row["input_ids"])) < self.longest:
                 plain, padded = self._outputs([row], length), self._outputs([row], min(2 * length + 1, self.longest))
                 self._may_pad &= bool((padded - plain).norm() <= tolerance * plain.norm())
 
@@ -139,6 +139,8 @@ class TextEncoder:
             for key, pad in pads.items()
         }
         mask = torch.arange(longest, device=self._device) < lengths  # (texts, longest)
+        if self._is_sparse:
+            _choose_attention(self.model, longest)
         output = self.model(**inputs, attention_mask=mask.long())
         if self.recipe.pooling == "labels":
             return output.logits.float()
@@ -157,6 +159,13 @@ class TextEncoder:
         )
         named = [{config.id2label[number]: score for number, score in enumerate(row)} for row in scores.tolist()]
         return [{"label": max(row, key=row.__getitem__), "scores": row} for row in named]
+
+
+def _choose_attention(model: Any, length: int) -> None:
+    """Give BigBird the attention that a freshly loaded model would use. One short text would otherwise switch it forever."""
+    is_long = length > (5 + 2 * model.config.num_random_blocks) * model.config.block_size
+    outermost = next(module for module in model.modules() if hasattr(module, "set_attention_type"))
+    outermost.set_attention_type("block_sparse" if is_long else "original_full")
 
 
 def _texts(record: Any) -> list[Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 from zlib import crc32
@@ -61,10 +61,14 @@ class RecordEngine:
     """An `Engine` that calls the user's object `model`. `modules`: its torch modules, which `update` changes in place.
 
     A new version waits for the running streams, and for requests that have a part of their results. Meanwhile, only
-    requests with a single record can begin.
+    requests with a single record can begin. The engine calls `on_switch` after the modules have got a new version.
     """
 
-    def __init__(self, model: Any, modules: Sequence[Any], version: str, settings: ReplicaSettings) -> None:
+    def __init__(
+        self, model: Any, modules: Sequence[Any], version: str, settings: ReplicaSettings,
+        on_switch: Callable[[], None] = lambda: None,
+    ) -> None:  # fmt: skip
+        self._on_switch = on_switch
         self.model = model
         self.modules = modules
         self._attributes = torch_modules.attributes(model)
@@ -129,6 +133,7 @@ class RecordEngine:
             for module, new in zip(self.modules, new_modules, strict=True):
                 for target in (module, *self._replacements(module)):
                     torch_modules.copy_version(new, target)
+            self._on_switch()
         outputs = self._run_batch(records) if (records := self._runnable_records()) else []
         return outputs + [output for stream in self._runnable_streams() if (output := self._advance(stream))]
 
