@@ -32,7 +32,7 @@ def show_rows(what: str, rows: list[Row], columns: tuple[str, ...], as_json: boo
     if as_json:
         print_json({what: rows})
         return
-    table = [[printable_lines(_cell(row.get(column))) for column in columns] for row in rows]
+    table = [[printable_lines(_cell(row.get(column))).replace("\n", " ") for column in columns] for row in rows]
     if not sys.stdout.isatty():
         print("\n".join("\t".join(cells) for cells in [list(columns), *table]))
         return

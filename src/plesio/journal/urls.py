@@ -58,7 +58,9 @@ def check_verified(url: str) -> None:
     is_local = not has_other_host and all(not host or host.startswith("/") for host in hosts.split(","))
     if not is_local and (overriding := options.keys() & {"ssl", "requiressl"}):
         raise UserError(f"the option {min(overriding)} in the URL of --store overrides sslmode; remove it")
-    if not is_local and options.get("sslmode", os.environ.get("PGSSLMODE")) not in ("verify-full", "verify-ca", "disable"):
+    has_service = "service" in options or "PGSERVICE" in os.environ  # a service's file overrides the variables
+    mode = options.get("sslmode", None if has_service else os.environ.get("PGSSLMODE"))
+    if not is_local and mode not in ("verify-full", "verify-ca", "disable"):
         raise UserError(
             f"--tls does not protect the connection to {redact(url)}, so a stranger could pose as this database; "
             "add the option sslmode=verify-full to the URL of --store, or sslmode=disable to accept that risk"
@@ -82,7 +84,8 @@ def split_name(url: str, default: str = "") -> tuple[str, str]:
 
 def _options(url: str) -> dict[str, str]:
     query = url.rpartition("@")[2].partition("?")[2]
-    return {unquote(key): value for key, _, value in (option.partition("=") for option in query.split("&")) if key}
+    pairs = (option.partition("=") for option in query.split("&"))
+    return {unquote(key).strip(): value for key, _, value in pairs if key}  # libpq ignores spaces around a name
 
 
 def redact(url: str) -> str:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import psycopg
 import pytest
@@ -57,6 +58,18 @@ def test_with_tls_a_verified_database_and_a_unix_socket_are_accepted(rest: str) 
 def test_with_tls_no_option_may_override_sslmode(option: str) -> None:
     with pytest.raises(UserError, match="overrides sslmode"):
         check_verified(f"postgresql://db/x?sslmode=verify-full&{option}")
+
+
+@pytest.mark.parametrize(
+    ("rest", "variables"),
+    [
+        ("db/x?service=a", {"PGSSLMODE": "verify-full"}), ("db/x", {"PGSSLMODE": "verify-full", "PGSERVICE": "a"}),
+        ("db/x?sslmode=verify-full& sslmode=prefer", {}), ("/x?user=a& host=db", {}),
+    ],
+)  # fmt: skip
+def test_with_tls_the_options_count_as_in_libpq(rest: str, variables: dict[str, str]) -> None:
+    with mock.patch.dict("os.environ", variables), pytest.raises(UserError, match="could pose as this database"):
+        check_verified(f"postgresql://{rest}")
 
 
 def test_a_read_only_server_is_named_beside_one_that_is_down() -> None:

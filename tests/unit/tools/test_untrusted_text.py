@@ -8,7 +8,7 @@ from unittest import mock
 import h11
 import pytest
 
-from plesio.cli.output import show_record
+from plesio.cli.output import show_record, show_rows
 from plesio.cli.watching.commands import log
 from plesio.errors import UserError
 from plesio.web.head_limits import LimitedParser
@@ -65,3 +65,8 @@ def test_a_body_in_very_many_tiny_chunks_is_refused() -> None:
     parse(b"a" * 64, 3000)
     with pytest.raises(h11.RemoteProtocolError, match="small chunks"):
         parse(b"a", 3000)
+
+
+def test_an_error_cannot_add_a_row_to_a_table(capsys: pytest.CaptureFixture[str]) -> None:
+    show_rows("tasks", [{"error": "a\rb\x0cc\u2028d"}], ("error",), as_json=False)
+    assert capsys.readouterr().out.splitlines() == ["error", "a b c d"]

@@ -212,7 +212,7 @@ def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyP
     [
         "amqp://u:first@a;amqp://u:second@b", "db://u:first@h/db?user=me@corp db://u:second@h",
         "Server=h;Password=first;Key=second;Encrypt=yes", "smtp://alice@example.com:first@h,db://me@server:second@h:5432",
-        "amqp://u:first@a;amqp://b;amqp://u:second@c",
+        "amqp://u:first@a;amqp://b;amqp://u:second@c", """{"a":"db://h?password=first",'b':'db://h?key=second'}""",
     ],
 )  # fmt: skip
 def test_each_password_in_a_list_is_removed(value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

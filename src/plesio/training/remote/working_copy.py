@@ -197,5 +197,5 @@ class WorkingCopy:
 
 def _passwords_in(value: str) -> list[str]:
     """Return each text in a variable's value that may be a password. A separator may also be a part of the password."""
-    rests = [(x, "@") for x in URL_PASSWORD.findall(value)] + [(x, "[;,]|$") for x in URL_OPTION.findall(value)]
+    rests = [(x, "@") for x in URL_PASSWORD.findall(value)] + [(x, "[;,\"']|$") for x in URL_OPTION.findall(value)]
     return [rest[: end.start()] for rest, separator in rests for end in re.finditer(separator, rest)]
