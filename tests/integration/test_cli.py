@@ -207,6 +207,7 @@ def test_a_run_resumes_after_ctrl_c_but_not_with_another_model(tmp_path: Path) -
     summary = json.loads(plesio("resume", "--json", "runs/r", cwd=tmp_path, code=0).stdout)
     assert summary["units"]["applied"] == 60 * 32
     assert summary["units"]["lost"] == summary["units"]["duplicated"] == 0
+    script.unlink()
     assert "is finished" in plesio("resume", "runs/r", cwd=tmp_path, code=2).stderr
     committed = [json.loads(line)["snapshot"] for line in events.read_text().splitlines() if "VersionCommitted" in line]
     assert all((events.parent / name).exists() for name in committed), "the resumed run has kept --keep-snapshots"

@@ -26,7 +26,7 @@ from chaos.processes import children, descendants, log_file
 from chaos.waiting import wait_for
 from plesio.errors import LeaseLost, QueueFull, TaskCancelled, UserError, WireError
 from plesio.pool.address import running_pool
-from plesio.pool.client import Client
+from plesio.pool.client import Client, notices
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.core.queues import MAX_SUBSCRIPTIONS
 from tests.pages import Terminal
@@ -645,3 +645,18 @@ def test_a_receiver_that_refills_its_own_queue_can_wait_for_its_ack(client: Clie
     for expected in ("second", "third"):
         with queue.get(WAIT_S) as value:
             assert value == expected
+
+
+@pytest.mark.parametrize("kind", ["queue", "event"])
+def test_a_loop_that_cancels_each_wait_too_early_is_told_so(far: Client, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def poll() -> bool:
+        with contextlib.suppress(TimeoutError):
+            asyncio.run(asyncio.wait_for(queue.get_async() if kind == "queue" else event.wait_async(), 0.1))
+        return any(f"keeps cancelling its wait for {kind} 'hasty'" in text for text in said)
+
+    said: list[str] = []
+    monkeypatch.setattr(notices, "say", said.append)
+    monkeypatch.setattr(notices, "_said", set())
+    (queue := far.queue("hasty")).put_many(range(100))
+    (event := far.event("hasty")).set()
+    wait_for(poll, "the client has warned")

@@ -1,5 +1,5 @@
 # exit: 1
-# prints: ...does not hold lock 'report'; release a lock in the same thread and with the same Lock object...
+# prints: ...does not hold lock 'report'; release a lock in the same thread or asyncio task, and with the same Lock object...
 import plesio
 
 if __name__ == "__main__":

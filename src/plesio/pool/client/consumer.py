@@ -13,11 +13,12 @@ from typing import Any
 
 import msgspec
 
+from plesio.core.late_answers import LateAnswers
 from plesio.errors import LeaseLost, PlesioError, UserError
 from plesio.pool.client import notices
 from plesio.pool.client.error_texts import ACK_BLOCKS_LOOP
 from plesio.pool.client.future import in_loop, wait_for_event
-from plesio.pool.client.link import LateAnswers, Link
+from plesio.pool.client.link import Link
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import check_timeout, name_of
@@ -45,9 +46,9 @@ class MessageConsumer:
         self._link = link
         self._unsent: list[msgspec.Struct] = []  # released acks, for the next flush
         self._sources: set[str] = set()  # the queues and topics that this client reads
-        self._late = LateAnswers(link, of_queues=True)
+        self._late = LateAnswers()
         self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
-        self._lock = threading.RLock()  # guards `messages`, `_unsent` and `_wake`
+        self._lock = threading.RLock()  # guards `messages`, `_late`, `_unsent` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
     @property
@@ -74,7 +75,7 @@ class MessageConsumer:
             else:
                 self._link.wait_until(lambda: self.messages.arrived(request.number), timeout)
                 if extra_s := self._extra_s(request, timeout):
-                    self._late.wait(extra_s)
+                    self._link.requests.round_trip(extra_s, outlasts_delivery=True)
         except BaseException:
             self._end(request.number, keep=False)
             raise
@@ -95,9 +96,11 @@ class MessageConsumer:
             else:
                 await wait_for_event(arrived, timeout)
                 if extra_s := self._extra_s(request, timeout):
-                    await self._late.wait_async(extra_s)
+                    await self._link.requests.round_trip_async(extra_s, outlasts_delivery=True)
             self._link.check()
         except BaseException:
+            with self._lock:
+                self._late.cancel(request.number, queue)
             self._end(request.number, keep=False)
             raise
         return self._end(request.number)
@@ -109,7 +112,12 @@ class MessageConsumer:
         return self.messages.request(queue, count, hold_s)
 
     def _extra_s(self, request: TakeMessages, timeout: float | None) -> float:
-        return self._late.extra_s(request.number, request.queue, timeout, arrived=self.messages.arrived(request.number))
+        is_receiving = self._link.is_receiving()
+        with self._lock:
+            if timeout is not None and not self.messages.arrived(request.number):
+                return self._late.expire(request.number, request.queue, timeout, time.monotonic(), is_receiving)
+            self._late.add_timely(request.queue)
+        return 0.0
 
     def _end(self, number: int, keep: bool = True) -> e.DeliverMessages | None:
         """End a request. Return its messages, or None if none have arrived. With keep=False, also requeue them."""
@@ -248,7 +256,9 @@ class MessageConsumer:
             with self._lock:
                 unwanted = self.messages.receive(message)
                 wake = self._wake.get(message.number)
-            self._late.add_answer(message.number)
+                starved = self._late.add_answer(message.number, time.monotonic())
+            if starved:
+                notices.note_starved(f"queue {starved!r}")
             if wake is not None:
                 wake()
             if unwanted is not None:

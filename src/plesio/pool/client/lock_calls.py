@@ -19,9 +19,11 @@ from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
+from plesio.core.late_answers import LateAnswers
 from plesio.errors import LeaseLost, UserError, WouldDeadlock
+from plesio.pool.client import notices
 from plesio.pool.client.future import Future, in_loop, wait_for_event
-from plesio.pool.client.link import LateAnswers, Link
+from plesio.pool.client.link import Link
 from plesio.pool.client.notices import say
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
@@ -106,6 +108,10 @@ def _owner(name: str, number: int) -> str:
     return f"{socket.gethostname()[:64]}:{os.getpid()} {name[:64]}#{number}"
 
 
+def _subject(request: LockRequest) -> str:
+    return f"{request.kind} {request.name!r}" if isinstance(request, Acquire) else ""
+
+
 class LockRequests:
     """The open requests of one client's threads, for locks, counters, barriers and events."""
 
@@ -116,8 +122,8 @@ class LockRequests:
     def begin_session(self, session: str) -> None:
         """Begin without requests. A forked process calls this again, so that its inherited locks and counters work."""
         self._requests = ClientLocks(session)
-        self._late = LateAnswers(self._link, of_queues=False)
-        self._lock = threading.Lock()  # guards `_requests` and `_wake`; its holder must not acquire another lock
+        self._late = LateAnswers()
+        self._lock = threading.Lock()  # guards `_requests`, `_late` and `_wake`; its holder must not acquire another lock
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
         self._unreported: dict[int, tuple[float, LockRequest]] = {}  # by request number: (when its notice is due, request)
         self._asked_s = math.inf  # when the client sent its oldest unanswered query; inf: none, or the user was told
@@ -149,7 +155,7 @@ class LockRequests:
             if self._left_barrier(request):
                 self.call(lambda requests: requests.release(request.number))
             elif extra_s := self._extra_s(request, timeout):
-                self._late.wait(extra_s)
+                self._link.requests.round_trip(extra_s, outlasts_delivery=False)
         except BaseException:
             self._give_up(request.number)
             raise
@@ -170,8 +176,10 @@ class LockRequests:
             if self._left_barrier(request):
                 await self.call_async(lambda requests: requests.release(request.number))
             elif extra_s := self._extra_s(request, timeout):
-                await self._late.wait_async(extra_s)
+                await self._link.requests.round_trip_async(extra_s, outlasts_delivery=False)
         except BaseException:
+            with self._lock:
+                self._late.cancel(request.number, _subject(request))
             self._give_up(request.number)
             raise
         return self._end(request, timeout)
@@ -187,8 +195,12 @@ class LockRequests:
         return request
 
     def _extra_s(self, request: LockRequest, timeout: float | None) -> float:
-        subject = f"{request.kind} {request.name}" if isinstance(request, Acquire) else ""
-        return self._late.extra_s(request.number, subject, timeout, arrived=self._requests.arrived(request.number))
+        subject = _subject(request)
+        with self._lock:
+            if timeout is not None and not self._requests.arrived(request.number):
+                return self._late.expire(request.number, subject, timeout, time.monotonic())
+            self._late.add_timely(subject)
+        return 0.0
 
     def _left_barrier(self, request: LockRequest) -> bool:
         """Did a wait at a barrier time out? If so, the caller must tell the pool, or the pool still counts the wait."""
@@ -203,8 +215,7 @@ class LockRequests:
         if outcome is None:
             assert isinstance(request, Acquire) and timeout is not None, "only waits have a timeout"
             self._give_up(request.number)
-            what = f"{request.kind} {request.name!r}"
-            raise TimeoutError(f"the wait for {what} timed out after {timeout:g} s; `plesio locks` shows why")
+            raise TimeoutError(f"the wait for {_subject(request)} timed out after {timeout:g} s; `plesio locks` shows why")
         if isinstance(outcome, e.RejectRequest):
             self._link.check()
             raise ERRORS[outcome.code](outcome.reason)
@@ -249,7 +260,9 @@ class LockRequests:
                 release = self._requests.receive(message)
                 wake = self._wake.get(message.number)
                 self._unreported.pop(message.number, None)
-            self._late.add_answer(message.number)
+                starved = self._late.add_answer(message.number, time.monotonic())
+            if starved:
+                notices.note_starved(starved)
             if wake is not None:
                 wake()
             if release is not None:

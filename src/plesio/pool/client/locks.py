@@ -219,8 +219,8 @@ class Lock:
         for held in self._all_held():
             held.own_token()
         advice = (
-            "release a lock in the same thread and with the same Lock object that acquired it; "
-            "in another thread, call `held.release()` on the result of `acquire`"
+            "release a lock in the same thread or asyncio task, and with the same Lock object that acquired it; "
+            "in another thread or after asyncio.wait_for, call `held.release()` on the result of `acquire`"
         )
         raise UserError(f"{owner} does not hold {self.kind} {self.name!r}; {advice}")
 

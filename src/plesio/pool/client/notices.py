@@ -43,6 +43,15 @@ def _say_once(subject: object, text: str) -> None:
         say(text)
 
 
+def note_starved(subject: str) -> None:
+    """Warn once that the program keeps cancelling its waits for this queue, lock or event before the answer arrives."""
+    _say_once(
+        "starved",
+        f"this program keeps cancelling its wait for {subject} before the pool's answer arrives, so it gets nothing; "
+        "use the call's own `timeout=` instead of asyncio.wait_for or asyncio.timeout",
+    )
+
+
 def note_open_clients() -> None:
     """Warn once if this process has many open clients. A client that the program drops stays connected."""
     if (count := sum(thread.name == "plesio-client" for thread in threading.enumerate())) >= MANY_CLIENTS:

@@ -92,9 +92,13 @@ class ReceivedMessage:
     def ack(self, wait: bool = False) -> None:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
 
-        The client sends the ack after the pool has answered the tasks and messages that were submitted since this message
-        arrived. With `wait`, the ack waits only for the caller's submissions to queues that this client does not read.
-        With `wait`, raises LeaseLost if the pool has requeued the message, unless another program has acked it since.
+        If this client has submitted tasks or messages since this message arrived, it delays the ack until the pool has
+        stored or refused them. So a crash cannot lose both this message and the work that it has caused.
+
+        With `wait`, only the submissions of the calling thread or coroutine delay the ack. Submissions to a queue that
+        this client also reads do not delay it then. Both rules prevent deadlocks.
+
+        With `wait`, raises LeaseLost if the pool has requeued the message, unless it was acked or cancelled since.
         """
         self._settle(True, 0.0, wait)
 

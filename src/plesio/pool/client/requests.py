@@ -71,6 +71,7 @@ class OpenRequests:
             self.ask("embedded", "", timeout, None, outlasts_delivery)
 
     async def round_trip_async(self, timeout: float, outlasts_delivery: bool) -> None:
+        """Like `round_trip`, but without a thread: all threads of the event loop may be waiting for the caller's lock."""
         number, loop, woken = next(self._numbers), asyncio.get_running_loop(), asyncio.Event()
         self._wake[number] = lambda: in_loop(loop, woken.set)
         try:

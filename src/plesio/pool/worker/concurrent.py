@@ -140,7 +140,7 @@ class ConcurrentTasks:
         signal.setitimer(signal.ITIMER_REAL, min(max(left_s, BLOCKED_S), 1e6), BLOCKED_S)
 
     def _note_turns(self) -> None:
-        """Show the node, from now on, that the event loop is not blocked."""
+        """Write a heartbeat now and every CHECK_S seconds. If the heartbeats stop, the node knows the loop is blocked."""
         self.slot.status.note_turn(min(self._ends_s.values(), default=math.inf))
         self._turn_timer = self.loop.call_later(CHECK_S, self._note_turns)
 
@@ -241,6 +241,8 @@ class ConcurrentTasks:
                 if item.timeout_s > 0:
                     limit.reschedule(self._begin_timeout(item))
                 value = await self._result(item, function, args, kwargs)
+                if limit.expired() or item.id in self._interrupted:  # the task has caught its timeout
+                    raise TimeoutError
                 if submissions.problem or submissions.refused or any(submissions.unstored.values()):
                     submissions.returned = True
                     await self.loop.run_in_executor(self.threads, submissions.wait)

@@ -57,6 +57,7 @@ class TaskExecution:
 
     number: int = field(default_factory=itertools.count(1).__next__)
     has_failed: bool = False  # true also after a timeout or a cancellation
+    is_overdue: bool = False  # whether the timeout of a plain task has ended
 
 
 _slot: SlotSettings | None = None

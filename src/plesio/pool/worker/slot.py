@@ -278,6 +278,8 @@ class WorkerSlot:
             failed, modules.plain_helpers = True, item.origin.helpers
             try:
                 value = function(*args, **kwargs)
+                if context.plain_execution.is_overdue:  # the task has caught its timeout, so its result may be incomplete
+                    raise OutOfTime
                 if submitted.of_plain_task.unstored:
                     submitted.of_plain_task.wait()
                 failed = False
@@ -392,6 +394,7 @@ class WorkerSlot:
         id, deadline_s = self.status.running()
         # Without this check, a late signal from an earlier task's timer would stop the present task.
         if self.current == id != 0 and 0.0 < deadline_s <= time.monotonic() + EARLY_S:
+            context.plain_execution.is_overdue = True
             interrupt(OutOfTime(), lambda: self.current != 0)
         elif self.concurrent is not None and not is_in_asyncio(frame):  # this alarm repeats
             self.concurrent.on_alarm()
