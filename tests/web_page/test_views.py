@@ -14,11 +14,12 @@ import pytest
 import plesio
 from plesio.records import Version
 from plesio.training.core import facts as f
+from plesio.training.launch.run_lock import POOLED_FILE
 from plesio.training.reports import follower_values, samples
 from plesio.training.reports.spans import SpanLog
 from plesio.training.tracing import Kind, Timings
 from plesio.web.page.run_files import MAX_SAMPLES, WatchedRun
-from plesio.web.page.run_view import speed_curve
+from plesio.web.page.run_view import run_view, speed_curve
 from plesio.web.page.settings import PageSettings
 from plesio.web.page.timeline import BINS, SpanBins
 from plesio.web.page.views import PageViews, ViewAddress
@@ -166,3 +167,9 @@ def test_the_curve_of_the_speed_reaches_the_newest_round(run: Path) -> None:
     write_run(run, {"x": [1.0] * 120})
     (watched := WatchedRun(run)).read_history(0.0)
     assert speed_curve(watched.history)[-1][0] == watched.history.columns[-1].unix_s - watched.history.started_unix_s
+
+
+def test_the_page_does_not_advise_to_run_a_pool_members_script_on_this_machine(tmp_path: Path) -> None:
+    (tmp_path / POOLED_FILE).touch()
+    (run := WatchedRun(tmp_path)).end = ""
+    assert "plesio runs resume" in run_view("r", run, "recent", 0.0)

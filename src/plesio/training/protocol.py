@@ -318,6 +318,7 @@ TRAINED_TWICE = "some samples were trained twice"  # likewise
 WRONG_SCORES = "return wrong scores"  # likewise
 NEW_ESTIMATE = "estimates its step size anew"  # likewise
 WRONG_RATE = (  # likewise
+    "the schedule has run past its end",
     "but the run's was", "but the run had", "with the last learning rate", "the learning rate has ended at", NEW_ESTIMATE,
 )  # fmt: skip
 MAY_SEND: dict[str, tuple[type, ...]] = {

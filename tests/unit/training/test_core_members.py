@@ -354,3 +354,14 @@ def test_a_finished_run_compares_its_parts_after_a_restart(steps: int, slack: An
     assert not stream_parts.unequal_steps(state)
     state.durable.finished = "all scripts ended"
     assert stream_parts.unequal_steps(state) == (80, steps) * warns
+
+
+def test_a_coordinator_that_was_killed_still_knows_that_a_restarted_learner_saw_less_than_the_first() -> None:
+    members = Members()
+    members.give(s.ProcessEnded("learner-1", "x", "killed"))
+    members.join("learner-1", "x2")
+    members.give(s.Leave("learner-0", 1, done=True), s.SnapshotWritten("y", Version(1, 1), "file", "digest"))
+    members.give(s.ProcessEnded("learner-0", "x", "killed"))
+    core.recover(members.state, 1.0)
+    effects = core.handle_all(members.state, 1.0, [s.ReportBase("learner-1", 2, Version(1, 1))])[1]
+    assert [(x.first, x.saw_less) for x in effects if isinstance(x, e.SetFirst)] == [(True, True)]

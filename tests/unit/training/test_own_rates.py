@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -215,3 +216,39 @@ def test_a_late_learner_gets_a_plateau_that_is_stepped_within_epochs(source: str
         if source == "notes":
             dealer.shared.clear()
     assert rates[1] == ((1.0, float("inf")) if raised else (0.25, 7.0))
+
+
+@pytest.mark.parametrize("schedule", [lambda x: 1 + math.cos(math.pi * x), lambda x: 1 - x], ids=["cosine", "linear"])
+@pytest.mark.parametrize("counts_itself", [True, False])
+def test_a_fast_learner_says_that_it_runs_past_the_end_of_a_schedule(
+    schedule: Any, counts_itself: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(40), shuffle=True))
+    for index, _ in enumerate(learner.loaders[0]):  # it takes the other learner's batches, too
+        learner.optimizer.param_groups[0]["lr"] = schedule((index if counts_itself else learner.script.step) / 20)
+        learner.script.engine.push_log.unsent.steps += 1
+        learner.train()
+    assert capsys.readouterr().err.count("the schedule has run past its end") == counts_itself
+
+
+FASTAI = """
+def all_batches(self):
+    n_iter = len(self.dl)
+    for _ in enumerate(self.dl):
+        self.one_batch(self.pct_train)
+        self.pct_train += 1 / (n_iter * self.n_epoch)
+"""
+
+
+def test_fastais_schedule_follows_the_epoch_in_a_learner_that_takes_all_batches() -> None:
+    learner, positions = Learner(Dealer(), 0, DataLoader(numbers(10), shuffle=True)), []
+    exec(FASTAI, module := dict[str, Any](__name__="fastai.learner"))
+
+    def one_batch(position: float) -> None:
+        positions.append(position)
+        learner.train()
+
+    for epoch in range(2):
+        learn = SimpleNamespace(dl=learner.loaders[0], epoch=epoch, n_epoch=2, pct_train=epoch / 2, one_batch=one_batch)
+        module["all_batches"](learn)
+    assert positions == pytest.approx([batch / 20 for batch in range(20)])

@@ -22,7 +22,7 @@ from plesio.training.learner import replica
 from plesio.training.learner.replica import Replica
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.prepared.early_edits import ReplayedEdits
-from plesio.training.tensors.flat import unpack_state
+from plesio.training.tensors.flat import Layout, unpack_state
 from plesio.training.tensors.optimizers import merge_steps
 from plesio.training.tensors.updates import Values
 
@@ -757,3 +757,17 @@ def test_a_replay_does_not_reset_the_optimizer_again(due: bool) -> None:
     edits.undo()
     edits.settle(due=due)
     assert plain_state(late) == plain_state(first)
+
+
+def test_a_closure_may_change_the_weights_in_a_step_that_is_skipped() -> None:
+    weight = torch.nn.Parameter(torch.full((2,), 3.0))
+    optimizer = torch.optim.Adam([weight])
+    UserOptimizers([optimizer], Layout.of({"weight": weight}), [weight], {}).skipping = True
+
+    def closure() -> float:
+        weight.detach().clamp_(max=1)
+        weight.sum().backward()
+        return 0.0
+
+    optimizer.step(closure)
+    assert weight.tolist() == [1, 1] and not optimizer.state

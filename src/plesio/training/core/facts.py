@@ -221,7 +221,11 @@ class ClaimReduced(Fact, frozen=True):
 
 
 class SnapshotLost(Fact, frozen=True):
-    """A snapshot is damaged or missing. `used`: the earlier snapshot with which the run continues; '' if it needs none."""
+    """A snapshot is damaged or missing.
+
+    `used`: the earlier snapshot that the run has loaded instead. It is '' if the run needed the lost snapshot only to
+    write its best model.
+    """
 
     snapshot: str
     used: str

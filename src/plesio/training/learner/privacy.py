@@ -17,6 +17,10 @@ OWN_STEPS = (
 
 
 def warn_of_opacus(parameters: Iterable[Tensor]) -> None:
-    """Warn if a DPOptimizer has these parameters. It marks them, so the run need not have got that wrapper itself."""
+    """Warn if Opacus's DPOptimizer trains any of these parameters.
+
+    A DPOptimizer adds the attribute `summed_grad` to its parameters. So this check also works if the script gave plesio
+    only the optimizer that the DPOptimizer wraps.
+    """
     if any(hasattr(p, "summed_grad") for p in parameters):
         logs.warn(OWN_STEPS)

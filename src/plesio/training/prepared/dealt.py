@@ -274,6 +274,7 @@ class DealtLoader(PreparedLoader):
                 if self._is_due(drawn):
                     self._tell_replay(False)
                     self._counted += 1
+                    self._progress = drawn.number / self._epoch_batches if drawn.unit[0] == self._epoch else 0.0
                     self.rates.past.on_batch(drawn.unit, self._epoch)
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))

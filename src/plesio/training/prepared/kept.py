@@ -109,9 +109,10 @@ class KeptState:
             addresses = {tensor.data_ptr() for tensor in _tensors_in(kept.state())}
             if addresses & of_models:
                 raise UserError(
-                    f"the state of this {type(found).__name__} contains weights of a model that run.prepare(...) got, and "
-                    "restoring it would undo training; give run.register_for_checkpointing(...) only the copy of the model. "
-                    "If the object has a counter of steps, register that in a dict, too"
+                    f"the state of this {type(found).__name__} shares weights with a model that you passed to "
+                    "run.prepare(...), so restoring it would undo training. If the object keeps a copy, such as a moving "
+                    "average, pass only the copy of the model to run.register_for_checkpointing(...). "
+                    "If the object also counts steps, keep the count in a dict, and register that dict, too"
                 )
             self.addresses |= addresses
             self._objects.append(kept)

@@ -19,6 +19,7 @@ from plesio.training.learner.position import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
 from plesio.training.prepared.order import BatchOrder, is_endless
+from plesio.training.prepared.overruns import ScheduleOvershoot
 from plesio.training.prepared.place import ScriptPlace, is_library
 from plesio.training.prepared.script import PreparedScript
 
@@ -110,6 +111,8 @@ class PreparedLoader(LoaderProxy):
         self._missed = script.missed  # how many batches a late learner skips
         self._began = -1, 0  # the script's activity, and `_missed`, when the newest pass of a SplitLoader began
         self._ended_steps = 0  # the value of `PreparedScript.optimizer_steps` when the last pass ended
+        self._progress: float | None = None  # where a tracked pass's newest batch lies in its epoch, from 0 to 1
+        self._overshoot = ScheduleOvershoot(script)
         self.trains = False  # whether the script is known to train with this loader
         self.has_one_batch = False  # whether the pass under way is a replay that is sure to end after its first batch
         self.explains_replay = True  # whether this loader prints a message when a replay begins
@@ -184,11 +187,24 @@ class PreparedLoader(LoaderProxy):
 
     def _batches_for_caller(self) -> Generator[Any, None, str | None]:
         batches = self._any_pass() if self.move is None else self._moved_pass(self.move)
+        if sys._getframe(1).f_globals.get("__name__") == "fastai.learner":
+            batches = self._fastai_pass(sys._getframe(1).f_locals.get("self"), batches)
         if (ignite := engine_in(sys._getframe(1))) is None:
             return (yield from batches)
         sized = hasattr(self._loader.dataset, "__len__") and not is_endless(self._loader)
         yield from as_epoch(ignite, batches, self._share if sized else 0, self._script)
         return None
+
+    def _fastai_pass(self, learn: Any, batches: Generator[Any, None, str | None]) -> Generator[Any, None, str | None]:
+        """Move fastai's schedules to each batch's place in the epoch. fastai itself counts only this learner's batches."""
+        self._progress, furthest = None, 0.0  # a dead learner's batches come late, and must not move a schedule back
+        with closing(batches):
+            for batch in batches:
+                if self._progress is not None and not self._script.equal_parts and hasattr(learn, "pct_train"):
+                    furthest, self._overshoot.is_watching = max(furthest, self._progress), False
+                    learn.pct_train = (learn.epoch + furthest) / learn.n_epoch
+                yield batch
+        return ENDED
 
     def _moved_pass(self, move: Callable[[Any], Any]) -> Generator[Any, None, str | None]:
         with closing(self._any_pass()) as batches:
@@ -233,6 +249,7 @@ class PreparedLoader(LoaderProxy):
                     yield batch
                     if self._script.learners > 1 and self._script.activity != before:
                         self._order.check_index()
+                        self._overshoot.check()
                     if not self._script.replaying:
                         position.after_batch(self._number, steps, self._script.own_steps)
             finally:

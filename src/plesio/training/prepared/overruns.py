@@ -50,6 +50,36 @@ AFTER_END = (
     "the run has reached its limit, such as --epochs, but the script begins a further epoch. Such epochs get one batch, and "
     "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
 )
+OVERSHOOTS = (
+    "this learner has taken more than its share of the steps, and its learning rate has {}. If the script computes the rate "
+    "from its own count of batches, the schedule has run past its end. Compute the rate from `run.step` instead"
+)
+AHEAD = 1.1  # a learner with this many times its share of the steps is ahead
+REBOUND, RISES = 0.03, 3  # a rate rebounds if it rises RISES times in a row, and regains the share REBOUND of its peak
+
+
+class ScheduleOvershoot:
+    """Warns once if a fast learner runs past the end of a hand-written schedule. A cosine then rises again."""
+
+    def __init__(self, script: PreparedScript) -> None:
+        self._script, self.is_watching = script, True
+        self._peak = self._lowest = self._last = 0.0  # learning rates; `_lowest`: since the peak
+        self._rises = 0
+
+    def check(self) -> None:
+        """Call this after the script has trained with a batch."""
+        script = self._script
+        group = next((group for optimizer in script.optimizers for group in optimizer.param_groups), dict[str, Any]())
+        rate = group.get("lr")
+        if not (self.is_watching and isinstance(rate, float)) or rate == self._last or "initial_lr" in group:
+            return  # a group with `initial_lr` has a scheduler
+        self._rises, self._last = self._rises + 1 if rate > self._last else 0, rate
+        self._peak, self._lowest = (rate, rate) if rate > self._peak else (self._peak, min(rate, self._lowest))
+        rebounds = self._rises >= RISES and self._lowest < min(self._peak / 2, rate - REBOUND * self._peak)
+        is_suspect = (rebounds or rate < 0) and not (script.follows_steps or script.equal_parts or script.replaying)
+        if is_suspect and script.own_steps * script.learners > AHEAD * script.steps:
+            self.is_watching = False
+            logs.warn(OVERSHOOTS.format("become negative" if rate < 0 else "begun to rise again"))
 
 
 def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) -> None:

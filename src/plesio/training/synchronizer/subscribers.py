@@ -189,7 +189,7 @@ class Subscribers:
     async def send_state(self, dump: Callable[[], Awaitable[bytes | InPieces]], parameter_bytes: int) -> None:
         """Send the newest version as a state file to the learners that wait for it. `dump`: returns the file's bytes.
 
-        A learner whose script has created the same state gets only the header.
+        If a learner's initial model already equals this version, the learner gets only a header that says so.
         """
         made = self.versions.whole_state()
         if made is None:
