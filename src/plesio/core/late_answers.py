@@ -19,17 +19,18 @@ class LateAnswers:
     def __init__(self) -> None:
         self._expired: dict[int, tuple[str, float]] = {}  # number of an expired request -> its subject, and when it expired
         self._late_s: dict[str, float] = {}  # by subject: how long after its request's timeout the newest answer came
-        self._cancelled: dict[int, str] = {}  # number of a cancelled request -> its subject
-        self._missed: dict[str, int] = {}  # by subject: how many answers in a row came after their call was cancelled
+        self._cancelled: dict[int, tuple[str, float, float]] = {}  # by request number: subject, start and end of the call
+        # By subject: how many calls in a row have missed their answer, and when the last of them ended.
+        self._missed: dict[str, tuple[int, float]] = {}
 
     def add_timely(self, subject: str) -> None:
         """Record that an answer has arrived before its timeout."""
         self._late_s.pop(subject, None)
         self._missed.pop(subject, None)
 
-    def cancel(self, number: int, subject: str) -> None:
+    def cancel(self, number: int, subject: str, began_s: float, now_s: float) -> None:
         """Record that asyncio has cancelled a call. Such a call cannot wait any longer."""
-        self._cancelled[number] = subject
+        self._cancelled[number] = subject, began_s, now_s
         _trim(self._cancelled, self._missed)
 
     def expire(self, number: int, subject: str, timeout: float, now_s: float, is_receiving: bool = False) -> float:
@@ -46,9 +47,12 @@ class LateAnswers:
         """Record that the answer to a request has arrived. Return its subject if the user needs a warning, or else ''."""
         if expired := self._expired.pop(number, None):
             self._late_s[expired[0]] = now_s - expired[1]
-        if subject := self._cancelled.pop(number, ""):
-            self._missed[subject] = self._missed.get(subject, 0) + 1
-        return subject if self._missed.get(subject) == STARVED else ""
+        subject, began_s, ended_s = self._cancelled.pop(number, ("", 0.0, 0.0))
+        count, last_s = self._missed.get(subject, (0, began_s))
+        if not subject or began_s < last_s:  # calls that overlap count once, because a shutdown cancels many at a time
+            return ""
+        self._missed[subject] = count + 1, ended_s
+        return subject if count + 1 == STARVED else ""
 
 
 def _trim(*tables: dict[Any, Any]) -> None:

@@ -182,6 +182,8 @@ def _reason(error: psycopg.Error) -> str:
     reason = next(telling, lines[0]).rpartition("failed: ")[2]
     if READ_ONLY in str(error) and READ_ONLY not in reason and lines[0].endswith(reason):
         reason += "; another server answers, but it is a standby or read-only"
+    elif READ_ONLY in reason and (others := [x for x in lines if x.startswith("- ") and READ_ONLY not in x]):
+        reason += f"; another server: {others[0].rpartition(': ')[2]}"
     return printable(reason.replace(READ_ONLY, "only a standby or a read-only server answers"), 1000)
 
 

@@ -78,7 +78,7 @@ def split_name(url: str, default: str = "") -> tuple[str, str]:
     user, at, rest = url.rpartition("@")
     database, options = rest.partition("?")[0], _options(url)
     name = unquote(options.pop("journal", "")) or default
-    query = "&".join(f"{key}={value}" for key, value in options.items())
+    query = "&".join(f"{quote(key, safe='')}={value}" for key, value in options.items())
     return f"{user}{at}{database}{'?' * bool(query)}{query}", name
 
 

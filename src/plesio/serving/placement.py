@@ -178,6 +178,7 @@ def replica_task(host: str, port: int, name: str, purpose: str) -> str:
             context.progress(end)  # repeated, because a restart of the pool forgets it
             time.sleep(POLL_S)
     except Stopped:
+        context.plain_execution.interruption = None  # the pool must not run this task again: the router replaces it
         evicted = "the pool gave its slot to a task or run of a higher priority; raise --priority to prevent that"
         return end or (evicted if context.asked_to_stop() else f"its worker {slot.node} was stopped")
     return end

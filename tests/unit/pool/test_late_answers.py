@@ -16,3 +16,11 @@ def test_the_second_call_outlasts_a_delay_that_has_not_changed(timeout: float, l
     assert answers.expire(2, "other", 1.0, 50.0) == 0
     assert late_s <= answers.expire(3, "jobs", timeout, 50.0) <= LATE_S
     assert answers.expire(4, "jobs", 1.0, 100.0) == 0, "a pool that has stopped answering delays only one call"
+
+
+def test_a_loop_of_cancelled_calls_gets_a_warning_but_a_shutdown_does_not() -> None:
+    answers = LateAnswers()
+    for number in range(16):
+        answers.cancel(number, "shutdown", number, 20.0)
+        answers.cancel(16 + number, "loop", number, number + 1)
+    assert {answers.add_answer(number, 21.0) for number in range(32)} == {"", "loop"}

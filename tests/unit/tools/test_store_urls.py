@@ -9,7 +9,7 @@ import pytest
 
 from plesio.errors import UserError
 from plesio.journal.postgres_session import _reason
-from plesio.journal.urls import check_url, check_verified
+from plesio.journal.urls import check_url, check_verified, split_name
 
 
 @pytest.fixture(autouse=True)
@@ -75,3 +75,14 @@ def test_with_tls_the_options_count_as_in_libpq(rest: str, variables: dict[str, 
 def test_a_read_only_server_is_named_beside_one_that_is_down() -> None:
     error = psycopg.OperationalError("connection failed: No route to host\n- a: connection failed: session is read-only")
     assert _reason(error) == "No route to host; another server answers, but it is a standby or read-only"
+
+
+def test_a_slow_primary_is_named_beside_a_read_only_server() -> None:
+    error = psycopg.OperationalError("connection failed: session is read-only\n- host: 'a': connection timeout expired")
+    assert _reason(error) == "only a standby or a read-only server answers; another server: connection timeout expired"
+
+
+@pytest.mark.parametrize("option", ["%2573slmode=prefer", "sslmode%3Dprefer%26user=a"])
+def test_the_name_of_an_option_is_not_decoded_twice(option: str) -> None:
+    url = f"postgresql://db/x?sslmode=verify-full&{option}"
+    assert split_name(url)[0] == url

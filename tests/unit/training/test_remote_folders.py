@@ -300,3 +300,8 @@ def test_wrong_uses_are_refused_with_advice(
 
 def test_a_servers_error_cannot_forge_a_line() -> None:
     assert files._explain(OSError("denied\nplesio: forged\x1b[2J")).startswith("denied plesio: forged?[2J; check")
+
+
+def test_a_key_of_several_lines_is_removed_from_a_printed_dict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SIGNING_KEY", key := "first line\nsecond line")
+    assert b"line" not in WorkingCopy(shared(tmp_path), tmp_path / "a", print)._without_secrets(str({"a": key}).encode())

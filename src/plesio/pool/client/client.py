@@ -140,13 +140,13 @@ class Client(AsyncExecutor):
         Cancelling the older task cancels both. Cancelling the newer Future leaves the older task running.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
-        The attempt then fails with TaskFailed. But a function with `run="thread"` runs on, and a retry can overlap it.
+        It then fails with TaskFailed. But a thread runs on, even beside a retry, and a coroutine can delay the failure.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
         `retry_for`: retry only after exceptions of these classes. Include TimeoutError to retry after `timeout_s`, too.
         `backoff_s`: the mean pause before the first retry. It doubles each time, up to `max(60, 32 * backoff_s)` seconds.
         `requires`: the worker's resources (tags) that the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
         `yields_s`: if it is set, tasks of a higher priority may interrupt this task. The function then gets the exception
-        `errors.Stopped`, and must end within `yields_s` seconds. The pool runs the task again later.
+        `errors.Stopped`, and must end within `yields_s` seconds. The pool runs the task again, even if it returns.
         `block`: if earlier tasks wait for room in the queue, True waits and False raises QueueFull. In a coroutine, True
         does not wait for room, but raises QueueFull once 50,000 tasks wait. A stalled link can block even with False.
         `on_durable`: a function to call once the pool has stored or refused the task. It should return quickly.

@@ -83,7 +83,7 @@ class MessageConsumer:
 
     async def take_async(self, queue: str, count: int, timeout: float | None, hold_s: float) -> e.DeliverMessages | None:
         check_timeout(timeout)
-        loop, arrived = asyncio.get_running_loop(), asyncio.Event()
+        loop, arrived, began_s = asyncio.get_running_loop(), asyncio.Event(), time.monotonic()
         self._link.ensure_open()
         with self._lock:
             self._link.check()
@@ -100,7 +100,7 @@ class MessageConsumer:
             self._link.check()
         except BaseException:
             with self._lock:
-                self._late.cancel(request.number, queue)
+                self._late.cancel(request.number, queue, began_s, time.monotonic())
             self._end(request.number, keep=False)
             raise
         return self._end(request.number)

@@ -163,7 +163,7 @@ class LockRequests:
 
     async def call_async(self, make: Callable[[ClientLocks], LockRequest], timeout: float | None = None) -> Outcome:
         check_timeout(timeout)
-        loop, arrived = asyncio.get_running_loop(), asyncio.Event()
+        loop, arrived, began_s = asyncio.get_running_loop(), asyncio.Event(), time.monotonic()
         self._link.ensure_open()
         with self._lock:
             self._link.check()
@@ -179,7 +179,7 @@ class LockRequests:
                 await self._link.requests.round_trip_async(extra_s, outlasts_delivery=False)
         except BaseException:
             with self._lock:
-                self._late.cancel(request.number, _subject(request))
+                self._late.cancel(request.number, _subject(request), began_s, time.monotonic())
             self._give_up(request.number)
             raise
         return self._end(request, timeout)

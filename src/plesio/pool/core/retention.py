@@ -61,7 +61,7 @@ def explain_missing(id: int) -> str:
         f"no task {name_of(id)} exists, or the pool no longer keeps it; the pool deletes a result after a day, or after "
         f"{KEPT:,} newer tasks or messages; without a `key`, it also does so after {NAMED_BYTES >> 20} MiB of newer "
         "results, or sooner if the program never read the `name` of the task's Future; a restore from a backup loses "
-        "later tasks, too"
+        "later tasks, too, and so can a failover of the database"
     )
 
 

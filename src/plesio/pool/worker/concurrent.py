@@ -240,9 +240,7 @@ class ConcurrentTasks:
             async with limit:
                 if item.timeout_s > 0:
                     limit.reschedule(self._begin_timeout(item))
-                value = await self._result(item, function, args, kwargs)
-                if limit.expired() or item.id in self._interrupted:  # the task has caught its timeout
-                    raise TimeoutError
+                value = await self._result(item, function, args, kwargs, limit)
                 if submissions.problem or submissions.refused or any(submissions.unstored.values()):
                     submissions.returned = True
                     await self.loop.run_in_executor(self.threads, submissions.wait)
@@ -253,7 +251,7 @@ class ConcurrentTasks:
             self._fail(item, failures.UNSENDABLE, str(error))
         except BaseException as error:  # a task's code can raise anything
             execution.has_failed = True
-            if isinstance(error, asyncio.CancelledError) and item.id in self._cancelled:
+            if item.id in self._cancelled:
                 self._report_stopped(item)
             elif limit.expired() or item.id in self._interrupted:
                 reason = f"the task ran for longer than its timeout of {item.timeout_s:g} s"
@@ -293,8 +291,9 @@ class ConcurrentTasks:
         return end_s
 
     async def _result(
-        self, item: QueuedTask, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
+        self, item: QueuedTask, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any],
+        limit: asyncio.Timeout,
+    ) -> Any:  # fmt: skip
         if not asyncio.iscoroutinefunction(function):
             value, error = await self.loop.run_in_executor(self.threads, _call_in_thread, function, args, kwargs)
             if error is not None:
@@ -305,7 +304,9 @@ class ConcurrentTasks:
             self._set_alarm()
         failed = True
         try:
-            value, failed = await culprits.marked_coroutine(function(*args, **kwargs)), False
+            value = await culprits.marked_coroutine(function(*args, **kwargs))
+            if failed := limit.expired() or item.id in self._interrupted or item.id in self._cancelled:
+                raise asyncio.CancelledError  # the task has caught its interruption, so its result may be incomplete
             return value
         finally:
             self._deadlines_s.pop(item.id, None)

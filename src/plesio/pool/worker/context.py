@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from plesio.errors import CannotSend, UserError
+from plesio.errors import CannotSend, Stopped, UserError
 from plesio.pool.core.options import MAX_DEPTH, MAX_PROGRESS_BYTES, TERMS_SEEN, slot_number
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.status import SlotStatus
@@ -57,7 +57,12 @@ class TaskExecution:
 
     number: int = field(default_factory=itertools.count(1).__next__)
     has_failed: bool = False  # true also after a timeout or a cancellation
-    is_overdue: bool = False  # whether the timeout of a plain task has ended
+    interruption: type[Stopped] | None = None  # a plain task ends with this exception, even if its code catches it
+
+    def end_with(self, kind: type[Stopped]) -> Stopped:
+        """Record that the slot interrupts this execution. Return the exception to raise in it."""
+        self.interruption = kind
+        return kind()
 
 
 _slot: SlotSettings | None = None

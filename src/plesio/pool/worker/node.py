@@ -8,6 +8,7 @@ pool, the node runs a spare slot; see core/spares.py.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import select
 import signal
@@ -45,7 +46,9 @@ MAX_NESTING = 50  # how many levels deep tasks may wait for each other; each lev
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
-ANSWER_S = 1.0  # how long to wait for the coordinator's answer; meanwhile the node cannot watch its slots
+# How long the attempts to connect wait for the coordinator's answer, in turn. Meanwhile the node cannot watch its slots,
+# so most attempts are short. A slow link needs the long one.
+ANSWER_S = (1.0, 5.0, 1.0)
 
 
 class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,7 +104,7 @@ class WorkerNode:
         self._leaving_s = 0.0
         self._waiting: dict[str, int] = {}  # slot -> its task that waits for the pool
         self._slow: tuple[int, ...] = ()  # the slow tasks in the last heartbeat
-        self._pauses = ReconnectPauses()
+        self._pauses, self._answers_s = ReconnectPauses(), itertools.cycle(ANSWER_S)
         self._joined_s, self._flaps = -FLAP_S, 0
         self._told = ""  # what the user was told since the last connection failed
         self._accepted = False  # whether the node has ever been connected
@@ -160,7 +163,8 @@ class WorkerNode:
     def _connect(self) -> None:
         known = self.settings
         try:
-            self.channel = connect(known.host, known.port, known.token, "node", self.tls, ANSWER_S)
+            self.channel = connect(known.host, known.port, known.token, "node", self.tls, next(self._answers_s))
+            self._answers_s = itertools.cycle(ANSWER_S)
             self._send_heartbeat()
             for message in self.unsent:
                 self._send(message)

@@ -278,11 +278,9 @@ class WorkerSlot:
             failed, modules.plain_helpers = True, item.origin.helpers
             try:
                 value = function(*args, **kwargs)
-                if context.plain_execution.is_overdue:  # the task has caught its timeout, so its result may be incomplete
-                    raise OutOfTime
-                if submitted.of_plain_task.unstored:
+                if submitted.of_plain_task.unstored and not context.plain_execution.interruption:
                     submitted.of_plain_task.wait()
-                failed = False
+                failed = context.plain_execution.interruption is not None
             finally:
                 self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
                 self.status.begin(0)
@@ -291,6 +289,8 @@ class WorkerSlot:
                 context.plain_execution.has_failed, modules.plain_helpers = failed, b""
                 if leftovers.of_plain_task:
                     leftovers.undo(leftovers.of_plain_task, failed)
+                if context.plain_execution.interruption:  # if the task has caught it, its result may be incomplete
+                    raise context.plain_execution.interruption
             self.add_result(id, encode(value, self.shares, "result"))
         except OutOfTime:
             self.fail(item, failures.TIMED_OUT, f"the task ran for longer than its timeout of {item.timeout_s:g} s")
@@ -388,13 +388,12 @@ class WorkerSlot:
     def _stop(self) -> None:
         if self._stopped != self.current:
             self._stopped = self.current
-            interrupt(Stopped(), lambda: self.current != 0)
+            interrupt(context.plain_execution.end_with(Stopped), lambda: self.current != 0)
 
     def _on_alarm(self, signum: int, frame: FrameType | None) -> None:
         id, deadline_s = self.status.running()
         # Without this check, a late signal from an earlier task's timer would stop the present task.
         if self.current == id != 0 and 0.0 < deadline_s <= time.monotonic() + EARLY_S:
-            context.plain_execution.is_overdue = True
-            interrupt(OutOfTime(), lambda: self.current != 0)
+            interrupt(context.plain_execution.end_with(OutOfTime), lambda: self.current != 0)
         elif self.concurrent is not None and not is_in_asyncio(frame):  # this alarm repeats
             self.concurrent.on_alarm()

@@ -190,6 +190,7 @@ class WorkingCopy:
         found = [value.strip() for name, value in os.environ.items() if SECRET_NAME.search(name)]
         in_urls = [x for value in (*os.environ.values(), *self.secrets) for x in _passwords_in(value)]
         secrets = {x for x in (*self.secrets, *found, *in_urls, *map(unquote, in_urls)) if len(x) >= MIN_SECRET_CHARACTERS}
+        secrets |= {repr(x)[1:-1] for x in secrets}  # as in `print(os.environ)`, which escapes line breaks
         for secret in sorted(secrets, key=len, reverse=True):  # one secret can contain another
             log = log.replace(os.fsencode(secret), b"[secret]")
         return PRINTED_SECRET.sub(rb"\1[secret]", log)
