@@ -208,6 +208,15 @@ def test_a_new_version_is_not_padded_if_only_its_weights_notice_padding(tmp_path
     assert list(engine.model.batch(texts)[0]["scores"].values()) == scores_of(model, "good")
 
 
+def test_the_first_followed_version_is_checked_for_padding_too(tmp_path: Path) -> None:
+    model = saved_classifier(tmp_path, "fnet", initializer_range=0.2)
+    model.save_pretrained(tmp_path, state_dict={name: 0 * tensor for name, tensor in model.state_dict().items()})
+    loaded: Any = loading.load(settings(str(tmp_path), follow="runs/r"))
+    loaded.modules[0].load_state_dict(model.state_dict())
+    result = loaded.make_engine("1").model.batch(["good", "a much longer text"])[0]
+    assert list(result["scores"].values()) == scores_of(model, "good")
+
+
 def test_a_short_text_does_not_change_bigbirds_later_results(tmp_path: Path) -> None:
     sizes = {"num_attention_heads": 2, "block_size": 2, "num_random_blocks": 1, "initializer_range": 0.2}
     model, long = saved_classifier(tmp_path, "big_bird", **sizes), "a much longer text than the first one" * 2

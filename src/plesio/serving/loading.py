@@ -163,6 +163,8 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
     encoder.check_padding(texts)
 
     def engine(version: str) -> RecordEngine:  # it checks each version, because untrained weights can hide the padding
+        if settings.follow:  # the first version has replaced the weights by now
+            encoder.check_padding(texts)
         return RecordEngine(encoder, [model], version, settings, lambda: encoder.check_padding(texts))
 
     return LoadedModel([model], lambda: encoder.batch(texts), engine, warning=warning)

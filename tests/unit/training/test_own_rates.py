@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
@@ -242,6 +243,7 @@ def all_batches(self):
 
 def test_fastais_schedule_follows_the_epoch_in_a_learner_that_takes_all_batches() -> None:
     learner, positions = Learner(Dealer(), 0, DataLoader(numbers(10), shuffle=True)), []
+    learner.script.engine.arrivals.live = 1
     exec(FASTAI, module := dict[str, Any](__name__="fastai.learner"))
 
     def one_batch(position: float) -> None:
@@ -252,3 +254,29 @@ def test_fastais_schedule_follows_the_epoch_in_a_learner_that_takes_all_batches(
         learn = SimpleNamespace(dl=learner.loaders[0], epoch=epoch, n_epoch=2, pct_train=epoch / 2, one_batch=one_batch)
         module["all_batches"](learn)
     assert positions == pytest.approx([batch / 20 for batch in range(20)])
+
+
+def test_fastais_warm_up_is_not_skipped_by_a_learner_that_gets_a_later_block_of_batches() -> None:
+    learner, positions = Learner(dealer := Dealer(), 0, DataLoader(numbers(40), shuffle=True)), []
+    dealer.free[0] = deque(range(8, 16))
+    exec(FASTAI, module := dict[str, Any](__name__="fastai.learner"))
+
+    def one_batch(position: float) -> None:
+        positions.append(position)
+        learner.train()
+
+    module["all_batches"](SimpleNamespace(dl=learner.loaders[0], epoch=0, n_epoch=1, pct_train=0, one_batch=one_batch))
+    assert positions == pytest.approx([batch / 20 for batch in range(8)])
+
+
+@pytest.mark.parametrize("rates", [(1.0, 0.1, 0.2, 0.4, 0.8), (1.0, -0.1)])
+def test_a_rate_may_rise_from_epoch_to_epoch_but_never_be_negative(rates: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(10), shuffle=True))
+    for rate in rates:
+        learner.optimizer.param_groups[0]["lr"] = rate
+        for _ in learner.loaders[0]:
+            learner.script.engine.arrivals.steps += 1
+            learner.train()
+            if rate < 0:
+                print(learner.script.step)
+    assert ("past its end" in capsys.readouterr().err) == (min(rates) < 0)

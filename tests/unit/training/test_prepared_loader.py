@@ -25,6 +25,7 @@ from plesio.errors import UserError
 from plesio.integrations.lightning_loader import EpochLoader
 from plesio.records import DataPosition
 from plesio.training.learner import loads
+from plesio.training.learner.edits import WeightEdits
 from plesio.training.learner.first import FirstRole
 from plesio.training.learner.loaded_settings import LoadedSettings
 from plesio.training.learner.units import LeasedUnits
@@ -33,6 +34,7 @@ from plesio.training.prepared.dealt import BEHIND
 from plesio.training.prepared.evaluation import evaluate
 from plesio.training.prepared.objects import prepare_loaders
 from plesio.training.prepared.script import PreparedScript
+from plesio.training.tensors.flat import Layout
 
 SAMPLES, BATCH, LEARNERS = 40, 4, 2
 
@@ -64,6 +66,7 @@ class Engine:
         self.meter = SimpleNamespace(phase="", backwards=0, steps=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
         self.participant.edits = SimpleNamespace(held=None, resume=lambda: None, checksums=dict)
+        self.participant.edits.before_replayed_batch = lambda: None
         self.participant.answers = SimpleNamespace(newest={})
         self.participant.came_late, self.ignore_step = base > 0, lambda: None
         self.participant.units.seed, self.participant.announce_cap = 5, lambda: None
@@ -714,3 +717,21 @@ def test_a_stream_that_goes_beyond_the_option_epochs_gets_a_warning(monkeypatch:
         list(trained(learner))
         warned.append("`--epochs` does not end" in capsys.readouterr().err)
     assert warned == [False, False, True, False]
+
+
+@pytest.mark.parametrize("pushed", [0, 1])
+def test_a_replay_undoes_an_edit_before_the_step_unless_the_epoch_is_new(pushed: int) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True), base=1)
+    engine: Any = learner.script.engine
+    learner.script._early.end()
+    vars(engine.replica).update(
+        kind="replicated", layout=Layout.of(dict(learner.model.named_parameters())), anchor=torch.zeros(2)
+    )
+    engine.replica.optimizers.steppers, engine.participant.units.pushed = [], pushed
+    edits = engine.participant.edits = WeightEdits(engine.replica)
+    learner.model.weight.data.fill_(8)
+    next(batches := iter(learner.loaders[0]))
+    learner.model.weight.data.mul_(0.5)
+    with edits.stepping(ignored=True):
+        assert learner.model.weight.item() == (8 if pushed else 4)
+    batches.close()

@@ -110,12 +110,23 @@ class WeightEdits:
         self._in_step = True
         try:
             yield
-            may_edit = ignored or (self.seen and replica.optimizers.paused)
-            if may_edit and replica.kind == "replicated" and not (self._owed or replica.layout.places):
-                replica.layout.gather(replica.parameters, replica.anchor)
-                self._sums, self._undoes = self.checksums(), True
+            if ignored or (self.seen and replica.optimizers.paused):
+                self._keep_weights()
         finally:
             self._in_step = self._fresh = self._owed = False
+
+    def before_replayed_batch(self) -> None:
+        """Let `resume` undo the edits that the script makes before its step on this batch, such as a weight decay."""
+        self.resume()
+        if self.held is None:
+            self._compare()
+            self._keep_weights()
+
+    def _keep_weights(self) -> None:
+        replica = self._replica
+        if replica.kind == "replicated" and not (self._owed or replica.layout.places):
+            replica.layout.gather(replica.parameters, replica.anchor)
+            self._sums, self._undoes = self.checksums(), True
 
     def after_script(self, work: Callable[[], None]) -> None:
         """Do work that reads the weights: now, or in `resume` if the script is about to edit them."""

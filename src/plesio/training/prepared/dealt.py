@@ -274,7 +274,8 @@ class DealtLoader(PreparedLoader):
                 if self._is_due(drawn):
                     self._tell_replay(False)
                     self._counted += 1
-                    self._progress = drawn.number / self._epoch_batches if drawn.unit[0] == self._epoch else 0.0
+                    number = drawn.number if drawn.unit[0] == self._epoch else 0
+                    self._advance(self._epoch, number, self._epoch_batches, dataset.units)
                     self.rates.past.on_batch(drawn.unit, self._epoch)
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))
@@ -370,12 +371,14 @@ class DealtLoader(PreparedLoader):
         each epoch that is over, it gets only such batches. So the script's variables and schedules are right, and code
         after its loop finds a last batch.
         """
-        order = self._batches(self._epoch)
+        order, participant = self._batches(self._epoch), self._script.engine.participant
         with self._script.ignoring_steps():
             for index, samples in enumerate(order[:batches]):
                 seen.add(index)
                 self._got = self._got[0] + 1, self._got[1] + count_of(samples)
                 self._script.begin_untrained_batch()
+                if self._script.replaying and participant.units.pushed > self._epoch * self._dataset().units:
+                    participant.edits.before_replayed_batch()  # in an epoch without pushes, an edit can still be due
                 yield from load(self._loader, [samples])
                 if not self._script.late:
                     break

@@ -111,7 +111,7 @@ class PreparedLoader(LoaderProxy):
         self._missed = script.missed  # how many batches a late learner skips
         self._began = -1, 0  # the script's activity, and `_missed`, when the newest pass of a SplitLoader began
         self._ended_steps = 0  # the value of `PreparedScript.optimizer_steps` when the last pass ended
-        self._progress: float | None = None  # where a tracked pass's newest batch lies in its epoch, from 0 to 1
+        self._progress: float | None = None  # the run's estimated place in a tracked pass's epoch, from 0 to 1
         self._overshoot = ScheduleOvershoot(script)
         self.trains = False  # whether the script is known to train with this loader
         self.has_one_batch = False  # whether the pass under way is a replay that is sure to end after its first batch
@@ -196,15 +196,28 @@ class PreparedLoader(LoaderProxy):
         return None
 
     def _fastai_pass(self, learn: Any, batches: Generator[Any, None, str | None]) -> Generator[Any, None, str | None]:
-        """Move fastai's schedules to each batch's place in the epoch. fastai itself counts only this learner's batches."""
-        self._progress, furthest = None, 0.0  # a dead learner's batches come late, and must not move a schedule back
+        """Move fastai's schedules to the run's place in the epoch. fastai itself counts only this learner's batches."""
+        self._progress = None
         with closing(batches):
             for batch in batches:
                 if self._progress is not None and not self._script.equal_parts and hasattr(learn, "pct_train"):
-                    furthest, self._overshoot.is_watching = max(furthest, self._progress), False
-                    learn.pct_train = (learn.epoch + furthest) / learn.n_epoch
+                    self._overshoot.is_watching = False
+                    learn.pct_train = (learn.epoch + self._progress) / learn.n_epoch
                 yield batch
         return ENDED
+
+    def _advance(self, epoch: int, number: int, batches: int, units: int) -> None:
+        """Estimate which part of the epoch all learners have trained, as if they were equally fast. It never decreases.
+
+        The batch's `number` only limits the estimate: learners get blocks, so a first batch can lie after a warm-up.
+        `batches`, `units`: how many the epoch has.
+        """
+        script, leased, place = self._script, self._script.engine.participant.units, number / batches
+        slack = min(1 - place, script.learners * (leased.dealt - leased.pushed) / units)
+        lowest = max(place - slack, min(place, leased.pushed / units - epoch))
+        pace = (script.engine.arrivals.live or script.learners) / batches
+        last, paced = (0.0, 0.0) if self._progress is None else (self._progress, self._progress + pace)
+        self._progress = max(last, lowest, min(paced, place + slack / 2))
 
     def _moved_pass(self, move: Callable[[Any], Any]) -> Generator[Any, None, str | None]:
         with closing(self._any_pass()) as batches:

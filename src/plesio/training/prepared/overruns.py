@@ -64,7 +64,7 @@ class ScheduleOvershoot:
     def __init__(self, script: PreparedScript) -> None:
         self._script, self.is_watching = script, True
         self._peak = self._lowest = self._last = 0.0  # learning rates; `_lowest`: since the peak
-        self._rises = 0
+        self._rises = self._changed_at = 0  # `_changed_at`: the script's `own_steps` when the rate last changed
 
     def check(self) -> None:
         """Call this after the script has trained with a batch."""
@@ -73,11 +73,12 @@ class ScheduleOvershoot:
         rate = group.get("lr")
         if not (self.is_watching and isinstance(rate, float)) or rate == self._last or "initial_lr" in group:
             return  # a group with `initial_lr` has a scheduler
-        self._rises, self._last = self._rises + 1 if rate > self._last else 0, rate
+        rises = rate > self._last and script.own_steps <= self._changed_at + 1  # a rate for each epoch cannot overshoot
+        self._rises, self._last, self._changed_at = self._rises + 1 if rises else 0, rate, script.own_steps
         self._peak, self._lowest = (rate, rate) if rate > self._peak else (self._peak, min(rate, self._lowest))
         rebounds = self._rises >= RISES and self._lowest < min(self._peak / 2, rate - REBOUND * self._peak)
-        is_suspect = (rebounds or rate < 0) and not (script.follows_steps or script.equal_parts or script.replaying)
-        if is_suspect and script.own_steps * script.learners > AHEAD * script.steps:
+        is_suspect = (rate < 0 or (rebounds and not script.follows_steps)) and not (script.equal_parts or script.replaying)
+        if is_suspect and script.own_steps * script.learners > (1 if rate < 0 else AHEAD) * script.steps:
             self.is_watching = False
             logs.warn(OVERSHOOTS.format("become negative" if rate < 0 else "begun to rise again"))
 
