@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from pathlib import Path
+from unittest.mock import patch
 
 import plesio
 from chaos.waiting import wait_for
@@ -34,3 +35,12 @@ def test_a_node_joins_if_a_round_trip_takes_more_than_a_second(tmp_path: Path) -
     with plesio.connect(folder=tmp_path, workers=1) as client:
         address = client._connection.address
         asyncio.run(join_through_relay(address.host, address.token, tmp_path))
+
+
+def test_a_node_that_restarts_the_coordinator_never_waits_long_for_it(tmp_path: Path) -> None:
+    settings = NodeSettings(host="127.0.0.1", port=1, token="t", name="n", slots=0, folder=str(tmp_path))
+    node = WorkerNode(settings, None, other_ended=lambda pid, code: False)
+    with patch("plesio.pool.worker.node.connect", side_effect=TimeoutError) as connect:
+        for _ in range(6):
+            node._connect()
+    assert {call.args[-1] for call in connect.call_args_list} == {1.0}

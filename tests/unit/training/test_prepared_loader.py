@@ -719,11 +719,13 @@ def test_a_stream_that_goes_beyond_the_option_epochs_gets_a_warning(monkeypatch:
     assert warned == [False, False, True, False]
 
 
-@pytest.mark.parametrize("pushed", [0, 1])
-def test_a_replay_undoes_an_edit_before_the_step_unless_the_epoch_is_new(pushed: int) -> None:
+@pytest.mark.parametrize(("pushed", "equal_parts"), [(0, False), (1, False), (1, True)])
+def test_a_replay_undoes_an_edit_before_the_step_unless_the_epoch_is_new(pushed: int, equal_parts: bool) -> None:
+    """With equal parts, a schedule-free optimizer's `eval()` between epochs stays, so its `train()` must stay, too."""
     learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True), base=1)
     engine: Any = learner.script.engine
     learner.script._early.end()
+    learner.script.equal_parts = equal_parts
     vars(engine.replica).update(
         kind="replicated", layout=Layout.of(dict(learner.model.named_parameters())), anchor=torch.zeros(2)
     )
@@ -733,5 +735,5 @@ def test_a_replay_undoes_an_edit_before_the_step_unless_the_epoch_is_new(pushed:
     next(batches := iter(learner.loaders[0]))
     learner.model.weight.data.mul_(0.5)
     with edits.stepping(ignored=True):
-        assert learner.model.weight.item() == (8 if pushed else 4)
+        assert learner.model.weight.item() == (8 if pushed and not equal_parts else 4)
     batches.close()

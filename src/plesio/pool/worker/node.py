@@ -162,8 +162,10 @@ class WorkerNode:
 
     def _connect(self) -> None:
         known = self.settings
+        # A host must reap its coordinator soon. Otherwise one that crashes at its start seems to have been healthy.
+        answer_s = next(self._answers_s) if self.other_ended is None else min(ANSWER_S)
         try:
-            self.channel = connect(known.host, known.port, known.token, "node", self.tls, next(self._answers_s))
+            self.channel = connect(known.host, known.port, known.token, "node", self.tls, answer_s)
             self._answers_s = itertools.cycle(ANSWER_S)
             self._send_heartbeat()
             for message in self.unsent:

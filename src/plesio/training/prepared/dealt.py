@@ -377,7 +377,8 @@ class DealtLoader(PreparedLoader):
                 seen.add(index)
                 self._got = self._got[0] + 1, self._got[1] + count_of(samples)
                 self._script.begin_untrained_batch()
-                if self._script.replaying and participant.units.pushed > self._epoch * self._dataset().units:
+                undoes = self._script.replaying and not self._script.equal_parts  # must agree with ReplayedEdits
+                if undoes and participant.units.pushed > self._epoch * self._dataset().units:
                     participant.edits.before_replayed_batch()  # in an epoch without pushes, an edit can still be due
                 yield from load(self._loader, [samples])
                 if not self._script.late:
