@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from pathlib import Path
 
 import plesio
 
@@ -36,6 +37,7 @@ async def hold():
     LOCKS.append(plesio.connect().lock("report"))
     with contextlib.suppress(BaseException):
         await LOCKS[0].acquire_async()
+        Path("held").touch()
         await asyncio.sleep(600)
         await LOCKS[0].release_async()
 
@@ -50,6 +52,10 @@ def preempted(client, task, raises):
 if __name__ == "__main__":
     with plesio.connect(workers=1) as client:
         results = [preempted(client, task, raises) for task in (fetch, fetch_async) for raises in (False, True)]
-        client.submit(hold, timeout_s=1).exception(60)
+        for timeout_s in (1, 5, 30):  # on a busy machine, a short timeout can end before the task has the lock
+            client.submit(hold, timeout_s=timeout_s).exception(90)
+            if Path("held").exists():
+                break
+        assert Path("held").exists()
         client.lock("report").acquire(60).release()
         print(*results, "free", sep=", ")

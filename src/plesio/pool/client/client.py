@@ -140,7 +140,7 @@ class Client(AsyncExecutor):
         Cancelling the older task cancels both. Cancelling the newer Future leaves the older task running.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
-        It then fails with TaskFailed. But a thread runs on, even beside a retry, and a coroutine can delay the failure.
+        The attempt then fails with TaskFailed. A thread runs on, even beside a retry. A coroutine can delay the failure.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
         `retry_for`: retry only after exceptions of these classes. Include TimeoutError to retry after `timeout_s`, too.
         `backoff_s`: the mean pause before the first retry. It doubles each time, up to `max(60, 32 * backoff_s)` seconds.

@@ -93,10 +93,10 @@ class ReceivedMessage:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
 
         If this client has submitted tasks or messages since this message arrived, it delays the ack until the pool has
-        stored or refused them. So a crash cannot lose both this message and the work that it has caused.
+        stored or refused them. If the program crashes before that, the pool delivers this message again.
 
         With `wait`, only the submissions of the calling thread or coroutine delay the ack. Submissions to a queue that
-        this client also reads do not delay it then. Both rules prevent deadlocks.
+        this client also reads do not delay it then. Two programs that fill each other's queues can still deadlock.
 
         With `wait`, raises LeaseLost if the pool has requeued the message, unless it was acked or cancelled since.
         """

@@ -46,7 +46,7 @@ MAX_NESTING = 50  # how many levels deep tasks may wait for each other; each lev
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
-# How long the attempts to connect wait for the coordinator's answer, in turn. Meanwhile the node cannot watch its slots,
+# The timeouts of successive attempts to connect to the coordinator. Meanwhile the node cannot watch its slots,
 # so most attempts are short. A slow link needs the long one.
 ANSWER_S = (1.0, 5.0, 1.0)
 

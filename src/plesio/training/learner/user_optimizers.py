@@ -209,7 +209,7 @@ class UserOptimizers:
             calls = itertools.count(1)
 
             def remember() -> Any:
-                may_edit = self.skipping and self._changes() == self._before_changes  # the script may, the optimizer may not
+                may_edit = self.skipping and self._changes() == self._before_changes  # only the closure may edit weights
                 self._loss = closure()
                 self._before_changes = self._changes() if may_edit else self._before_changes
                 self.searching = type(optimizer).__name__ if next(calls) > MOST_GRADIENTS else self.searching
