@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
 import os
 import re
@@ -154,3 +155,24 @@ async def fail_in_a_nested_thread() -> None:
 def test_a_traceback_lacks_the_frames_that_name_a_task(client: Client) -> None:
     text = client.submit(fail_in_a_nested_thread, retries=0).exception(WAIT_S).message  # type: ignore[union-attr]
     assert "fail_in_a_nested_thread" in text and "plesio task" not in text
+
+
+async def catch_everything(started: str) -> None:
+    concurrent.CLEAN_UP_S = concurrent.FINISH_S = 0.5
+    Path(started).touch()
+    while True:
+        with contextlib.suppress(BaseException):
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_coroutine_that_ignores_its_end_is_stopped(client: Client, tmp_path: Path, is_cancelled: bool) -> None:
+    first = client.submit(pid).result(WAIT_S)
+    healthy = client.submit(pid_when_told, str(tmp_path), retries=0)
+    wait_for((tmp_path / "started").exists, "the healthy task runs", WAIT_S)
+    future = client.submit(catch_everything, str(tmp_path / "loops"), timeout_s=0 if is_cancelled else 0.1, retries=0)
+    wait_for((tmp_path / "loops").exists, "the coroutine runs", WAIT_S)
+    assert future.cancel() if is_cancelled else "bare `except:`" in str(future.exception(WAIT_S))
+    wait_for(lambda: not Path(f"/proc/{first}").exists(), "the slot's process has ended", WAIT_S)
+    (tmp_path / "go").touch()
+    assert healthy.result(WAIT_S) != first

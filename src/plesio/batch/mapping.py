@@ -74,8 +74,9 @@ def map_records(
     raises for it, or if it ends its worker's process. Raises UserError if an argument is wrong, OutputFailed if `out` cannot
     be written, TaskFailed if a task fails for a reason other than a bad record, and WireError if the pool does not answer.
 
-    The result counts all `records`, the `dead` ones, and those of earlier calls (`resumed_from`). Without `progress`, the
-    call prints a warning if records have failed, or if `out` was complete already.
+    In the result, `records` is the number of all records, and `dead` is the number of those that have failed.
+    `resumed_from` is the number of records that earlier calls had completed, and that this call has not retried.
+    Without `progress`, the call prints a warning if records have failed, or if `out` was complete already.
 
     `fn`: a function or a class at the top of a module, or its name: 'package.module:name' or 'path/to/script.py:name'.
     If `fn` is a class, each worker process creates a new instance for this call, and calls its method setup(), if it has

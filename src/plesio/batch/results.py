@@ -6,6 +6,10 @@ from collections.abc import Iterable, Mapping, Set
 from typing import Any
 
 ONE_EACH = "it must return one for each record"
+REORDERS = (
+    "the batched function has reordered its list of records, so its results could reach the wrong records. plesio now calls "
+    "it with one record at a time, which is slower. Leave the list as it is, and return the results in its order"
+)
 
 
 def split(values: Any, count: int) -> list[Any]:
@@ -33,7 +37,7 @@ def is_columns(values: Any, count: int) -> bool:
 
 def items_of(stream: Iterable[Any]) -> Iterable[Any]:
     """Return what a method `stream` has returned, if it consists of items. Raises TypeError."""
-    if _is_one_value(stream):
+    if stream is None or _is_one_value(stream):
         raise TypeError(f"stream(record) returned a {type(stream).__name__}; write `yield` for each item")
     return stream
 

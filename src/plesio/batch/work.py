@@ -7,7 +7,6 @@ a class instead of a function, each worker process creates one instance for each
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import inspect
 import sys
@@ -222,15 +221,12 @@ class _Work:
                 readable.append(position)
             except USER_ERRORS as error:
                 self._add_dead(position, records.UNREADABLE, error)
-        values = call(batch, lambda index: read(self.raws[readable[index]])) if batch else []
+        values = call(batch, lambda n: read(self.raws[readable[n]]), lambda _, x: encoded(to_json, x)) if batch else []
         for position, value in zip(readable, values, strict=True):
             if isinstance(value, Raised):
-                self._add_dead(position, records.RAISED, value.error)
-                continue
-            try:
-                self.lines.append(to_json(value))
-            except USER_ERRORS as error:
-                self._add_dead(position, records.RESULT, error)
+                self._add_dead(position, value.kind, value.error)
+            else:
+                self.lines.append(value)
 
     def _add_dead(self, position: int, kind: str, error: BaseException) -> None:
         index = self.index + position if isinstance(self.index, int) else self.index[position]
@@ -242,6 +238,7 @@ class Raised(msgspec.Struct):
     """Takes the place of a record's result in a list, if the function raised an exception for this record."""
 
     error: BaseException
+    kind: str = records.RAISED
 
 
 class BatchedFunction:
@@ -250,22 +247,44 @@ class BatchedFunction:
     def __init__(self, function: Callable[[list[Any]], Any]) -> None:
         self._function = function
         self._returns_rows = False  # whether a call with one record has shown that the results are no columns
+        self._reorders = False  # whether the function has reordered its list of records
 
-    def __call__(self, batch: list[Any], read_again: Callable[[int], Any]) -> list[Any]:
+    def __call__(
+        self, batch: list[Any], read_again: Callable[[int], Any], encode: Callable[[int, Any], Any] = lambda _, value: value
+    ) -> list[Any]:
         """Return a result or Raised for each record. If the function raises, call it for each record separately.
 
         `read_again`: returns a new copy of the record with this index, because a call may have changed the records.
+        `encode(index, value)`: converts a result or Raised before the next call, which may overwrite the result's memory.
         """
         count = len(batch)
-        with contextlib.suppress(*USER_ERRORS):
-            values = results.split(self._function(batch), count)
-            if self._returns_rows or not results.is_columns(values, count):
-                return values
-            # For two records, `[labels, scores]` looks like two results. Only a batch of another size can tell.
-            self._returns_rows = not results.is_columns(call_one(self._function, [read_again(0)]), 1)
-            if self._returns_rows:
-                return values
-        return [call_one(lambda n: results.split(self._function([read_again(n)]), 1)[0], n) for n in range(count)]
+        if not self._reorders and isinstance(values := call_one(self._call_together, batch), list):
+            is_ambiguous = not self._returns_rows and results.is_columns(values, count)
+            converted = [encode(index, value) for index, value in enumerate(values)]
+            if is_ambiguous:  # For two records, `[labels, scores]` looks like two results. Only another size can tell.
+                self._returns_rows = not results.is_columns(call_one(self._function, [read_again(0)]), 1)
+            if self._returns_rows or not is_ambiguous:
+                return converted
+        alone = (call_one(lambda n: results.split(self._function([read_again(n)]), 1)[0], n) for n in range(count))
+        return [encode(index, value) for index, value in enumerate(alone)]
+
+    def _call_together(self, batch: list[Any]) -> list[Any] | None:
+        """Return the results, or None if their order is unknown, because the function has reordered its argument."""
+        values = results.split(self._function(given := list(batch)), len(batch))
+        before, after = list(map(id, batch)), list(map(id, given))
+        if before == after or sorted(before) != sorted(after):
+            return values
+        self._reorders = True
+        print(f"plesio: warning: {results.REORDERS}", file=sys.stderr, flush=True)
+        return None
+
+
+def encoded(encode: Callable[[Any], bytes], value: Any) -> bytes | Raised:
+    """Encode a function's result. Return Raised if the function has raised, or if `encode` does."""
+    try:
+        return value if isinstance(value, Raised) else encode(value)
+    except USER_ERRORS as error:
+        return Raised(error, records.RESULT)
 
 
 def call_one(call: Callable[[Any], Any], record: Any) -> Any:

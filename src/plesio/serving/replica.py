@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import functools
 import hashlib
 import os
@@ -11,7 +12,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ from plesio.wire.tls import Tls, from_environment
 
 STATUS_S = 1.0  # how often a replica sends its status
 READ_S = 0.1  # how long a replica reads and tokenizes new requests before its next step
+WATCH_S = 4.0  # how often a thread checks whether the replica hangs; two checks must fit into the router's SILENT_S
 IDLE_S = 0.1  # how often an idle replica looks for a new version
 SAME_SHAPES = "two modules have the same shapes, so plesio cannot check that each gets the right weights"
 
@@ -162,7 +164,27 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
         stack.callback(engine.close)
         if versions is not None:
             stack.callback(versions.close)
-        _run(channel, engine, versions)
+        _run(channel, engine, versions, stack.enter_context(_logging_hangs()))
+
+
+@contextlib.contextmanager
+def _logging_hangs() -> Iterator[Callable[[], None]]:
+    """Yield a heartbeat function. Each time that its calls stop for WATCH_S, log the stacks of all threads."""
+    alive, ended = threading.Event(), threading.Event()
+
+    def watch() -> None:
+        while alive.wait() and not ended.is_set():
+            alive.clear()
+            if not ended.wait(WATCH_S) and not alive.is_set():
+                print(f"a step has taken over {WATCH_S:g} s; in case it hangs, here are the stacks:", file=sys.stderr)
+                faulthandler.dump_traceback()
+
+    threading.Thread(target=watch, daemon=True, name="hangs").start()
+    try:
+        yield alive.set
+    finally:
+        ended.set()
+        alive.set()
 
 
 def _load(settings: m.ReplicaSettings) -> tuple[loading.LoadedModel, contents.Contents]:
@@ -196,10 +218,11 @@ def _start(
     return loaded.make_engine(version), versions
 
 
-def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersions | None) -> None:
+def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersions | None, beat: Callable[[], None]) -> None:
     reported: m.ReplicaStatus | None = None
     reported_s, unread = 0.0, deque[bytes]()
     while True:
+        beat()
         outputs: list[m.RequestOutput] = []
         trouble, epoch = versions.trouble if versions else "", getattr(engine, "epoch", 0)
         status = m.ReplicaStatus(engine.versions, trouble, epoch, getattr(engine, "switching", False))
@@ -242,5 +265,6 @@ def main() -> None:
     """Run a replica that `placement` has started. The arguments are the router's host and port, and the replica's name."""
     host, port, name = sys.argv[1:]
     del sys.argv[1:]
+    faulthandler.enable()
     permissions.import_from(os.getcwd())
     serve(host, int(port), os.environ.pop(TOKEN_VARIABLE), from_environment(), name)

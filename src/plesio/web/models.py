@@ -201,7 +201,7 @@ class Message(BaseModel):
 
     id: str
     value: Any
-    attempts: int = Field(description="how often the message was requeued before")
+    attempts: int = Field(description="how often a receiver nacked the message, or was lost while it held it")
 
 
 class Messages(BaseModel):

@@ -87,6 +87,8 @@ def test_an_upload_names_no_file_but_a_configuration(name: str, tmp_path: Path) 
         b'{"backbone_kwargs": [["attn_implementation", "a/b"]]}',
         b'{"backbone_kwargs": [{"attn_implementation": 0, "a/b": 0}]}',
         b'{"backbone": "a/b"}',
+        b'{"encoder_backbone": "a/b"}',
+        b'{"decoder_attribute_map": {"y": "_attn_implementation_internal"}, "decoder_y": "a/b"}',
         b"[",
     ],
 )

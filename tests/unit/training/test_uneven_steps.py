@@ -134,3 +134,14 @@ def test_in_a_run_two_optimizers_can_be_replaced_at_one_step() -> None:
         for optimizer in optimizers:
             script._after_step(optimizer, None)
     assert script.own_steps == 30
+
+
+@pytest.mark.parametrize("every", [1, 5])
+def test_alone_a_new_optimizer_for_each_step_gets_a_warning(every: int, capsys: pytest.CaptureFixture[str]) -> None:
+    run, (model, (optimizer, _)) = Run(None, True), parts()
+    run.prepare(model, optimizer)
+    for i in range(30):
+        optimizer = optimizer if i % every else torch.optim.SGD(model.parameters(), 0.1)
+        optimizer.step()
+    assert run.step == 30 or every == 1
+    assert capsys.readouterr().err.count("a new optimizer for each step") == (every == 1)

@@ -293,7 +293,7 @@ class Client(AsyncExecutor):
         self, name: str, value: Any, *, rank: int, parties: int, step: int = 0, weight: float = 1.0,
         timeout: float | None = None,
     ) -> Any:  # fmt: skip
-        """Return the weighted mean of the values that `parties` programs or tasks give, each with its own `rank`.
+        """Return the weighted mean of all callers' values. Each caller has its own `rank`, from 0 to `parties` - 1.
 
         `value`: a number, an array, a tensor, or a dict or list of them. `step`: counts the averages of one name in a loop.
         A task that is run again after a crash gets the same mean. Raises TimeoutError after `timeout` seconds.

@@ -65,7 +65,7 @@ class ReceivedMessage:
 
     @property
     def attempts(self) -> int:
-        """How many earlier deliveries ended with a nack, or with the receiver's end. Use it to set a bad message aside."""
+        """How often a receiver nacked this message, or was lost while it held it. Use this to set a bad message aside."""
         return self._attempts
 
     def __getitem__(self, key: object) -> NoReturn:

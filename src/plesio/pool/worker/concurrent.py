@@ -7,12 +7,12 @@ a task may have left a coroutine or a timer behind.
 asyncio cannot cancel a coroutine that blocks the event loop. After its timeout, a signal interrupts such a coroutine.
 If compiled code ignores the signal, the node kills the process; see culprits.py.
 Nothing stops a thread but the end of its process. So a slot with too many abandoned threads ends, and its node restarts it.
+So does a slot with a coroutine that catches its timeout or cancellation, and runs on.
 """
 
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import math
 import os
@@ -31,7 +31,7 @@ from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.interrupts import interrupt
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import OutOfTime, WorkerSlot
-from plesio.pool.worker.threads import TaskThreads
+from plesio.pool.worker.threads import TaskThreads, call_in_thread
 from plesio.values import decode_call, encode, segments
 from plesio.wire.reconnect import ReconnectPauses
 
@@ -41,6 +41,7 @@ THREADS = 128
 ASYNCIO_THREADS = min(32, (os.cpu_count() or 1) + 4)  # for `asyncio.to_thread`; as many as asyncio itself would use
 MAX_ABANDONED = 256  # a slot's process is replaced when it has more abandoned threads than this; see threads.py
 FINISH_S = 30.0  # before that, its running tasks get this many seconds to finish
+CLEAN_UP_S = 60.0  # it is also replaced if a coroutine runs for so long after its timeout or cancellation
 CHECK_S = 0.25  # seconds until the event loop checks again whether the connection is closed or the slot must end
 BLOCKED_S = 2 * CHECK_S  # the event loop counts as blocked if it has not done this check for so long
 RUNS_ON = (
@@ -50,6 +51,10 @@ RUNS_ON = (
 UNFINISHED = (
     "ends, and drops unfinished coroutines that its tasks have started: {}; "
     "if such work must not be lost, await it in the task, or submit it as a task"
+)
+IGNORED = (
+    f"an async task still ran {CLEAN_UP_S:g} s after its timeout or cancellation; "
+    "do not catch asyncio.CancelledError in a loop, as a bare `except:` does"
 )
 REPLACED = (
     f"more than {MAX_ABANDONED} threads of timed-out or cancelled tasks still ran, and only the end of their process stops "
@@ -75,6 +80,8 @@ class ConcurrentTasks:
         self._interrupted: set[int] = set()  # ids of the running tasks that have blocked the loop after their timeout
         self._begun: set[int] = set()  # ids of the running tasks whose `_call` has begun
         self._cancelled: set[int] = set()  # ids of the running tasks that this slot has cancelled
+        self._overdue_s: dict[int, float] = {}  # by id: how long the loop has run since a task's timeout or cancellation
+        self._replace_reason = ""
         self._downloader = TaskThreads(1, "download")
         self._downloading = asyncio.Lock()  # otherwise the thread would fill the memory while a task blocks the loop
         self._connector = TaskThreads(1, "connect")  # the tasks may occupy all other threads
@@ -142,6 +149,9 @@ class ConcurrentTasks:
     def _note_turns(self) -> None:
         """Write a heartbeat now and every CHECK_S seconds. If the heartbeats stop, the node knows the loop is blocked."""
         self.slot.status.note_turn(min(self._ends_s.values(), default=math.inf))
+        late = {id for id, end_s in self._deadlines_s.items() if end_s < time.monotonic()}
+        late.update(id for id in self._cancelled if not self._items[id].yields)
+        self._overdue_s = {id: self._overdue_s.get(id, 0.0) + CHECK_S for id in late}
         self._turn_timer = self.loop.call_later(CHECK_S, self._note_turns)
 
     def _clear_alarm(self) -> None:
@@ -180,19 +190,24 @@ class ConcurrentTasks:
         return self.threads.abandoned() + self._asyncio_threads.abandoned()
 
     def _must_end_now(self) -> bool:
-        """Leave the pool if too many threads are abandoned. After FINISH_S, give up the running tasks and return True."""
+        """Leave the pool if the process must be replaced. After FINISH_S, give up the running tasks and return True."""
+        ignoring = {id for id, overdue_s in self._overdue_s.items() if overdue_s > CLEAN_UP_S and id in self._items}
         if self._replace_s is None:
-            if len(self._abandoned()) <= MAX_ABANDONED:
+            if len(self._abandoned()) <= MAX_ABANDONED and not ignoring:
                 return False
-            print(f"{self.slot.settings.slot} replaces its process: {REPLACED}", file=sys.stderr, flush=True)
-            self.slot.status.set_replaced(True)
+            self._replace_reason = IGNORED if ignoring else REPLACED
+            print(f"{self.slot.settings.slot} replaces its process: {self._replace_reason}", file=sys.stderr, flush=True)
+            self.slot.status.set_replaced(not ignoring)
             self.slot.leaving, self._replace_s = True, time.monotonic() + FINISH_S
         with self._using_connection():
             self.slot.decline_tasks()  # each time, because the pool forgets it when the slot reconnects
-        if time.monotonic() < self._replace_s:
+        if time.monotonic() < self._replace_s and self._items.keys() - ignoring:
             return False
-        for item in self._items.values():  # the pool requeues a lost task without using up one of its retries
-            self._fail(item, failures.LOST, f"the task's process was replaced: {REPLACED}")
+        for item in self._items.values():
+            if item.id in ignoring - self._cancelled:
+                self._fail(item, failures.TIMED_OUT, IGNORED)
+            else:  # the pool requeues a lost task without using up one of its retries
+                self._fail(item, failures.LOST, f"the task's process was replaced: {self._replace_reason}")
         return True
 
     async def _wait(self) -> None:
@@ -295,7 +310,7 @@ class ConcurrentTasks:
         limit: asyncio.Timeout,
     ) -> Any:  # fmt: skip
         if not asyncio.iscoroutinefunction(function):
-            value, error = await self.loop.run_in_executor(self.threads, _call_in_thread, function, args, kwargs)
+            value, error = await self.loop.run_in_executor(self.threads, call_in_thread, function, args, kwargs)
             if error is not None:
                 raise error
             return value
@@ -374,17 +389,3 @@ class ConcurrentTasks:
         self._pauses.reset()
         self._disconnected = False
         self._watch()
-
-
-def _call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
-    """Return (result, None), or (None, an error that asyncio would replace by a copy without the traceback)."""
-    failed = True
-    try:
-        value, failed = function(*args, **kwargs), False
-        return value, None
-    except (concurrent.futures.CancelledError, concurrent.futures.InvalidStateError, TimeoutError) as error:
-        return None, error
-    except StopIteration as error:  # asyncio cannot pass this exception on, so the task would never end
-        raise RuntimeError("the task raised StopIteration") from error
-    finally:  # only now, because the thread runs on after its task was cancelled or has timed out
-        leftovers.undo(leftovers.of_concurrent_task.get(), failed)

@@ -12,10 +12,10 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, InvalidStateError, ThreadPoolExecutor
 from typing import Any
 
-from plesio.pool.worker import context, culprits
+from plesio.pool.worker import context, culprits, leftovers
 
 
 class ThreadCall(Future[Any]):
@@ -86,3 +86,17 @@ class TaskThreads(ThreadPoolExecutor):
 
 def _call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return function(*args, **kwargs)
+
+
+def call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    """Return (result, None), or (None, an error that asyncio would replace by a copy without the traceback)."""
+    failed = True
+    try:
+        value, failed = function(*args, **kwargs), False
+        return value, None
+    except (CancelledError, InvalidStateError, TimeoutError) as error:
+        return None, error
+    except StopIteration as error:  # asyncio cannot pass this exception on, so the task would never end
+        raise RuntimeError("the task raised StopIteration") from error
+    finally:  # only now, because the thread runs on after its task was cancelled or has timed out
+        leftovers.undo(leftovers.of_concurrent_task.get(), failed)

@@ -6,14 +6,18 @@ Torch keeps these modes for each thread, so each stream has a thread. Random num
 
 from __future__ import annotations
 
+import inspect
 import random
 import secrets
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
 import torch
+
+LOCKS = (type(threading.Lock()), type(threading.RLock()), threading.Semaphore, threading.Condition)
 
 
 class StreamThread:
@@ -38,6 +42,19 @@ class StreamThread:
 
     def close(self) -> None:
         self._thread.shutdown(wait=False)
+
+
+def locks_of(model: Any) -> list[Any]:
+    """Return the locks among the attributes of a user's object, and among the global variables of its method `stream`."""
+    scopes = [getattr(owner, "__dict__", {}) for owner in (model, *type(model).__mro__)]
+    scopes.append(getattr(inspect.unwrap(model.stream), "__globals__", {}))
+    return [value for scope in scopes for value in scope.values() if issubclass(type(value), LOCKS)]
+
+
+def is_free(lock: Any) -> bool:
+    if acquired := lock.acquire(blocking=False):
+        lock.release()
+    return bool(acquired)
 
 
 def _random_state() -> tuple[Any, ...]:

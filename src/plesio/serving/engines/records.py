@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import time
+import traceback
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,7 +17,7 @@ from plesio import torch_modules
 from plesio.batch import results, work
 from plesio.serving.batching import WaitingRecord, next_batch
 from plesio.serving.engines.base import InvalidRequest
-from plesio.serving.engines.isolation import StreamThread
+from plesio.serving.engines.isolation import StreamThread, is_free, locks_of
 from plesio.serving.messages import (
     MAX_RESULT_BYTES,
     STREAM_BYTES,
@@ -28,6 +30,7 @@ from plesio.serving.messages import (
 
 STEP_S = 0.005  # a step calls a function for single records until this time has passed
 MAX_ITEMS = 1_000_000  # the router keeps a checksum of each item of a stream
+MAX_LOGGED = 100  # different stacks of failed requests
 _END = object()
 
 
@@ -51,6 +54,7 @@ class RecordStream:
     read: int = 0
     unread: dict[int, int] = field(default_factory=dict)  # index of an item that the client has not read -> its bytes
     thread: StreamThread = field(default_factory=StreamThread)
+    locks: list[Any] = field(default_factory=list)  # the user's locks that it has held at its last `yield`
 
     @property
     def has_room(self) -> bool:
@@ -62,6 +66,7 @@ class RecordEngine:
 
     A new version waits for the running streams, and for requests that have a part of their results. Meanwhile, only
     requests with a single record can begin. The engine calls `on_switch` after the modules have got a new version.
+    While a stream holds one of the user's locks, only this stream runs, because another request could wait for the lock.
     """
 
     def __init__(
@@ -79,6 +84,10 @@ class RecordEngine:
         self._streams: dict[int, RecordStream] = {}
         self._waiting: list[WaitingRecord] = []
         self._next: tuple[str, Sequence[Any]] | None = None
+        self._locks = locks_of(model) if hasattr(model, "stream") else []
+        self._holder: RecordStream | None = None  # the stream that holds a lock
+        self._cancelled: list[RecordStream] = []  # not yet closed, because their `finally` may need that lock
+        self._logged: set[str] = set()
 
     @property
     def versions(self) -> tuple[str, ...]:
@@ -113,6 +122,13 @@ class RecordEngine:
         if self._jobs.pop(id, None) is not None:
             self._waiting = [record for record in self._waiting if record.id != id]
         if (stream := self._streams.pop(id, None)) is not None:
+            self._cancelled.append(stream)
+            self._holder = None if stream is self._holder else self._holder
+            self._close_cancelled()
+
+    def _close_cancelled(self) -> None:
+        while self._cancelled and self._holder is None:
+            stream = self._cancelled.pop()  # a cancelled holder is the last one
             work.call_one(stream.thread.call, stream.items.close)
             stream.thread.close()
 
@@ -135,7 +151,11 @@ class RecordEngine:
                     torch_modules.copy_version(new, target)
             self._on_switch()
         outputs = self._run_batch(records) if (records := self._runnable_records()) else []
-        return outputs + [output for stream in self._runnable_streams() if (output := self._advance(stream))]
+        for stream in self._runnable_streams():
+            if (self._holder is None or stream is self._holder) and (output := self._advance(stream)):
+                outputs.append(output)
+        self._close_cancelled()
+        return outputs
 
     def close(self) -> None:
         for id in list(self._streams):
@@ -148,7 +168,7 @@ class RecordEngine:
         return [x for x in found if x is not module and x.state_dict().keys() == names]
 
     def _tokens(self, value: Any, request: ServeRequest, index: int) -> int:
-        if not hasattr(self.model, "tokens"):
+        if not hasattr(self.model, "tokens") or self._holder is not None:
             return len(value if isinstance(value, str) else request.body) // 4 + 1
         try:
             return int(self.model.tokens(value))
@@ -161,23 +181,28 @@ class RecordEngine:
         return self._next is not None and not any(begun) and not any(job.results for job in self._jobs.values())
 
     def _runnable_records(self) -> list[WaitingRecord]:
+        if self._holder is not None:
+            return []
         if self._next is None:
             return self._waiting
         return [x for x in self._waiting if self._jobs[x.id].count == 1 or self._jobs[x.id].results]
 
     def _runnable_streams(self) -> list[RecordStream]:
         streams = (x for x in self._streams.values() if self._next is None or x.made or x.request.version)
-        return [stream for stream in streams if stream.has_room]
+        return [stream for stream in (streams if self._holder is None else [self._holder]) if stream.has_room]
 
     def _run_batch(self, records: list[WaitingRecord]) -> list[RequestOutput]:
+        def encode(index: int, value: Any) -> bytes | work.Raised:
+            return work.encoded(_vector if self._jobs[batch[index].id].request.kind == "embed" else work.to_json, value)
+
         began_s = time.monotonic()
         batch = next_batch(records, began_s, self.settings.batch_tokens, self.settings.max_batch)
         if hasattr(self.model, "batch"):
-            values = self._batched([x.value for x in batch], lambda n: self._read(batch[n]))
+            values = self._batched([x.value for x in batch], lambda n: self._read(batch[n]), encode)
         else:
             values = []
             while len(values) < len(batch) and (not values or time.monotonic() - began_s < STEP_S):
-                values.append(work.call_one(self.model, batch[len(values)].value))
+                values.append(encode(len(values), work.call_one(self.model, batch[len(values)].value)))
         done = set(map(id, batch[: len(values)]))
         self._waiting = [record for record in self._waiting if id(record) not in done]
         return [output for pair in zip(batch, values, strict=False) if (output := self._add_result(*pair))]
@@ -186,14 +211,12 @@ class RecordEngine:
         request = self._jobs[record.id].request
         return record.value if request.kind == "embed" else msgspec.json.decode(request.body)
 
-    def _add_result(self, record: WaitingRecord, value: Any) -> RequestOutput | None:
+    def _add_result(self, record: WaitingRecord, value: bytes | work.Raised) -> RequestOutput | None:
         """Keep a record's result. Return the request's output if the request ends with this result."""
         if (job := self._jobs.get(record.id)) is None:  # another record of this request has failed
             return None
-        if not isinstance(value, work.Raised):
-            value = work.call_one(_vector if job.request.kind == "embed" else work.to_json, value)
         if isinstance(value, work.Raised):
-            return self._fail(record.id, work.describe(value.error))
+            return self._raised(record.id, value.error)
         job.results[record.position] = value
         if len(job.results) < job.count:
             return None
@@ -211,12 +234,15 @@ class RecordEngine:
     def _advance(self, stream: RecordStream) -> RequestOutput | None:
         """Make a stream's next item. Return None if a lost replica has sent this item already."""
         id, sent, index = stream.request.id, stream.request.tokens, stream.made
+        available = [lock for lock in self._locks if lock in stream.locks or is_free(lock)]
         try:
             item = stream.thread.call(next, stream.items, _END)
             data = b"" if item is _END else work.to_json(item)
         except work.USER_ERRORS as error:
-            return self._fail(id, work.describe(error))
+            return self._raised(id, error)
         stream.made += 1
+        stream.locks = [lock for lock in available if not is_free(lock)]
+        self._holder = stream if stream.locks else None
         if index < len(sent):
             why = "the stream's replica is lost, and stream(record) did not repeat its items; make it deterministic"
             return None if item is not _END and crc32(data) == sent[index] else self._fail(id, why)
@@ -228,6 +254,14 @@ class RecordEngine:
             return self._fail(id, f"a stream may have {limit} at most; yield fewer or smaller items")
         stream.unread[index] = len(data)
         return RequestOutput(id, self.version, data, (crc32(data),))
+
+    def _raised(self, id: int, error: BaseException) -> RequestOutput:
+        """Fail a request. Log each stack once, without the exception's message, which may contain a client's data."""
+        stack = "".join(traceback.format_tb(error.__traceback__))
+        if stack not in self._logged and len(self._logged) < MAX_LOGGED:
+            self._logged.add(stack)
+            print(f"a request has failed with {type(error).__name__} at:\n{stack}", file=sys.stderr, flush=True)
+        return self._fail(id, work.describe(error))
 
     def _fail(self, id: int, message: str) -> RequestOutput:
         self.cancel(id)

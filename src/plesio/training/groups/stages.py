@@ -121,7 +121,10 @@ def _divide(
 
 
 def _made(layer: Layer, index: int) -> nn.Module:
-    """Call a function that makes a layer. Its random numbers depend on the script's seed, but not on the cuts."""
+    """Return `layer` if it is a module. Otherwise call it to make the module.
+
+    The call's CPU seed comes from the script's seed and `index`, so it does not depend on how the model is cut into stages.
+    """
     if isinstance(layer, nn.Module):
         return layer
     with torch.random.fork_rng([]):

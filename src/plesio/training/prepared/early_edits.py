@@ -60,7 +60,10 @@ class WeightChange(NamedTuple):
         return cls(names[0], key, sum(float(x.float().sum()) for x in values), tolerance)
 
     def differs(self, engine: LearnerEngine) -> bool:
-        """Return whether another learner has reported another change. This handles messages."""
+        """Report `total` to the coordinator, and return whether it differs from the first total reported for `key`.
+
+        Differences up to `tolerance` do not count. The learner handles incoming messages while it waits for the answer.
+        """
         engine.share(self.key, (self.total,))
         first = engine.ask_part(self.key, 1)
         return first is not None and bool(first.sums) and abs(first.sums[0] - self.total) > self.tolerance

@@ -26,6 +26,10 @@ UNEVEN = (
     "prepared DataLoader, plesio counts each of these steps. If they are one iteration of your loop, `run.step` grows "
     "faster than the loop's counter did; then prepare `DataLoader(range(N), batch_size=None)`, and loop over it"
 )
+EVER_NEW = (
+    "the script seems to make a new optimizer for each step. `run.step` misses some of these steps, and `plesio run` "
+    f"refuses more than {MOST_OPTIMIZERS} new optimizers. Make one, and set `optimizer.param_groups[0]['lr']` instead"
+)
 ALONE = (
     "the script's optimizers do not step equally often. Without `plesio run`, `run.step` counts the steps of the last one "
     "that run.prepare(...) has got. So the last one should be an optimizer that steps once in each iteration"
@@ -124,9 +128,10 @@ class NewOptimizers:
 
 
 class StepsAlone:
-    """`run.step` in a script that plesio did not start. It sees no batches, so it counts the last optimizer's steps.
+    """Counts `run.step` in a script that plesio did not start. It sees no batches, so it counts one optimizer's steps.
 
-    A later optimizer with the same parameters takes over if it steps twice while the counted one does not step.
+    At first, that is the last prepared optimizer. A new optimizer that shares a parameter with it can take over while the
+    counted one does not step. It takes over at its second step, or at once if two other such optimizers have stepped.
     """
 
     _hook: ClassVar[RemovableHandle | None] = None  # of the newest object
@@ -136,6 +141,7 @@ class StepsAlone:
         self._prepared = [hookable(optimizer)[-1] for optimizer in optimizers]
         self._counted, self._steps = self._prepared[-1], 0
         self._others: list[Optimizer] = []  # later optimizers that have stepped since the counted one
+        self._first_steps = 0  # how many counted steps in a row were an optimizer's first one
         for optimizer in self._prepared:
             optimizer.register_step_post_hook(self._after_step)
         if StepsAlone._hook is not None:
@@ -150,6 +156,7 @@ class StepsAlone:
         is_third = len(self._others) > 1 and self._may_take_over(optimizer)  # the script may make one in each iteration
         if optimizer is self._counted or optimizer in self._others or is_third:
             self._steps += 2 if optimizer in self._others else 1
+            self._first_steps = 0 if optimizer in (self._counted, *self._others) else self._first_steps + 1
             self._counted, self._others = optimizer, []
         elif self._may_take_over(optimizer):
             self._others.append(optimizer)
@@ -160,9 +167,10 @@ class StepsAlone:
 
     def read(self) -> int:
         counts = [self._counts[id(optimizer)] for optimizer in self._prepared]
-        if max(counts) - min(counts) > LONGEST_ITERATION and not self._warned:
+        is_uneven = max(counts) - min(counts) > LONGEST_ITERATION
+        if (is_uneven or self._first_steps > 2) and not self._warned:
             self._warned = True
-            logs.warn(ALONE)
+            logs.warn(ALONE if is_uneven else EVER_NEW)
         return self._steps
 
 

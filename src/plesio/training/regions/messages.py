@@ -67,7 +67,7 @@ class StoredPush(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Subtree(msgspec.Struct, frozen=True, array_like=True):
-    """What a regional synchronizer adds up: its pushes, each as (digest, factor), and the sums of those below it."""
+    """What a regional synchronizer adds up: its pushes, each as (digest, factor), and the sums of the subtrees `below`."""
 
     site: Site
     pushes: tuple[tuple[str, float], ...]

@@ -41,7 +41,10 @@ def add_packet(data: bytes | memoryview, into: Tensor) -> None:
 
 
 def check_shift(reply: bytes | memoryview, work: bytes) -> None:
-    """Raise CodecError unless the reply to ShareWork fits the learner's own work. Anyone with the token can share work."""
+    """Raise CodecError if the reply to ShareWork has a wrong shape or codec, NaN or Inf, or a value that is far too large.
+
+    `work`: the packet that this learner has sent. The reply is not trusted, because anyone with the token can share work.
+    """
     own = parse_packet(work)
     span = 0, own.shape[0]
     largest = largest_in(Update({span: _checked(reply, own.shape)}))

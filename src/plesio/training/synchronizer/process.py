@@ -139,7 +139,7 @@ class Synchronizer:
             self.regions.accept(channel)
             return
         if (channel.role, channel.kind) != ("learner", "bulk"):
-            raise WireError(f"unexpected role {channel.role!r} on the synchronizer's port; only learners connect to it")
+            raise WireError(f"unexpected role {channel.role!r} on the synchronizer's port, on a {channel.kind!r} connection")
         channel.accept_frames(Limits(BODY_BYTES, 0))  # payloads are refused until the learner has subscribed
 
     def _on_frame(self, channel: wire.Channel, body: Any, payload: memoryview | None) -> None:

@@ -58,10 +58,10 @@ def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
 
 
 def _may_name_code(key: str, value: object) -> bool:
-    """Return True for a setting such as "attn_implementation": "owner/name"."""
-    if ("_implementation" in key or key == "backbone") and "/" in repr(value):  # a backbone has a configuration, too
-        return True
-    if key == "attribute_map" and re.search("_implementation|attribute_map|__", repr(value)):
+    """Return True for a setting such as "attn_implementation": "owner/name". transformers may strip a key's prefix."""
+    if ("_implementation" in key or re.fullmatch("((de|en)coder.)*backbone", key, re.DOTALL)) and "/" in repr(value):
+        return True  # a backbone has a configuration, too
+    if "attribute_map" in key and re.search("_implementation|attribute_map|__", repr(value)):
         return True  # this map would give a setting for kernels another name
     return isinstance(value, list) and bool(re.search("_implementation|attribute_map", repr(value)))  # a list of pairs
 
