@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import pickle
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from plesio.training.prepared.losses import GuessedLoss
 from plesio.training.prepared.order import BatchOrder
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.tensors.models import tensors_of
-from tests.unit.training.test_prepared_loader import BATCH, Dealer, Engine, Learner, numbers, trained
+from tests.unit.training.test_prepared_loader import BATCH, Dealer, Engine, Learner, learners, numbers, trained
 
 
 def test_a_prepared_loader_is_a_dataloader_for_the_script_but_not_for_libraries() -> None:
@@ -154,3 +155,14 @@ def test_a_decay_has_ended_when_its_rate_stays_constant(every: int, follows_step
         optimizer.param_groups[0]["lr"] = 100 - min(calls, 50) // every
         found = last.since(optimizer, 2 * calls, calls, follows_steps)
     assert found == end
+
+
+@pytest.mark.parametrize("kind", [DistributedSampler, type("Own", (DistributedSampler,), {})], ids=["torch's", "own"])
+def test_set_epoch_in_short_loops_costs_no_sample_or_gets_a_warning(kind: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    both, seen = learners(lambda: [DataLoader(numbers(), 4, sampler=kind(numbers(), 1, 0))]), []
+    for epoch, learner in itertools.product(range(1, 6), both):
+        learner.loaders[0].sampler.set_epoch(epoch)
+        seen += itertools.islice(trained(learner), 12)
+        assert learner.loaders[0].sampler.epoch == epoch
+    is_even, has_warned = sorted(seen) == sorted([*range(40)] * 3), "were trained twice" in capsys.readouterr().err
+    assert (is_even, has_warned) == ((True, False) if kind is DistributedSampler else (False, True))

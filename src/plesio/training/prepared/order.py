@@ -15,6 +15,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, IterableDataset, SequentialSampler, Subset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
+from torch.utils.data.distributed import DistributedSampler
 
 from plesio.errors import UserError
 from plesio.processes import logs
@@ -84,6 +85,11 @@ def samplers_of(loader: DataLoader[Any]) -> list[Any]:
     """Return the objects that choose a loader's samples, except for its data set."""
     parts = loader.batch_sampler, loader.sampler, getattr(loader.batch_sampler, "sampler", None)
     return list({id(part): part for part in parts if part is not None and part is not loader.dataset}.values())
+
+
+def only_shuffles(sampler: Any) -> bool:
+    """Return whether this is a sampler whose `set_epoch` can change only the order of its samples."""
+    return type(sampler) is DistributedSampler and sampler.num_replicas == 1
 
 
 def first_batches(loader: Any, batches: float) -> Any:
@@ -179,6 +185,17 @@ class BatchOrder:
                 self._counters = {key: n for key, n in before.items() if after.get(key) == n + 1}
         return self._batches[2]
 
+    def dealt_batches(self, seed: int, epoch: int) -> list[Any]:
+        """Like `batches`, but a DistributedSampler shuffles by the run's epoch, because the scripts' epochs can differ."""
+        own_epochs = [(x, x.epoch) for x in samplers_of(self._loader) if only_shuffles(x)]
+        try:
+            for sampler, _ in own_epochs:
+                sampler.epoch = epoch
+            return self.batches(seed, epoch)
+        finally:
+            for sampler, own in own_epochs:
+                sampler.epoch = own
+
     def for_successor(self, loader: DataLoader[Any]) -> BatchOrder:
         """Return the order of a loader that replaces this one's. It repeats no warning."""
         new = BatchOrder(loader)
@@ -232,7 +249,7 @@ class BatchOrder:
         repeats = any(getattr(sampler, "replacement", False) for sampler in samplers_of(self._loader))
         if self._warned or not epoch or repeats or engine.replica.layout.places:
             return
-        batches, name = self.batches(engine.participant.units.seed, epoch), f"{RATES}order {epoch}"
+        batches, name = self.dealt_batches(engine.participant.units.seed, epoch), f"{RATES}order {epoch}"
         order = crc32(describe(batches[:: len(batches) // COMPARED + 1]).encode())
         own = float(order), float(self._samples_checksum(batches) if epoch == 1 else 0)
         engine.share(name, own)

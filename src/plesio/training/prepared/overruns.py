@@ -12,10 +12,10 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from plesio.processes import logs
-from plesio.training.prepared.order import is_in_order
+from plesio.training.prepared.order import is_in_order, only_shuffles, samplers_of
 from plesio.training.prepared.place import is_for_loop
 from plesio.training.prepared.script import PreparedScript
-from plesio.training.protocol import NOT_TRAINED, TOO_LONG, TRAINS_REST
+from plesio.training.protocol import NOT_TRAINED, TOO_LONG, TRAINED_TWICE, TRAINS_REST
 
 GUARD = (
     "the script has left its loop after len(loader) batches, as with `if i >= len(loader): break`. So all learners "
@@ -26,6 +26,10 @@ GOES_ON = (
     "the script has left its loop early, and its DataLoader does not shuffle. Without plesio, its next loop "
     f"would begin with the first batch again. Here it continues with the next one, so {TRAINS_REST}. If these batches must "
     "not be trained, give the DataLoader a `Subset` of the data"
+)
+OWN_EPOCHS = (
+    "the script has left its loop early, so its epochs can differ from the run's. If `set_epoch` has reordered its "
+    f"sampler, {TRAINED_TWICE} in an epoch, and others not at all. Let the DataLoader end the loop"
 )
 COUNTS_ANEW = (
     "a counter ends the loops of the script or of its library, and this learner was restarted or joined late. Unless the "
@@ -87,6 +91,9 @@ def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) 
     """Call this if the script has left a pass after so many batches. It may have meant to exclude the other ones."""
     if not script.equal_parts and is_in_order(loader) and batches * script.learners < len(loader):
         logs.warn(GOES_ON)
+    own = [x for x in samplers_of(loader) if not (only_shuffles(x) or hasattr(x, "initial_seed"))]  # see BatchOrder
+    if not script.equal_parts and script.learners > 1 and any(hasattr(x, "set_epoch") for x in own):
+        logs.warn(OWN_EPOCHS)
 
 
 def warn_of_counter(script: PreparedScript) -> bool:
