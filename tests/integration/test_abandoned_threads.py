@@ -176,3 +176,27 @@ def test_a_coroutine_that_ignores_its_end_is_stopped(client: Client, tmp_path: P
     wait_for(lambda: not Path(f"/proc/{first}").exists(), "the slot's process has ended", WAIT_S)
     (tmp_path / "go").touch()
     assert healthy.result(WAIT_S) != first
+
+
+_local = threading.local()
+
+
+def reuse(number: int) -> list[int]:
+    out: list[int] = vars(_local).setdefault("out", [0])
+    out[0] = number
+    return out
+
+
+@plesio.task(run="thread")
+def reuse_in_thread(number: int) -> list[int]:
+    return reuse(number)
+
+
+async def reuse_after_submit(number: int) -> list[int]:
+    plesio.connect().submit(pid)
+    return reuse(number)
+
+
+@pytest.mark.parametrize("function", [reuse_in_thread, reuse_after_submit])
+def test_a_later_task_does_not_overwrite_a_result(client: Client, function: Any) -> None:
+    assert list(client.map(function, range(200), timeout=WAIT_S)) == [[number] for number in range(200)]

@@ -53,7 +53,10 @@ def _is_table(value: Any) -> bool:
 
 def _length(value: Any) -> int:
     """Return the length of a list, a tuple or an array; 0 for all other values."""
-    return len(value) if isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0 else 0
+    try:
+        return len(value) if isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0 else 0
+    except Exception:  # as for a sparse row, or a dict that offers its keys as attributes
+        return 0
 
 
 def _mend(values: Any) -> str:

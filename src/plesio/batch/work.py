@@ -271,7 +271,7 @@ class BatchedFunction:
     def _call_together(self, batch: list[Any]) -> list[Any] | None:
         """Return the results, or None if their order is unknown, because the function has reordered its argument."""
         values = results.split(self._function(given := list(batch)), len(batch))
-        before, after = list(map(id, batch)), list(map(id, given))
+        before, after = list(map(id, batch)), list(map(id, given[: len(batch)]))  # it may have appended padding
         if before == after or sorted(before) != sorted(after):
             return values
         self._reorders = True

@@ -169,15 +169,17 @@ def serve(host: str, port: int, token: str, tls: Tls | None, name: str) -> None:
 
 @contextlib.contextmanager
 def _logging_hangs() -> Iterator[Callable[[], None]]:
-    """Yield a heartbeat function. Each time that its calls stop for WATCH_S, log the stacks of all threads."""
+    """Yield a heartbeat function. If its calls stop for long, log the stacks of all threads."""
     alive, ended = threading.Event(), threading.Event()
 
     def watch() -> None:
+        limit_s = WATCH_S
         while alive.wait() and not ended.is_set():
             alive.clear()
-            if not ended.wait(WATCH_S) and not alive.is_set():
-                print(f"a step has taken over {WATCH_S:g} s; in case it hangs, here are the stacks:", file=sys.stderr)
+            if not ended.wait(limit_s) and not alive.is_set():
+                print(f"a step has taken over {limit_s:g} s; in case it hangs, here are the stacks:", file=sys.stderr)
                 faulthandler.dump_traceback()
+                limit_s *= 2  # so that a model that is merely slow does not fill the log
 
     threading.Thread(target=watch, daemon=True, name="hangs").start()
     try:

@@ -31,8 +31,8 @@ from plesio.pool.worker.functions import describe_error
 from plesio.pool.worker.interrupts import interrupt
 from plesio.pool.worker.settings import QueuedTask
 from plesio.pool.worker.slot import OutOfTime, WorkerSlot
-from plesio.pool.worker.threads import TaskThreads, call_in_thread
-from plesio.values import decode_call, encode, segments
+from plesio.pool.worker.threads import TaskThreads
+from plesio.values import decode, decode_call, encode, segments
 from plesio.wire.reconnect import ReconnectPauses
 
 # The largest number of threads for tasks. It equals WINDOW in core/schedule.py, so that no task waits for the thread of its
@@ -258,6 +258,8 @@ class ConcurrentTasks:
                 value = await self._result(item, function, args, kwargs, limit)
                 if submissions.problem or submissions.refused or any(submissions.unstored.values()):
                     submissions.returned = True
+                    if asyncio.iscoroutinefunction(function):  # another coroutine may change the value during the wait
+                        value = decode(encode(value, what="result"))
                     await self.loop.run_in_executor(self.threads, submissions.wait)
             slot.add_result(item.id, encode(value, slot.shares, "result"))
         except TransferFailed as error:
@@ -290,13 +292,13 @@ class ConcurrentTasks:
     async def _arguments(self, item: QueuedTask) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Decode a task's arguments. A thread downloads large ones, so that the other tasks go on meanwhile."""
 
-        def decode() -> tuple[tuple[Any, ...], dict[str, Any]]:
+        def read() -> tuple[tuple[Any, ...], dict[str, Any]]:
             return decode_call(item.args, self.slot.shares, self.slot.inputs_of(item))
 
         if not self.slot.settings.pool and (segments(item.args) or any(segments(data) for _, data in item.inputs)):
             async with self._downloading:
-                return await self.loop.run_in_executor(self._downloader, decode)
-        return decode()
+                return await self.loop.run_in_executor(self._downloader, read)
+        return read()
 
     def _begin_timeout(self, item: QueuedTask) -> float:
         """Show the node when the calling task's timeout ends, and return that time."""
@@ -310,10 +312,7 @@ class ConcurrentTasks:
         limit: asyncio.Timeout,
     ) -> Any:  # fmt: skip
         if not asyncio.iscoroutinefunction(function):
-            value, error = await self.loop.run_in_executor(self.threads, call_in_thread, function, args, kwargs)
-            if error is not None:
-                raise error
-            return value
+            return await self.threads.call_task(function, args, kwargs)
         if item.timeout_s > 0:
             self._deadlines_s[item.id] = time.monotonic() + item.timeout_s
             self._set_alarm()

@@ -6,6 +6,7 @@ its task's timeout. It may never return, so it must not keep later calls from st
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import functools
 import sys
@@ -25,6 +26,7 @@ class ThreadCall(Future[Any]):
         super().__init__()
         self.task_id = context.concurrent_task.get((0, 0))[0]
         self._on_abandoned = on_abandoned
+        self.released: threading.Event | None = None  # see `TaskThreads.call_task`
 
     def cancel(self) -> bool:
         if not (cancelled := super().cancel()):
@@ -47,7 +49,20 @@ class TaskThreads(ThreadPoolExecutor):
         self._abandoned: set[ThreadCall] = set()
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        call = ThreadCall(self._abandon)
+        return self._enqueue(ThreadCall(self._abandon), fn, args, kwargs)
+
+    async def call_task(self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call a task's function. Its thread stays reserved until the task ends, because the result may be thread-local."""
+        call, task = ThreadCall(self._abandon), asyncio.current_task()
+        assert task is not None
+        call.released = released = threading.Event()
+        task.add_done_callback(lambda _: released.set())
+        value, error = await asyncio.wrap_future(self._enqueue(call, _call_in_thread, (function, args, kwargs), {}))
+        if error is not None:
+            raise error
+        return value
+
+    def _enqueue(self, call: ThreadCall, fn: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Future[Any]:
         function = functools.partial(contextvars.copy_context().run, culprits.marked(_call), fn, args, kwargs)
         with self._calls_lock:
             self._queued.append((call, function))
@@ -82,13 +97,15 @@ class TaskThreads(ThreadPoolExecutor):
             self._awaited.discard(call)
             self._abandoned.discard(call)
             self._start_queued()
+        if call.released is not None:
+            call.released.wait()
 
 
 def _call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return function(*args, **kwargs)
 
 
-def call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+def _call_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
     """Return (result, None), or (None, an error that asyncio would replace by a copy without the traceback)."""
     failed = True
     try:

@@ -87,6 +87,7 @@ class RecordEngine:
         self._locks = locks_of(model) if hasattr(model, "stream") else []
         self._holder: RecordStream | None = None  # the stream that holds a lock
         self._cancelled: list[RecordStream] = []  # not yet closed, because their `finally` may need that lock
+        self._postponed: dict[int, ServeRequest] = {}  # by id; the user's `tokens` may need that lock, too
         self._logged: set[str] = set()
 
     @property
@@ -95,6 +96,10 @@ class RecordEngine:
 
     @property
     def busy(self) -> bool:
+        if self._holder is not None and all(map(is_free, self._holder.locks)):  # another thread has released them
+            self._holder.locks, self._holder = [], None
+        if self._holder is None and (self._postponed or self._cancelled):
+            return True
         return bool(self._can_switch() or self._runnable_records() or self._runnable_streams())
 
     def submit(self, request: ServeRequest) -> None:
@@ -110,6 +115,9 @@ class RecordEngine:
             return
         if not hasattr(self.model, "batch") and not callable(self.model):
             raise InvalidRequest("this model only streams; use /predict?stream=true")
+        if self._holder is not None:
+            self._postponed[request.id] = request
+            return
         values, now_s = body if request.kind == "embed" else [body], time.monotonic()
         records = [
             WaitingRecord(self._tokens(value, request, index), request.id, index, request.priority, now_s, value)
@@ -119,6 +127,7 @@ class RecordEngine:
         self._waiting += records
 
     def cancel(self, id: int) -> None:
+        self._postponed.pop(id, None)
         if self._jobs.pop(id, None) is not None:
             self._waiting = [record for record in self._waiting if record.id != id]
         if (stream := self._streams.pop(id, None)) is not None:
@@ -150,7 +159,8 @@ class RecordEngine:
                 for target in (module, *self._replacements(module)):
                     torch_modules.copy_version(new, target)
             self._on_switch()
-        outputs = self._run_batch(records) if (records := self._runnable_records()) else []
+        outputs = self._submit_postponed()
+        outputs += self._run_batch(records) if (records := self._runnable_records()) else []
         for stream in self._runnable_streams():
             if (self._holder is None or stream is self._holder) and (output := self._advance(stream)):
                 outputs.append(output)
@@ -161,6 +171,16 @@ class RecordEngine:
         for id in list(self._streams):
             self.cancel(id)
 
+    def _submit_postponed(self) -> list[RequestOutput]:
+        """Submit the requests that have arrived while a stream held a lock. Return the errors of the invalid ones."""
+        errors = []
+        for id in list(self._postponed) if self._holder is None else ():
+            try:
+                self.submit(self._postponed.pop(id))
+            except (InvalidRequest, RecursionError) as error:
+                errors.append(error_output(id, "invalid", str(error)))
+        return errors
+
     def _replacements(self, module: Any) -> list[Any]:
         """Return the modules with the same names of weights that the user's object has assigned in place of this one."""
         now, names = torch_modules.attributes(self.model), module.state_dict().keys()
@@ -168,7 +188,7 @@ class RecordEngine:
         return [x for x in found if x is not module and x.state_dict().keys() == names]
 
     def _tokens(self, value: Any, request: ServeRequest, index: int) -> int:
-        if not hasattr(self.model, "tokens") or self._holder is not None:
+        if not hasattr(self.model, "tokens"):
             return len(value if isinstance(value, str) else request.body) // 4 + 1
         try:
             return int(self.model.tokens(value))
