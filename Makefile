@@ -63,7 +63,7 @@ test-stalled: setup
 	PYTHONPATH=$(CURDIR)/tests/stalls $(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --timeout 600 $(STALLED)
 
 test-slow: setup
-	$(BIN)/pytest -m "slow and not acceptance and not engines" --timeout 900 -n 3 --dist worksteal -rf --durations 12
+	$(BIN)/pytest -m "slow and not acceptance and not engines" --timeout 900 -n 4 --dist worksteal -rf --durations 12
 
 # the tests that CI has no time for; see tests/tiers.toml
 test-more: setup
@@ -122,7 +122,7 @@ test-network: setup
 
 # with real PostgreSQL, RabbitMQ, sshd, Ray, TRL and an S3 server; `.ci/run` shows which Debian packages it needs
 test-engines: setup .venv-engines/ready
-	.venv-engines/bin/python -m pytest -m engines -n 3 --dist worksteal --timeout 900 -rf --durations 12
+	.venv-engines/bin/python -m pytest -m engines -n 4 --dist worksteal --timeout 900 -rf --durations 12
 
 # several hours; the last five need what test-network needs
 METHODS = default,ddp:fp16,ddp:powersgd4-fp16,script:averaging30,script:diloco30,default@0,ddp@0,script:alone@0

@@ -94,6 +94,17 @@ def stop_being_a_worker() -> Iterator[None]:
         vars(modules).update(_own_folders=(), _task_folders=(), _left_out=())
 
 
+@pytest.fixture(autouse=True)
+def forget_prepared_scripts() -> Iterator[None]:
+    """Keep a test's prepared scripts from slowing down later tests. Such a script lives until its process ends."""
+    yield
+    losses = sys.modules.get("plesio.training.prepared.losses")
+    if losses and losses._listeners.cache_info().currsize and losses._listeners():
+        losses._listeners().clear()  # each of them would hear of each later backward pass
+        gc.collect()
+        gc.freeze()  # each later script searches all other objects for schedulers and copies of its model
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Import the tests without garbage collection, and cache their bytecode even if PYTHONDONTWRITEBYTECODE is set."""

@@ -63,7 +63,7 @@ def mapped(name: str, id: object) -> Any:
     return work.check(name, False, "jsonl", [str(id)])
 
 
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error", "ignore::ResourceWarning")  # the garbage of earlier tests can cause these
 @pytest.mark.parametrize("setup", [coroutine, generator, async_generator, lambda self: coroutine(self)])
 def test_a_setup_whose_body_would_not_run_is_refused(setup: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(Own, "setup", setup)
