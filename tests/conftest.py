@@ -100,7 +100,7 @@ def forget_prepared_scripts() -> Iterator[None]:
     yield
     losses = sys.modules.get("plesio.training.prepared.losses")
     if losses and losses._listeners.cache_info().currsize and losses._listeners():
-        losses._listeners().clear()  # each of them would hear of each later backward pass
+        losses._listeners().clear()  # otherwise each later backward pass would call all these listeners
         gc.collect()
         gc.freeze()  # each later script searches all other objects for schedulers and copies of its model
 

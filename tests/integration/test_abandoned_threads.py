@@ -159,9 +159,9 @@ def test_a_traceback_lacks_the_frames_that_name_a_task(client: Client) -> None:
 
 async def catch_everything(started: str) -> None:
     concurrent.CLEAN_UP_S = concurrent.FINISH_S = 0.5
-    Path(started).touch()
     while True:
         with contextlib.suppress(BaseException):
+            Path(started).touch()  # on a slow disk, the timeout can interrupt this call
             await asyncio.sleep(0.05)
 
 

@@ -55,7 +55,7 @@ def _length(value: Any) -> int:
     """Return the length of a list, a tuple or an array; 0 for all other values."""
     try:
         return len(value) if isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0 else 0
-    except Exception:  # as for a sparse row, or a dict that offers its keys as attributes
+    except Exception:  # a user's object can raise anything here; for example, a sparse row has no length
         return 0
 
 

@@ -397,4 +397,4 @@ class DealtLoader(PreparedLoader):
         return self._declared
 
     def _batches(self, epoch: int) -> list[Any]:
-        return self._order.dealt_batches(self._script.engine.participant.units.seed, epoch)
+        return self._order.batches_to_deal(self._script.engine.participant.units.seed, epoch)

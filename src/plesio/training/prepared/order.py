@@ -185,7 +185,7 @@ class BatchOrder:
                 self._counters = {key: n for key, n in before.items() if after.get(key) == n + 1}
         return self._batches[2]
 
-    def dealt_batches(self, seed: int, epoch: int) -> list[Any]:
+    def batches_to_deal(self, seed: int, epoch: int) -> list[Any]:
         """Like `batches`, but a DistributedSampler shuffles by the run's epoch, because the scripts' epochs can differ."""
         own_epochs = [(x, x.epoch) for x in samplers_of(self._loader) if only_shuffles(x)]
         try:
@@ -249,7 +249,7 @@ class BatchOrder:
         repeats = any(getattr(sampler, "replacement", False) for sampler in samplers_of(self._loader))
         if self._warned or not epoch or repeats or engine.replica.layout.places:
             return
-        batches, name = self.dealt_batches(engine.participant.units.seed, epoch), f"{RATES}order {epoch}"
+        batches, name = self.batches_to_deal(engine.participant.units.seed, epoch), f"{RATES}order {epoch}"
         order = crc32(describe(batches[:: len(batches) // COMPARED + 1]).encode())
         own = float(order), float(self._samples_checksum(batches) if epoch == 1 else 0)
         engine.share(name, own)
