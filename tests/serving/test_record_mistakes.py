@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from chaos.waiting import wait_for
-from plesio.serving import replica
-from plesio.serving.engines.base import Engine
+from plesio.serving import loading, replica, shrinking
+from plesio.serving.engines.base import Engine, InvalidRequest
 from plesio.serving.engines.records import RecordEngine
 from plesio.serving.messages import ReplicaSettings, ServeRequest
 from tests.serving.test_text_engine import run, text
@@ -48,6 +48,31 @@ def test_a_batch_that_sorts_its_records_swaps_no_answers(capsys: pytest.CaptureF
     outputs = run(engine_for(SimpleNamespace(batch=lambda xs: xs.sort() or xs), 30, 20, 10))
     assert [text(outputs[id]) for id in range(3)] == ["30", "20", "10"]
     assert capsys.readouterr().err.count("has reordered") == 1
+
+
+class ReusesOutput:
+    out = np.zeros(1)
+
+    def __call__(self, record: float) -> Any:
+        self.out[0] = record
+        return self.out
+
+
+def test_the_error_of_a_smaller_model_is_measured_on_all_samples_if_it_reuses_its_output() -> None:
+    loaded = loading.load(ReplicaSettings(model=f"{__name__}:ReusesOutput", samples=(b"1", b"2")))
+    assert shrinking.measure(loaded.modules, loaded.run_samples).results == [1.0, 2.0]
+
+
+@pytest.mark.parametrize("unit", ["s", "ns"])
+def test_numpys_times_become_texts_in_any_unit(unit: str) -> None:
+    times = np.array(["2026-01-02T03:04:05", "NaT"], f"datetime64[{unit}]")
+    outputs = run(engine_for(lambda _: [times, np.timedelta64(2, "s").astype(f"timedelta64[{unit}]")], 0))
+    assert json.loads(text(outputs[0])) == [["2026-01-02T03:04:05", None], "PT2S"]
+
+
+def test_a_method_tokens_that_returns_the_tokens_is_explained() -> None:
+    with pytest.raises(InvalidRequest, match="must return a number"):
+        engine_for(SimpleNamespace(batch=list, tokens=str.split), "two words")
 
 
 class Locked:

@@ -297,6 +297,8 @@ def call_one(call: Callable[[Any], Any], record: Any) -> Any:
 
 def _to_plain(value: Any) -> Any:
     """Turn an array or a tensor into a list."""
+    if (unit := getattr(getattr(value, "dtype", None), "str", "")[1:]) in ("M8[ns]", "m8[ns]"):
+        value = value.astype(unit.replace("ns", "us"))  # `tolist` would turn times in nanoseconds into plain integers
     if hasattr(value, "tolist"):
         return value.tolist()
     raise TypeError(f"a {type(value).__name__} cannot be written as JSON; return plain values, such as a dict")

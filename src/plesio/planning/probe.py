@@ -28,7 +28,12 @@ SAY_S, END_S = 30.0, 20.0
 
 
 class ScriptMeasurement(NamedTuple):
-    """`spread`: the deviation of the steps' times, as a share of `step_s`. `costs`: see ProcessCosts."""
+    """What `measure_script` has measured in a short run of a script.
+
+    `step_s`: the median time to compute one step.
+    `spread`: how much that time varies. It is an estimate of the standard deviation, divided by `step_s`; at most 1.
+    `costs`: the seconds of plesio's own work. The keys are field names of ProcessCosts.
+    """
 
     parameters: int
     tokens_per_step: int

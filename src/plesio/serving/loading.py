@@ -21,6 +21,7 @@ from plesio.serving.engines.base import Engine
 from plesio.serving.engines.prompts import Vocabulary
 from plesio.serving.engines.records import RecordEngine
 from plesio.serving.messages import ReplicaSettings
+from plesio.serving.shrinking import plain_values
 from plesio.serving.sources import is_code
 from plesio.training.followers.follower import Follower, follow
 
@@ -99,7 +100,7 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
         records = [msgspec.json.decode(sample) for sample in settings.samples]
         if hasattr(model, "batch"):
             return model.batch(records)
-        return [model(record) if callable(model) else list(model.stream(record)) for record in records]
+        return [plain_values(model(x)) if callable(model) else list(map(plain_values, model.stream(x))) for x in records]
 
     file = getattr(inspect.getmodule(model if inspect.isroutine(model) else type(model)), "__file__", None)
     code = Path(file).read_bytes() if file else b""

@@ -67,11 +67,16 @@ def version_suffix(settings: ReplicaSettings) -> str:
     return (f"+prune{settings.prune:g}" if settings.prune else "") + ("+int8" if settings.int8 else "") + link
 
 
+def plain_values(result: Any) -> list[Any]:
+    """Return a flat copy of a result's numbers and labels. The model's next call may overwrite the result itself."""
+    return tree_leaves([x.tolist() if hasattr(x, "tolist") else x for x in tree_leaves(result)])
+
+
 def measure(modules: Sequence[nn.Module], run_samples: Callable[[], Any]) -> ModelFigures:
     seconds = []
     for _ in range(ROUNDS):
         began_s = time.perf_counter()
-        results = tree_leaves([x.tolist() if hasattr(x, "tolist") else x for x in tree_leaves(run_samples())])
+        results = plain_values(run_samples())
         seconds.append(time.perf_counter() - began_s)
     return ModelFigures(results, statistics.median(seconds), size_bytes(modules))
 

@@ -70,7 +70,7 @@ def check_exists(model: str) -> None:
         raise UserError(f"{model} has only a PEFT adapter; save `model.merge_and_unload()` to a folder, and serve that one")
     if Path(model).exists():
         raise UserError(
-            f"{model} is no model's folder (it has no config.json), and no run's; serve a class: FILE.py:CLASS"
+            f"{model} is not a run's folder, and has no config.json; name a model's folder, a run, or FILE.py:CLASS"
         )
     if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", model) or Path(model).parent.exists():
         raise UserError(

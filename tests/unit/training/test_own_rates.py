@@ -219,7 +219,11 @@ def test_a_late_learner_gets_a_plateau_that_is_stepped_within_epochs(source: str
     assert rates[1] == ((1.0, float("inf")) if raised else (0.25, 7.0))
 
 
-@pytest.mark.parametrize("schedule", [lambda x: 1 + math.cos(math.pi * x), lambda x: 1 - x], ids=["cosine", "linear"])
+@pytest.mark.parametrize(
+    "schedule",
+    [lambda x: 1 + math.cos(math.pi * x), lambda x: 1 - x, lambda x: max(0, 1 - x)],
+    ids=["cosine", "linear", "stops at 0"],
+)
 @pytest.mark.parametrize("counts_itself", [True, False])
 def test_a_fast_learner_says_that_it_runs_past_the_end_of_a_schedule(
     schedule: Any, counts_itself: bool, capsys: pytest.CaptureFixture[str]

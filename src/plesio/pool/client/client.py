@@ -132,15 +132,15 @@ class Client(AsyncExecutor):
         `fn`: a function at the top level of a module, or its name 'package.module:function'.
         `keywords`, `kwargs`: keyword arguments of the function. Use `kwargs` for arguments that are named like an option.
         `queue`: the name of the queue in which the task waits.
-        `priority`: tasks with a higher priority start earlier. A waiting task's priority grows, so no task waits forever.
+        `priority`: with the pool's default `--order`, higher priorities start earlier. A waiting task's priority grows.
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
         gets the older task's result, or fails if that task calls another function. The pool keeps the key and the result,
         however large, for a day. It may delete them sooner if the Future is dropped and 10,000 newer tasks or messages end.
         The client warns if the two calls' arguments differ. It cannot compare those that contain futures or large values.
         Cancelling the older task cancels both. Cancelling the newer Future leaves the older task running.
         `delay_s`: how many seconds the task must wait before it may start.
-        `timeout_s`: how many seconds one attempt to run the function may take; 0: no limit.
-        The attempt then fails with TaskFailed. A thread runs on, even beside a retry. A coroutine can delay the failure.
+        `timeout_s`: an attempt to run the function fails with TaskFailed after this many seconds; 0: no limit.
+        A threaded task keeps running, even during its retry. A coroutine may fail late if it blocks or catches the timeout.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
         `retry_for`: retry only after exceptions of these classes. Include TimeoutError to retry after `timeout_s`, too.
         `backoff_s`: the mean pause before the first retry. It doubles each time, up to `max(60, 32 * backoff_s)` seconds.

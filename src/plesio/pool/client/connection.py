@@ -323,7 +323,7 @@ class PoolConnection:
             self._handle(message)
 
     def _gives_up(self) -> bool:
-        """Return whether `dial` must stop. `dial` calls this before each attempt, while a task's threads keep waiting."""
+        """Return whether the client is closed, which stops `dial`. If a task waits for a reconnection, tell its node."""
         if self._channel is not None and (self._waiting or threading.current_thread() is not self._thread):
             self.note_waiting()
         return self._closed

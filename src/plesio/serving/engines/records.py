@@ -191,7 +191,9 @@ class RecordEngine:
         if not hasattr(self.model, "tokens"):
             return len(value if isinstance(value, str) else request.body) // 4 + 1
         try:
-            return int(self.model.tokens(value))
+            if isinstance(count := self.model.tokens(value), list | dict | None):
+                raise InvalidRequest("the model's tokens(record) must return a number, such as len(ids)")
+            return int(count)
         except work.USER_ERRORS as error:
             why = str(error) if isinstance(error, InvalidRequest) else work.describe(error)
             raise InvalidRequest(f"input[{index}]: {why}" if request.kind == "embed" else why) from None

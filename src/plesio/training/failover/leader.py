@@ -66,7 +66,10 @@ async def read_note(store: Store) -> LeaderNote | None:
 
 
 def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
-    """Return why a standby that needs this much disk space cannot take over now, and the mend; '' if it can."""
+    """Return a message that says why this standby cannot take over now, and what to do. Return '' if it can take over.
+
+    `room_bytes`: the free disk space that the standby needs. If it is 0, only `tls` is checked.
+    """
     if room_bytes and disk_probe.probe_of(run_dir).hangs():
         return f"this standby cannot take over: a write to {run_dir} hangs; check its disk"
     if room_bytes and shutil.disk_usage(run_dir).free < room_bytes:
@@ -108,7 +111,7 @@ class RunLeader:
         if (former := await read_note(self.journal.store)) is not None:
             self.secret, self.moved = former.secret, former.name != name
             if self.moved and self.lease_file.epoch():  # this machine's synchronizer is outdated
-                raise Fenced(f"{former.name} has led the run meanwhile")
+                raise Fenced(f"another command ({former.name}) has led the run after this one, so this one is outdated")
         if last_seq(events := self.run_dir / HISTORY[0]) > self.journal.seq:  # the database has lost its newest batches
             events.unlink()
         for log in self.logs:

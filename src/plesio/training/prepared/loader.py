@@ -64,7 +64,8 @@ class LoaderProxy:
 class LoaderIterator(map):  # type: ignore[type-arg]
     """What `iter(loader)` returns. Like torch's iterator, it has a length.
 
-    Its base class adds no frame to the stack, so the generator `batches` sees the script as its caller.
+    The generator `batches` inspects the stack to find the code that asks for a batch. A `__next__` written in Python
+    would appear there as the caller. So this class inherits `__next__` from the built-in `map`, which adds no frame.
     """
 
     loader: PreparedLoader

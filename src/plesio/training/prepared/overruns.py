@@ -75,16 +75,19 @@ class ScheduleOvershoot:
         script = self._script
         group = next((group for optimizer in script.optimizers for group in optimizer.param_groups), dict[str, Any]())
         rate = group.get("lr")
-        if not (self.is_watching and isinstance(rate, float)) or rate == self._last or "initial_lr" in group:
+        if not (self.is_watching and isinstance(rate, int | float)) or rate == self._last or "initial_lr" in group:
             return  # a group with `initial_lr` has a scheduler
-        rises = rate > self._last and script.own_steps <= self._changed_at + 1  # a rate for each epoch cannot overshoot
+        each_step = script.own_steps <= self._changed_at + 1  # a rate for each epoch cannot overshoot
+        rises = rate > self._last and each_step
         self._rises, self._last, self._changed_at = self._rises + 1 if rises else 0, rate, script.own_steps
         self._peak, self._lowest = (rate, rate) if rate > self._peak else (self._peak, min(rate, self._lowest))
         rebounds = self._rises >= RISES and self._lowest < min(self._peak / 2, rate - REBOUND * self._peak)
-        is_suspect = (rate < 0 or (rebounds and not script.follows_steps)) and not (script.equal_parts or script.replaying)
-        if is_suspect and script.own_steps * script.learners > (1 if rate < 0 else AHEAD) * script.steps:
+        is_suspect = rate < 0 or ((rebounds or (rate == 0 and each_step)) and not script.follows_steps)
+        if not is_suspect or script.equal_parts or script.replaying:
+            return
+        if script.own_steps * script.learners > (1 if rate < 0 else AHEAD) * script.steps:
             self.is_watching = False
-            logs.warn(OVERSHOOTS.format("become negative" if rate < 0 else "begun to rise again"))
+            logs.warn(OVERSHOOTS.format("become negative" if rate < 0 else "begun to rise again" if rate else "reached 0"))
 
 
 def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) -> None:

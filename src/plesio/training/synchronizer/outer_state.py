@@ -155,7 +155,11 @@ class OuterState:
             raise CodecError(f"the uploaded state is refused: {reason}")
 
     def _excess_of_rate(self, learner: str, rate: float) -> str:
-        """Return why this result of `_largest_rate` is far above those in the other learners' pushes; '' if it is not."""
+        """Return an error message if `rate` is far too large, and '' otherwise.
+
+        `rate`: the largest magnitude of this learner's learning rates, momenta and weight decays.
+        The limit is GROWTH * max(1, the other learners' largest rate). If they have sent no rate above 0, it is LARGEST.
+        """
         others = max((x for name, x in list(self._largest_rates.items()) if name != learner), default=0.0)
         if rate <= (GROWTH * max(1.0, others) if others else LARGEST):
             return ""
