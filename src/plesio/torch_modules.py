@@ -51,6 +51,7 @@ def copy_version(new: Any, module: Any) -> None:
     is_inference = any(x.is_inference() for x in (*module.parameters(), *module.buffers()))  # only that mode may change them
     with sys.modules["torch"].inference_mode() if is_inference else contextlib.nullcontext():
         module.load_state_dict(new.state_dict())
+    sys.modules["torch"].clear_autocast_cache()  # an open `autocast` block would go on with its copies of the old weights
     module = getattr(module, "_orig_mod", module)  # the model inside a result of torch.compile
     if hasattr(type(module), "base_model_prefix") and (kind := getattr(getattr(new, "config", None), "problem_type", None)):
         module.config.problem_type = kind

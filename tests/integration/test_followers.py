@@ -107,6 +107,15 @@ def test_no_step_of_another_thread_sees_two_versions(start: Start, updates: int)
         weights.update()
 
 
+def test_a_model_inside_autocast_computes_with_the_new_version(start: Start) -> None:
+    run, model = start(zeros(layers=1)), zeros(layers=1)
+    weights = run.follow(model)
+    with torch.no_grad(), torch.autocast("cpu"):
+        for version in (1, 2):
+            reach(weights, run.step())
+            assert model(torch.zeros(8)).tolist() == [version] * 8
+
+
 def test_an_interrupted_update_leaves_a_whole_version(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     run, model, copy = start(zeros()), zeros(), loading.copy
     weights = run.follow(model)

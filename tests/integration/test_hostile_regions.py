@@ -151,6 +151,15 @@ def test_invented_chunks_of_a_version_take_no_more_memory_than_a_real_version(st
     assert sum(len(task.result()) for chunks in own._versions.values() for task in chunks.values()) < 2 << 20
 
 
+@pytest.mark.parametrize(("subtrees", "size"), [(600, 2), (1, 1 << 20)])
+def test_a_small_request_cannot_collect_many_copies_of_the_model(subtrees: int, size: int) -> None:
+    own, layout = RegionalSynchronizer("home", TOKEN, None, ""), mock.Mock(numel=size)
+    own.tensors = sums.RegionalSums("x", layout), sums.RegionalWork(layout)
+    tree = m.Subtree(site("x"), (), (m.Subtree(site("x"), (), ()),) * subtrees)
+    with pytest.raises(WireError, match="than a run ever requests"):
+        asyncio.run(own._handle(mock.Mock(), m.SumChunk(FIRST, tree, (0, size), (0, size), "none", "s"), b""))
+
+
 def test_invented_ranges_of_a_sum_take_no_more_memory_than_a_few_models(monkeypatch: pytest.MonkeyPatch) -> None:
     size, made = 1 << 18, list[weakref.ref[torch.Tensor]]()
     own = sums.RegionalSums("x", mock.Mock(numel=size, dtype=torch.float32))

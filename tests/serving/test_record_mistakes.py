@@ -9,9 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
+import torch
 
 from chaos.waiting import wait_for
 from plesio.serving import loading, replica, shrinking
@@ -73,6 +75,30 @@ def test_numpys_times_become_texts_in_any_unit(unit: str) -> None:
 def test_a_method_tokens_that_returns_the_tokens_is_explained() -> None:
     with pytest.raises(InvalidRequest, match="must return a number"):
         engine_for(SimpleNamespace(batch=list, tokens=str.split), "two words")
+
+
+def test_a_class_that_never_leaves_autocast_computes_with_the_new_version() -> None:
+    model, new = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    torch.nn.init.constant_(new.bias, 7)
+    engine = RecordEngine(model, [model], "old", ReplicaSettings(model="unused"))
+    with torch.autocast("cpu"):
+        model(torch.zeros(1))
+        engine.update("new", [new])
+        engine.step()
+        assert model(torch.zeros(1)).item() == 7
+
+
+@pytest.mark.parametrize(("patience_s", "says"), [(-1.0, True), (1e9, False)])
+def test_a_replica_says_that_a_stream_holds_up_a_version(patience_s: float, says: bool, monkeypatch: Any) -> None:
+    monkeypatch.setattr(replica, "SWITCH_S", patience_s)
+    engine, channel = engine_for(SimpleNamespace(stream=range), 1000, stream=True), mock.Mock()
+    engine.step()
+    engine.update("new", [])
+    channel.ready.side_effect = EOFError
+    with pytest.raises(EOFError):
+        replica._run(channel, engine, None, lambda: None)
+    engine.close()
+    assert (b"reads its stream slowly" in channel.send.call_args.args[0]) == says
 
 
 class Locked:

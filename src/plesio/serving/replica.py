@@ -33,6 +33,11 @@ STATUS_S = 1.0  # how often a replica sends its status
 READ_S = 0.1  # how long a replica reads and tokenizes new requests before its next step
 WATCH_S = 4.0  # how often a thread checks whether the replica hangs; two checks must fit into the router's SILENT_S
 IDLE_S = 0.1  # how often an idle replica looks for a new version
+SWITCH_S = 15.0  # a replica reports HELD_UP after a new version has waited this long
+HELD_UP = (
+    "a new version waits for a long request, or for a client that reads its stream slowly. New streams and requests with "
+    "several texts wait, too; use shorter streams, or more --replicas"
+)
 SAME_SHAPES = "two modules have the same shapes, so plesio cannot check that each gets the right weights"
 
 
@@ -222,12 +227,16 @@ def _start(
 
 def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersions | None, beat: Callable[[], None]) -> None:
     reported: m.ReplicaStatus | None = None
-    reported_s, unread = 0.0, deque[bytes]()
+    reported_s, up_to_date_s, unread = 0.0, time.monotonic(), deque[bytes]()
     while True:
         beat()
         outputs: list[m.RequestOutput] = []
         trouble, epoch = versions.trouble if versions else "", getattr(engine, "epoch", 0)
-        status = m.ReplicaStatus(engine.versions, trouble, epoch, getattr(engine, "switching", False))
+        if not (switching := getattr(engine, "switching", False)):
+            up_to_date_s = time.monotonic()
+        elif time.monotonic() - up_to_date_s > SWITCH_S:
+            trouble = trouble or HELD_UP
+        status = m.ReplicaStatus(engine.versions, trouble, epoch, switching)
         if reported != status or time.monotonic() - reported_s > STATUS_S:
             reported, reported_s = status, time.monotonic()
             channel.send(m.encode(status))

@@ -64,6 +64,22 @@ def test_a_fused_optimizer_gets_no_state_of_another_size(
     assert key not in optimizer.state[weight]
 
 
+@pytest.mark.parametrize("key", ["state1", "state2", "absmax1", "absmax2", "qmap1", "qmap2"])
+@pytest.mark.parametrize("spoil", [lambda x: x[:1], torch.Tensor.bfloat16, lambda _: None], ids=["size", "type", "none"])
+def test_bitsandbytes_gets_no_state_that_is_too_small(key: str, spoil: Any) -> None:
+    def step(self: Any) -> None: ...
+
+    step.__module__, weight = "bitsandbytes.optim.optimizer", torch.nn.Parameter(torch.zeros(600))
+    optimizer = type("AdamW8bit", (torch.optim.Optimizer,), {"step": step})([weight], {})
+    parts = {"state": torch.zeros(600, dtype=torch.uint8), "absmax": torch.zeros(3), "qmap": torch.zeros(256)}
+    state = {f"optim.0.0.{name}{moment}": value for name, value in parts.items() for moment in (1, 2)}
+    optimizers.load_state(state, [optimizer], [weight])
+    state[f"optim.0.0.{key}#"] = optimizers.to_tensor(spoil(state.pop(f"optim.0.0.{key}")))
+    with pytest.raises(CodecError, match=key):
+        optimizers.load_state(state, [optimizer], [weight])
+    assert not optimizer.state
+
+
 def test_a_parameter_that_joins_a_fused_optimizer_later_gets_no_state_of_another_size() -> None:
     head, body = (torch.nn.Parameter(torch.zeros(8)) for _ in range(2))
     with pytest.raises(CodecError, match="exp_avg"):

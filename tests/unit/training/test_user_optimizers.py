@@ -710,6 +710,16 @@ def test_an_evaluation_leaves_no_adapter_merged(kind: Any) -> None:
     assert [module.training for module in model.modules()] == [True, True, False]
 
 
+def test_an_evaluation_inside_autocast_measures_the_merged_version() -> None:
+    nn.init.zeros_((model := nn.Linear(1, 1, bias=False)).weight)
+    learner = Replica([model], [torch.optim.SGD(model.parameters())], lambda model: model(torch.ones(1)))
+    learner.keep_state()
+    learner.set_kind("local")
+    nn.init.ones_(model.weight)
+    with torch.autocast("cpu"):
+        assert [model(torch.ones(1)).item(), learner.measure_loss(), model(torch.ones(1)).item()] == [1, 0, 1]
+
+
 def test_a_follower_refuses_a_merged_adapter() -> None:
     assert loading.match([model := Adapted()], model.state_dict())
     with pytest.raises(ModelMismatch, match="unmerged"):

@@ -134,6 +134,7 @@ def copy(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         for tensor, new in pairs:
             if 0 not in tensor.stride() or not torch.equal(tensor, new.to(tensor)):  # expanded buffers are read-only
                 tensor.copy_(new)
+    torch.clear_autocast_cache()  # an open `autocast` block would go on with its copies of the old weights
     for gpu in gpus:
         torch.cuda.synchronize(gpu)
 

@@ -357,8 +357,10 @@ class Replica:
         local = self._gathered() if self.kind == "local" else None
         if local is not None:
             self._write(self.base)
+        torch.clear_autocast_cache()  # if the script steps inside `autocast`, that block has copies of other weights
         with in_eval_mode(self.models), torch.no_grad():
             loss = float(self.evaluate(*self.models))
+        torch.clear_autocast_cache()
         if local is not None:
             self._write(local)
         return loss

@@ -22,7 +22,7 @@ from plesio.training.core.names import PROOF_VARIABLE
 from plesio.training.failover.coordinators import as_list
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums
-from plesio.training.regions.topology import CHUNK_BYTES
+from plesio.training.regions.topology import CHILDREN, CHUNK_BYTES, CHUNK_VALUES
 from plesio.training.tensors.flat import Layout
 from plesio.wire import calls
 from plesio.wire import channel as wire
@@ -113,6 +113,8 @@ class RegionalSynchronizer:
         if isinstance(request, m.ShareWork):
             self.learners += [] if link in self.learners else [link]
             return await self._in_thread(self._share, link, request, payload, tuple(self.learners))
+        if len(request.tree.below) > CHILDREN["tree"] or request.chunk[1] - request.chunk[0] > CHUNK_VALUES:
+            raise WireError("the requested sum has more subtrees or a larger chunk than a run ever requests")
 
         async def ask(tree: m.Subtree) -> Buffer:
             try:

@@ -23,7 +23,7 @@ from plesio.training.core.versions import Versions
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums, topology
 from plesio.training.regions.process import address_towards
-from plesio.training.regions.topology import CHUNK_BYTES, ROOT, SiteLink
+from plesio.training.regions.topology import CHUNK_BYTES, CHUNK_VALUES, ROOT, SiteLink
 from plesio.training.tensors.flat import Layout, Range
 from plesio.wire import calls
 from plesio.wire import channel as wire
@@ -31,7 +31,6 @@ from plesio.wire.calls import Buffer, CallLink
 from plesio.wire.frames import Limits
 
 MAX_SITES, FAILURES = 128, 3
-CHUNK_VALUES = 1 << 16
 KEPT_BYTES, VERSIONS = 128 << 20, 4  # limits of the versions that regions can fetch; the newest one stays
 MEASURE_S = 600.0  # the links are measured again after this long, and whenever a regional synchronizer comes or goes
 ECHO_S, ECHO_BYTES = 0.3, 1 << 20  # an echo grows until it takes this long, or has this size

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 ROOT = ""  # the name of the run's synchronizer
 CHILDREN = {"star": 1 << 30, "tree": 2, "ring": 1}  # topology -> how many synchronizers are directly below one
-CHUNK_BYTES = 64 << 10
+CHUNK_BYTES = 64 << 10  # in a chunk of a version
+CHUNK_VALUES = 1 << 16  # in a chunk of a sum
 GAIN = 0.8  # another topology than the star must take at most this share of its time, because it has more ways to fail
 
 

@@ -195,6 +195,25 @@ def load_state(
             shapes = f"the shape {tuple(value.shape)}, but its parameter has {tuple(parameter.shape)}"
             raise CodecError(f"the received or loaded optimizer state {key!r} has {shapes}")
         state[parameter][key] = value
+    for optimizer in optimizers[first:]:
+        if getattr(type(optimizer).step, "__module__", "").startswith("bitsandbytes."):
+            _check_bitsandbytes(optimizer)
+
+
+def _check_bitsandbytes(optimizer: Any) -> None:
+    """Raise CodecError if a state is too small or has a wrong type. The kernels of bitsandbytes check neither."""
+    moments = 2 if getattr(optimizer, "optimizer_name", "") == "ademamix" else 1  # how many `state1` holds
+    for parameter, state in optimizer.state.items():
+        if not isinstance(parameter, Tensor):
+            continue
+        size = local(parameter).numel()
+        blocks, is_quantized = -(-size // 256), getattr(state.get("state1"), "dtype", None) == torch.uint8
+        sizes = {"state1": moments * size, "state2": size, "absmax1": moments * blocks, "absmax2": blocks, "unorm_vec": 1}
+        for key, least in (sizes | {"qmap1": 256, "qmap2": 256}).items():
+            dtype, value = torch.uint8 if is_quantized and key.startswith("state") else torch.float32, state.get(key)
+            if key in state and not (isinstance(value, Tensor) and value.dtype == dtype and value.numel() >= least):
+                optimizer.state.clear()
+                raise CodecError(f"the received or loaded optimizer state {key!r} must have {least} values of {dtype}")
 
 
 def to_tensor(value: Any) -> Tensor:
