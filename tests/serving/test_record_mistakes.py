@@ -46,8 +46,9 @@ def test_a_model_may_reuse_its_output(records: list[Any], batched: bool, capsys:
     assert ("0] = xs" in log) == ("private" in records) and "private" not in log
 
 
-def test_a_batch_that_sorts_its_records_swaps_no_answers(capsys: pytest.CaptureFixture[str]) -> None:
-    outputs = run(engine_for(SimpleNamespace(batch=lambda xs: xs.sort() or xs), 30, 20, 10))
+@pytest.mark.parametrize("batch", [lambda xs: xs.sort() or xs, lambda xs: [xs.pop() for _ in xs[:]]], ids=["sort", "pop"])
+def test_a_batch_that_reorders_its_records_swaps_no_answers(batch: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    outputs = run(engine_for(SimpleNamespace(batch=batch), 30, 20, 10))
     assert [text(outputs[id]) for id in range(3)] == ["30", "20", "10"]
     assert capsys.readouterr().err.count("has reordered") == 1
 

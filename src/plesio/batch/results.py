@@ -7,8 +7,9 @@ from typing import Any
 
 ONE_EACH = "it must return one for each record"
 REORDERS = (
-    "the batched function has reordered its list of records, so its results could reach the wrong records. plesio now calls "
-    "it with one record at a time, which is slower. Leave the list as it is, and return the results in its order"
+    "the batched function has reordered or emptied its list of records, so its results could reach the wrong records. "
+    "plesio now calls it with one record at a time, which is slower. Leave the list as it is, and return the results in "
+    "its order"
 )
 
 

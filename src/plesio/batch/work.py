@@ -269,10 +269,11 @@ class BatchedFunction:
         return [encode(index, value) for index, value in enumerate(alone)]
 
     def _call_together(self, batch: list[Any]) -> list[Any] | None:
-        """Return the results, or None if their order is unknown, because the function has reordered its argument."""
+        """Return the results, or None if their order is unknown, because the function has reordered or emptied its list."""
         values = results.split(self._function(given := list(batch)), len(batch))
         before, after = list(map(id, batch)), list(map(id, given[: len(batch)]))  # it may have appended padding
-        if before == after or sorted(before) != sorted(after):
+        is_emptied = len(batch) > 1 and not given  # `pop()` takes the last record first
+        if not is_emptied and (before == after or sorted(before) != sorted(after)):
             return values
         self._reorders = True
         print(f"plesio: warning: {results.REORDERS}", file=sys.stderr, flush=True)

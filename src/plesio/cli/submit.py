@@ -70,4 +70,6 @@ def plain(value: Any) -> Any:
 
 
 def _substitute(value: Any) -> Any:
+    if 0 in getattr(value, "shape", ()):  # a few bytes can describe an array with billions of empty rows
+        return []
     return value.tolist() if hasattr(value, "tolist") else repr(value)

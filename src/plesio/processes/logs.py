@@ -7,12 +7,16 @@ a running process keeps its file descriptor. Lines written after the copy and be
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import io
 import os
 import sys
+import threading
 from pathlib import Path
 from typing import Any
+
+from plesio.errors import PlesioError
 
 LIMIT_BYTES = 16 << 20
 LOOK_S = 5.0  # time between two checks of the logs' sizes
@@ -129,3 +133,20 @@ def last_line(log: Path) -> str:
         lines = file.read().decode(errors="replace").strip().splitlines()
         return lines[-1] if lines else ""
     return ""
+
+
+def hide_closed_at_exit() -> None:
+    """When the program ends, plesio closes its clients and followers. Print no traceback for threads that wait for them.
+
+    Call this after you have registered the function that closes one, because `atexit` calls the newest function first.
+    """
+    atexit.unregister(_hide_closed)
+    atexit.register(_hide_closed)
+
+
+def _hide_closed() -> None:
+    def hook(failure: threading.ExceptHookArgs) -> None:
+        if not (isinstance(failure.exc_value, PlesioError) and " is closed; " in str(failure.exc_value)):
+            former(failure)
+
+    former, threading.excepthook = threading.excepthook, hook

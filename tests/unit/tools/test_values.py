@@ -24,7 +24,9 @@ import pytest
 import torch
 from dateutil import tz
 
+from plesio.cli.submit import plain
 from plesio.errors import CannotSend, ValueRefused
+from plesio.pool.client.queues import MessageQueue
 from plesio.values import Ref, decode, decode_call, encode, encode_call, encoding, layout, refs, segments
 from plesio.values.encoding import INLINE_BYTES
 
@@ -83,6 +85,7 @@ def test_a_value_without_refs_and_large_buffers_is_plain_msgpack() -> None:
         ([enum.Enum("Size", {"S": "s"}, type=str).S], "result[0]: a Size cannot be sent; send its .value"),
         ([Pair(1, 2)], "result[0]: a Pair would arrive as a plain tuple; send tuple(value)"),
         (collections.Counter("a"), "result: a Counter would arrive as a plain dict; send dict(value)"),
+        (object.__new__(MessageQueue), "result: plesio's MessageQueue cannot be sent; send its name"),
         (bytearray(b"a"), "result: a bytearray cannot be sent; send bytes(value)"),
         (PurePosixPath("a"), "result: a PurePosixPath cannot be sent; send str(value)"),
         ([len], "result[0]: a builtin_function_or_method cannot be sent; "),
@@ -378,3 +381,7 @@ def test_an_array_cannot_pose_as_the_items_of_a_container(code: int, array: tupl
     pack, extension = msgspec.msgpack.encode, msgspec.msgpack.Ext
     with pytest.raises(ValueRefused, match="Expected `array`"):
         decode(pack(extension(code, pack(extension(layout.ARRAY, pack([0, *array]))))))
+
+
+def test_a_command_does_not_print_all_rows_of_an_empty_array() -> None:
+    assert plain([np.zeros((1000, 0)), torch.zeros(1000, 0), np.ones((2, 1))]) == [[], [], [[1], [1]]]

@@ -68,6 +68,30 @@ def test_a_late_learner_warns_once_if_its_rate_is_not_the_runs(
     assert capsys.readouterr().err.count("but the run's was") == (factor != 1)
 
 
+def test_a_late_learner_warns_if_it_misses_a_milestone_long_after_its_restart(capsys: pytest.CaptureFixture[str]) -> None:
+    first, late = joined(dealer := Dealer(), 0, 0), joined(dealer, 1, 10)
+    for step in range(10, 620):
+        take(first, step, 0.1 if step < 550 else 0.01)
+        take(late, step, 0.1)
+    assert capsys.readouterr().err.count("but the run's was") == 1
+
+
+@pytest.mark.parametrize("state", [(7.0, 1.0, 0.0, math.inf), ()], ids=["known", "lost"])
+def test_a_late_learner_awaits_the_answer_before_it_calls_a_plateau_lost(state: Any, monkeypatch: Any, capsys: Any) -> None:
+    late = joined(Dealer(), 1, 6)
+    monkeypatch.setattr(lr_scheduler.ReduceLROnPlateau, "step", lr_scheduler.ReduceLROnPlateau.step)
+    monkeypatch.setattr(late.script.engine, "share", lambda *_: None)
+    late.script.plateaus.install("run")
+    scheduler = lr_scheduler.ReduceLROnPlateau(late.optimizer)
+    for _ in range(2):
+        scheduler.step(9.0)
+    for _ in range(3):
+        late.train()
+    late.script.engine.participant.answers.newest["newest plateau 0"] = state
+    late.train()
+    assert ("no longer knows" in capsys.readouterr().err, scheduler.best) == ((False, 7.0) if state else (True, math.inf))
+
+
 @pytest.mark.parametrize("period", [3, 40, 1000])
 def test_a_slow_first_learner_causes_no_warning(period: int, capsys: pytest.CaptureFixture[str]) -> None:
     first, late = joined(dealer := Dealer(), 0, 0), joined(dealer, 1, 90)

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from plesio.errors import UserError
+from plesio.processes import logs
 
 _resets: weakref.WeakKeyDictionary[Any, Callable[[Any], None]] = weakref.WeakKeyDictionary()
 
@@ -54,6 +55,7 @@ def refuse_greenlets() -> None:
 def call_at_exit(close: Callable[[], None]) -> None:
     """Call `close` at the end of this process. A child of multiprocessing needs its own hook, because it skips `atexit`."""
     atexit.register(close)
+    logs.hide_closed_at_exit()
     if (module := sys.modules.get("multiprocessing")) is not None and module.parent_process() is not None:
         from multiprocessing.util import Finalize
 

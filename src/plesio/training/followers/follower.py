@@ -20,6 +20,7 @@ from torch import Tensor
 from plesio import torch_modules
 from plesio.core.refusals import printable_lines
 from plesio.errors import AccessRefused, UserError, WireError
+from plesio.processes import logs
 from plesio.records import Version
 from plesio.training.followers import loading
 from plesio.training.followers import messages as m
@@ -65,6 +66,7 @@ class Follower:
         self._gate, self._updating = loading.StepGate(), threading.Lock()
         self._pid = os.getpid()
         self._close = weakref.finalize(self, _stop, downloader, self._pid)
+        logs.hide_closed_at_exit()
 
     @property
     def version(self) -> int:

@@ -100,7 +100,7 @@ class Plateaus:
             if (loaded := newest.load(self._script.resumed)) is not None:
                 del self._behind[self._numbers.get(loaded, -1)]
         lacks = max(self._behind.values(), default=0) > 1  # the others may not have taken the newest step yet
-        if lacks and not self._warned and not self._script.resumed:
+        if lacks and not (self._warned or self._script.resumed or any(x.awaits_answer for x in self._newest)):
             self._warned = True
             logs.warn(UNKNOWN)
 
@@ -285,9 +285,10 @@ class RatePoint(NamedTuple):
 class RateCheck:
     """Warns once if a learning rate of a late learner is not the run's, whatever the cause. Owned by the main thread.
 
-    The first learner shares its recent rates. A late learner compares its own with them, less and less often. It warns if
-    its rate is off by the factor TOLERANCE twice in a row. It never waits for the coordinator. After a resume, it compares
-    with the former first learner's notes. `name`: identifies the rate in the run.
+    The first learner shares its recent rates. A late learner compares its own with them again and again, because a
+    wrong position in a schedule may show only at the next milestone. It warns if its rate is off by the factor TOLERANCE
+    twice in a row. It never waits for the coordinator. After a resume, it compares with the former first learner's notes.
+    `name`: identifies the rate in the run.
     """
 
     def __init__(self, engine: LearnerEngine, run: str, name: str, learners: int) -> None:
@@ -339,7 +340,7 @@ class RateCheck:
         rates, self._asked = [x.rate for x in near] or [own.rate], None
         known = min(rates, key=lambda rate: abs(rate - own.rate))
         if min(rates) / TOLERANCE <= own.rate <= max(rates) * TOLERANCE or max(known, own.rate) < TINY * highest:
-            self._settled, self._suspect, self._due = True, False, 2 * self._own + NEAR
+            self._settled, self._suspect, self._due = True, False, self._own + NEAR
         elif self._suspect:
             self._settled, self._due = True, 0
             logs.warn(DEVIATES.format(own.rate, known))

@@ -149,6 +149,12 @@ class NewestPlateau:
         self._key = run, index, rates  # a script with an edited rate finds no notes
         self._reduced = [math.inf] * len(optimizer.param_groups)  # the rates after the scheduler's last reduction
         self._is_late, self._has_stepped = engine.participant.came_late, False
+        self._has_answer = False
+
+    @property
+    def awaits_answer(self) -> bool:
+        """Whether the run's state may still arrive. The replay of a stream ends before the learner reads any message."""
+        return self._is_late and not self._has_answer
 
     def _rates(self) -> list[float]:
         return [float(x["lr"]) if isinstance(x.get("lr"), Real | Tensor) else 0.0 for x in self._optimizer.param_groups]
@@ -188,6 +194,7 @@ class NewestPlateau:
         """
         if not self._is_late:
             return None
+        self._has_answer |= self._name in self._engine.participant.answers.newest
         state = self._engine.participant.answers.newest.pop(self._name, ())
         if not self._has_stepped:
             self._has_stepped = True
