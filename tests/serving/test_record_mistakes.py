@@ -169,3 +169,14 @@ def test_an_unread_stream_stops_nothing_after_another_thread_has_released_the_lo
     engine.submit(ServeRequest(1, "predict", b"1"))
     lock.release()
     assert text(run(engine)[1]) == "1"
+
+
+def test_postponed_requests_do_not_make_one_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.serving.engines.records.POSTPONED_S", -1.0)
+    monkeypatch.setattr(Locked, "tokens", tokens := mock.Mock(return_value=1))
+    run(engine := engine_for(Locked(threading.Lock()), 0, stream=True), 2)
+    for id in (1, 2, 3):
+        engine.submit(ServeRequest(id, "predict", b"7"))
+    engine.cancel(0)
+    engine.step()
+    assert tokens.call_count == 1 and text(run(engine)[3]) == "7"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -180,3 +182,16 @@ def test_a_fused_optimizer_steps_correctly_on_received_tensors_with_channels_las
 
     gradients = torch.randn(3, 2, 3, 4, 4)
     torch.testing.assert_close(trained(torch.channels_last), trained(torch.contiguous_format))
+
+
+def test_only_an_old_bitsandbytes_may_have_larger_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    def step(self: Any) -> None: ...
+
+    step.__module__, weight = "bitsandbytes.optim.optimizer", torch.nn.Parameter(torch.zeros(4096))
+    optimizer = type("AdamW8bit", (torch.optim.Optimizer,), {"step": step})([weight], {})
+    state = {"optim.0.0.state1": torch.zeros(4096, dtype=torch.uint8), "optim.0.0.absmax1": torch.zeros(2)}
+    monkeypatch.setitem(sys.modules, "bitsandbytes", library := SimpleNamespace(__version__="0.43.3"))
+    optimizers.load_state(state, [optimizer], [weight])
+    library.__version__ = "0.44.0"
+    with pytest.raises(CodecError, match="absmax1"):
+        optimizers.load_state(state, [optimizer], [weight])

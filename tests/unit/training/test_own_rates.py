@@ -92,6 +92,14 @@ def test_a_late_learner_awaits_the_answer_before_it_calls_a_plateau_lost(state: 
     assert ("no longer knows" in capsys.readouterr().err, scheduler.best) == ((False, 7.0) if state else (True, math.inf))
 
 
+def test_a_short_cycle_causes_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    first, late = joined(dealer := Dealer(), 0, 0), joined(dealer, 1, 90)
+    for step in range(90, 700):
+        for learner in (late,) if step % 3 else (first, late):
+            take(learner, step, 0.05 + abs(step % 20 - 10) / 10)
+    assert "but the run's was" not in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("period", [3, 40, 1000])
 def test_a_slow_first_learner_causes_no_warning(period: int, capsys: pytest.CaptureFixture[str]) -> None:
     first, late = joined(dealer := Dealer(), 0, 0), joined(dealer, 1, 90)
@@ -308,3 +316,13 @@ def test_a_rate_may_rise_from_epoch_to_epoch_but_never_be_negative(rates: Any, c
             if rate < 0:
                 print(learner.script.step)
     assert ("past its end" in capsys.readouterr().err) == (min(rates) < 0)
+
+
+@pytest.mark.parametrize("schedule", [lambda i: 1 - i / 39, lambda i: i % 2 / 10], ids=["at the end", "in turns"])
+def test_a_fast_learners_rate_may_touch_zero(schedule: Schedule, capsys: pytest.CaptureFixture[str]) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(40), shuffle=True))
+    for index, _ in enumerate(learner.loaders[0]):
+        learner.optimizer.param_groups[0]["lr"] = schedule(index)
+        learner.script.engine.push_log.unsent.steps += 1
+        learner.train()
+    assert "past its end" not in capsys.readouterr().err

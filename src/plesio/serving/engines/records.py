@@ -29,6 +29,7 @@ from plesio.serving.messages import (
 )
 
 STEP_S = 0.005  # a step calls a function for single records until this time has passed
+POSTPONED_S = 0.1  # likewise for postponed requests; the router takes a long step for a hang
 MAX_ITEMS = 1_000_000  # the router keeps a checksum of each item of a stream
 MAX_LOGGED = 100  # different stacks of failed requests
 _END = object()
@@ -173,12 +174,14 @@ class RecordEngine:
 
     def _submit_postponed(self) -> list[RequestOutput]:
         """Submit the requests that have arrived while a stream held a lock. Return the errors of the invalid ones."""
-        errors = []
+        errors, until_s = [], time.monotonic() + POSTPONED_S
         for id in list(self._postponed) if self._holder is None else ():
             try:
                 self.submit(self._postponed.pop(id))
             except (InvalidRequest, RecursionError) as error:
                 errors.append(error_output(id, "invalid", str(error)))
+            if time.monotonic() > until_s:
+                break
         return errors
 
     def _replacements(self, module: Any) -> list[Any]:

@@ -83,7 +83,8 @@ def is_in_order(loader: DataLoader[Any]) -> bool:
 
 def samplers_of(loader: DataLoader[Any]) -> list[Any]:
     """Return the objects that choose a loader's samples, except for its data set."""
-    parts = loader.batch_sampler, loader.sampler, getattr(loader.batch_sampler, "sampler", None)
+    outer = loader.batch_sampler, loader.sampler, getattr(loader.batch_sampler, "batch_sampler", None)
+    parts = *outer, *(getattr(part, "sampler", None) for part in outer)
     return list({id(part): part for part in parts if part is not None and part is not loader.dataset}.values())
 
 

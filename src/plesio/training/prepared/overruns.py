@@ -60,6 +60,7 @@ OVERSHOOTS = (
 )
 AHEAD = 1.1  # a learner with this many times its share of the steps is ahead
 REBOUND, RISES = 0.03, 3  # a rate rebounds if it rises RISES times in a row, and regains the share REBOUND of its peak
+AT_ZERO = 3  # a schedule has ended early if its rate stays 0 for so many further steps
 
 
 class ScheduleOvershoot:
@@ -69,20 +70,24 @@ class ScheduleOvershoot:
         self._script, self.is_watching = script, True
         self._peak = self._lowest = self._last = 0.0  # learning rates; `_lowest`: since the peak
         self._rises = self._changed_at = 0  # `_changed_at`: the script's `own_steps` when the rate last changed
+        self._each_step = False  # whether that change came one step after the change before it
 
     def check(self) -> None:
         """Call this after the script has trained with a batch."""
         script = self._script
         group = next((group for optimizer in script.optimizers for group in optimizer.param_groups), dict[str, Any]())
         rate = group.get("lr")
-        if not (self.is_watching and isinstance(rate, int | float)) or rate == self._last or "initial_lr" in group:
+        if not (self.is_watching and isinstance(rate, int | float)) or "initial_lr" in group:
             return  # a group with `initial_lr` has a scheduler
-        each_step = script.own_steps <= self._changed_at + 1  # a rate for each epoch cannot overshoot
-        rises = rate > self._last and each_step
+        stays_zero = rate == self._last == 0 and self._each_step and script.own_steps == self._changed_at + AT_ZERO
+        if rate == self._last and not stays_zero:
+            return
+        self._each_step = script.own_steps <= self._changed_at + 1  # a rate for each epoch cannot overshoot
+        rises = rate > self._last and self._each_step
         self._rises, self._last, self._changed_at = self._rises + 1 if rises else 0, rate, script.own_steps
         self._peak, self._lowest = (rate, rate) if rate > self._peak else (self._peak, min(rate, self._lowest))
         rebounds = self._rises >= RISES and self._lowest < min(self._peak / 2, rate - REBOUND * self._peak)
-        is_suspect = rate < 0 or ((rebounds or (rate == 0 and each_step)) and not script.follows_steps)
+        is_suspect = rate < 0 or ((rebounds or stays_zero) and not script.follows_steps)
         if not is_suspect or script.equal_parts or script.replaying:
             return
         if script.own_steps * script.learners > (1 if rate < 0 else AHEAD) * script.steps:

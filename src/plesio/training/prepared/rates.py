@@ -331,6 +331,8 @@ class RateCheck:
             before = [x for x in points if 0 <= own.steps - x.steps <= 2 * self._near]
             after = [x for x in points if 0 <= x.steps - own.steps <= 2 * self._near]
             near = [x for x in points if abs(x.steps - own.steps) <= self._near / 2]
+            if (around := [x.rate for x in before + after]) not in (sorted(around), sorted(around, reverse=True)):
+                near = before + after  # the rate is cyclic, and its extremes may lie between the nearest points
             near = [before[-1], *near, after[0]] if before and after else []  # else the first learner has paused
         else:
             points = [] if self._settled else sorted(RatePoint(*x) for x in notes.find("changes", self._key))

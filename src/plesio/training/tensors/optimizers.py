@@ -6,6 +6,8 @@ others, the synchronizer takes the steps; see served.py.
 
 from __future__ import annotations
 
+import re
+import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
@@ -203,11 +205,13 @@ def load_state(
 def _check_bitsandbytes(optimizer: Any) -> None:
     """Raise CodecError if a state is too small or has a wrong type. The kernels of bitsandbytes check neither."""
     moments = 2 if getattr(optimizer, "optimizer_name", "") == "ademamix" else 1  # how many `state1` holds
+    version = re.match(r"0\.(\d+)", getattr(sys.modules.get("bitsandbytes"), "__version__", ""))
+    block_size = 2048 if version and int(version[1]) < 44 else 256
     for parameter, state in optimizer.state.items():
         if not isinstance(parameter, Tensor):
             continue
         size = local(parameter).numel()
-        blocks, is_quantized = -(-size // 256), getattr(state.get("state1"), "dtype", None) == torch.uint8
+        blocks, is_quantized = -(-size // block_size), getattr(state.get("state1"), "dtype", None) == torch.uint8
         sizes = {"state1": moments * size, "state2": size, "absmax1": moments * blocks, "absmax2": blocks, "unorm_vec": 1}
         for key, least in (sizes | {"qmap1": 256, "qmap2": 256}).items():
             dtype, value = torch.uint8 if is_quantized and key.startswith("state") else torch.float32, state.get(key)
