@@ -162,3 +162,12 @@ def test_a_slot_keeps_the_values_that_it_reads_repeatedly_and_each_task_gets_its
             decode(values[0], slot)
 
     served(tmp_path, work)
+
+
+def test_a_transfer_that_blocks_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    said: list[str] = []
+    monkeypatch.setattr("plesio.pool.transfers.remote._say", said.append)
+    monkeypatch.setattr("plesio.pool.transfers.remote.SLOW_S", 0.0)
+    monkeypatch.setattr(RemoteShares, "_transfer", lambda *_: wait_for(lambda: said, "the message"))
+    RemoteShares(Address("far", 7, "token"), "client", None, lambda: True).put([])
+    assert "a large value to far:7 takes over" in said[0]

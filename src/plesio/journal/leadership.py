@@ -60,7 +60,7 @@ class Head:
             return
         raise JournalRewound(
             f"the database lost {lost}; probably a backup was restored, or a replica that lagged was promoted; "
-            "synchronous replication prevents the latter"
+            "synchronous replication prevents the latter. If a former primary has started again, stop it"
         )
 
     def check_leads(self, epoch: int) -> None:

@@ -155,6 +155,7 @@ class LearnerStatus(msgspec.Struct, frozen=True, array_like=True):
     pause_s: float = 0.0  # this field and the next one: see Metrics
     stack: str = ""
     removed: bool = False  # whether a fault has ended this generation
+    owes_push: bool = False  # whether it is idle, but the push with its last units has not arrived
 
 
 # The synchronizer's work while it repeats a call that the storage of a run at a URL has refused.

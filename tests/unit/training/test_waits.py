@@ -243,3 +243,8 @@ def test_a_learner_that_has_trained_its_batches_but_gets_no_version_is_named() -
 def test_a_run_says_why_all_its_learners_are_idle() -> None:
     ((_, line),) = Waiting().printed(60.0, learner(0, "idle"), learner(1, "idle"))
     assert "the epoch's last updates" in line
+
+
+def test_a_learner_whose_last_push_keeps_all_others_idle_is_named() -> None:
+    ((_, line),) = Waiting().printed(60.0, learner(0, "idle"), learner(1, "idle", owes_push=True))
+    assert "last update from learner-1." in line

@@ -6,8 +6,9 @@ import contextlib
 import io
 import itertools
 import sys
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol, TypeVar
 
 from plesio.errors import AccessRefused, NotStored, PlesioError, SegmentGone, TransferFailed, UserError, WireError
@@ -24,6 +25,7 @@ T = TypeVar("T")
 
 BREAKS = 20  # a transfer fails when its connection has broken this often
 SAY_S = 10.0  # after this many seconds without a connection, a transfer tells the user that it waits
+SLOW_S = 30.0  # the first transfer that takes longer than this says so
 
 
 class PoolPort(Protocol):
@@ -55,6 +57,7 @@ class RemoteShares:
         self._tls = tls
         self._ending = ending
         self._idle: list[BlockingChannel] = []
+        self._said_slow = False
 
     def put(self, buffers: Sequence[memoryview]) -> str:
         """Upload the buffers without copying them. After a lost connection, begin again."""
@@ -69,7 +72,8 @@ class RemoteShares:
                     channel.send(b"", bytes(padding))
             return _reply(channel, NotStored).name
 
-        return self._transfer(upload)
+        with self._saying_if_slow("to"):
+            return self._transfer(upload)
 
     def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
         """Download parts directly into their final memory. Raises UserError if this machine has too little memory."""
@@ -112,7 +116,26 @@ class RemoteShares:
             while at < len(memory):
                 at += channel.receive_frame(memory[at : at + PART_BYTES])[1]
 
-        self._transfer(download)
+        with self._saying_if_slow("from"):
+            self._transfer(download)
+
+    @contextlib.contextmanager
+    def _saying_if_slow(self, direction: str) -> Iterator[None]:
+        """A thread prints the message, because one call on a lossy link can block for minutes."""
+
+        def say() -> None:
+            self._said_slow, pool = True, describe(self._pool.host, self._pool.port)
+            _say(f"the transfer of a large value {direction} {pool} takes over {SLOW_S:.0f} s; the link may be slow")
+
+        timer = threading.Timer(SLOW_S, say)
+        timer.daemon = True
+        try:
+            if not self._said_slow:
+                with contextlib.suppress(RuntimeError):  # a program that is ending cannot start threads
+                    timer.start()
+            yield
+        finally:
+            timer.cancel()
 
     def _transfer(self, work: Callable[[BlockingChannel], T]) -> T:
         for breaks in itertools.count(1):
@@ -149,9 +172,13 @@ class RemoteShares:
                     raise TransferFailed(f"a large value was not transferred: {problem}") from error
             if time.monotonic() > say_s:
                 say_s = float("inf")
-                with contextlib.suppress(OSError, ValueError):  # stderr may be closed
-                    print(f"plesio: a large value waits, because {problem}", file=sys.stderr, flush=True)
+                _say(f"a large value waits, because {problem}")
             time.sleep(pauses.next_s())
+
+
+def _say(text: str) -> None:
+    with contextlib.suppress(OSError, ValueError):  # stderr may be closed
+        print(f"plesio: {text}", file=sys.stderr, flush=True)
 
 
 def _reply(channel: BlockingChannel, refusal: type[PlesioError]) -> m.TransferReply:

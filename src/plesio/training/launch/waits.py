@@ -42,6 +42,10 @@ ALL_IDLE = (
     "no learner has had a batch for {for_s:.0f} s, because the run still exchanges the epoch's last updates. If that is "
     "unusual, check each machine's link with `plesio doctor`"
 )
+STILL_SENDS = (
+    "all learners have waited for {for_s:.0f} s for the epoch's last update from {names}. If that is unusual, check the "
+    "link with `plesio doctor` on that machine, or stop the learner, so that the others get its batches"
+)
 STORAGE_ADVICE = {  # a restart of the synchronizer would not help
     m.STORAGE_FULL: "; the disk of that folder is full, so free some space there",
     m.STORAGE_FAILS: "; check that its storage works and is mounted",
@@ -171,7 +175,8 @@ def _find(
     idle = [x.epoch for x in rows if x.state == "idle" and x.name not in behind]
     has_current = any(x.state == "idle" and not x.staleness for x in rows)
     if rows and all(x.state == "idle" for x in rows):
-        yield Reason("", "merge at the end", ALL_IDLE, 45.0, sum(x.steps for x in rows))
+        for name in [x.name for x in rows if x.owes_push] or [""]:
+            yield Reason(name, "merge at the end", STILL_SENDS if name else ALL_IDLE, 45.0, sum(x.steps for x in rows))
     for x in rows:
         if x.name in behind:  # it still waits for the last version of an earlier epoch
             yield Reason(x.name, "left out", LEFT_OUT, 30.0, x.steps)

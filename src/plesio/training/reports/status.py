@@ -161,6 +161,7 @@ class StatusBoard:
             shown.up_bytes, shown.down_bytes, shown.steps, shown.step_s, shown.backwards, shown.epoch,
             shown.values, shown.pause_s, "" if status == "gone" else shown.stack,
             self.removed.get(name) == member.generation,
+            status == "idle" and bool(state.durable.unit_table.leased_to(name, member.generation)),
         )  # fmt: skip
 
     def metrics_line(self, state: RunState, control_bytes: int) -> str:
