@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from typing import Any
 
 import msgspec
@@ -70,6 +71,7 @@ def plain(value: Any) -> Any:
 
 
 def _substitute(value: Any) -> Any:
-    if 0 in getattr(value, "shape", ()):  # a few bytes can describe an array with billions of empty rows
+    shape = getattr(value, "shape", ())
+    if 0 in shape and math.prod(shape[: shape.index(0)]) > 256:  # a few bytes can describe billions of empty rows
         return []
     return value.tolist() if hasattr(value, "tolist") else repr(value)

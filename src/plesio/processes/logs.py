@@ -13,6 +13,7 @@ import io
 import os
 import sys
 import threading
+import traceback
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ LOOK_S = 5.0  # time between two checks of the logs' sizes
 LOG_VARIABLE = "PLESIO_LOG"  # environment variable: the log of a process that a launcher has started
 RUN_WARNINGS = "logs/warnings.log"  # in a run's folder: the warnings that its events do not contain, a line for each
 _COPY_BYTES = 1 << 20
+_RECEIVING = ("get", "get_many", "wait", "update", "__iter__")  # calls of plesio that lose no data if they fail
 
 
 def redirect_output(log: Path, mode: int = 0o600) -> None:
@@ -146,7 +148,10 @@ def hide_closed_at_exit() -> None:
 
 def _hide_closed() -> None:
     def hook(failure: threading.ExceptHookArgs) -> None:
-        if not (isinstance(failure.exc_value, PlesioError) and " is closed; " in str(failure.exc_value)):
+        frames = (frame for frame, _ in traceback.walk_tb(failure.exc_traceback))
+        call = next((x.f_code.co_name for x in frames if str(x.f_globals.get("__name__")).startswith("plesio.")), "")
+        is_closed = isinstance(failure.exc_value, PlesioError) and " is closed; " in str(failure.exc_value)
+        if not (is_closed and call in _RECEIVING):
             former(failure)
 
     former, threading.excepthook = threading.excepthook, hook

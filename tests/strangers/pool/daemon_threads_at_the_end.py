@@ -1,12 +1,22 @@
 # run: python FILE
 # prints: received hello
-# never: Traceback
-"""A service ends while its daemon threads still wait for messages."""
+# prints: reported: ['writer']
+"""A service ends while its daemon threads still wait. Only the thread that loses data gets a traceback."""
 
 import atexit
 import threading
 
-atexit.register(lambda: consumer.join(60))  # this runs last, and gives the thread time to print its error
+reported, ending = [], threading.Event()
+threading.excepthook = lambda failure: reported.append(failure.thread.name)
+
+
+@atexit.register  # this runs after plesio has closed its client
+def end():
+    ending.set()
+    for thread in (consumer, writer):
+        thread.join(60)
+    print("reported:", reported)
+
 
 import plesio  # noqa: E402
 
@@ -24,5 +34,7 @@ def consume():
 
 consumer = threading.Thread(target=consume, daemon=True)
 consumer.start()
+writer = threading.Thread(target=lambda: ending.wait() and inbox.put("too late"), name="writer", daemon=True)
+writer.start()
 inbox.put("hello")
 assert received.wait(120)

@@ -385,3 +385,4 @@ def test_an_array_cannot_pose_as_the_items_of_a_container(code: int, array: tupl
 
 def test_a_command_does_not_print_all_rows_of_an_empty_array() -> None:
     assert plain([np.zeros((1000, 0)), torch.zeros(1000, 0), np.ones((2, 1))]) == [[], [], [[1], [1]]]
+    assert plain([np.zeros((2, 0, 4)), torch.zeros(1, 0)]) == [[[], []], [[]]]

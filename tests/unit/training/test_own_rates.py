@@ -326,3 +326,11 @@ def test_a_fast_learners_rate_may_touch_zero(schedule: Schedule, capsys: pytest.
         learner.script.engine.push_log.unsent.steps += 1
         learner.train()
     assert "past its end" not in capsys.readouterr().err
+
+
+def test_a_short_lag_of_a_changing_rate_causes_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    first, late = joined(dealer := Dealer(), 0, 0), joined(dealer, 1, 10)
+    for step in range(10, 400):
+        take(first, step, 0.999**step / (1 if step < 200 else 10))
+        take(late, step, 0.999**step / (1 if step < 270 else 10))
+    assert "but the run's was" not in capsys.readouterr().err

@@ -13,7 +13,15 @@ from zlib import crc32
 import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, IterableDataset, SequentialSampler, Subset
+from torch.utils.data import (
+    BatchSampler,
+    ConcatDataset,
+    DataLoader,
+    IterableDataset,
+    Sampler,
+    SequentialSampler,
+    Subset,
+)
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 from torch.utils.data.distributed import DistributedSampler
 
@@ -83,9 +91,22 @@ def is_in_order(loader: DataLoader[Any]) -> bool:
 
 def samplers_of(loader: DataLoader[Any]) -> list[Any]:
     """Return the objects that choose a loader's samples, except for its data set."""
-    outer = loader.batch_sampler, loader.sampler, getattr(loader.batch_sampler, "batch_sampler", None)
-    parts = *outer, *(getattr(part, "sampler", None) for part in outer)
-    return list({id(part): part for part in parts if part is not None and part is not loader.dataset}.values())
+    return _with_inner([loader.batch_sampler, loader.sampler], loader.dataset)
+
+
+def _with_inner(samplers: list[Any], dataset: Any) -> list[Any]:
+    """Return these samplers and those that they wrap, at any depth. Leave out `dataset`, which can be its own sampler."""
+    found, waiting = dict[int, Any](), list(samplers)
+    while waiting:
+        if (part := waiting.pop()) is None or part is dataset or id(part) in found:
+            continue
+        found[id(part)] = part
+        for name, value in getattr(part, "__dict__", {}).items():
+            if isinstance(value, list | tuple) and value and isinstance(value[0], Sampler):
+                waiting += value
+            elif isinstance(value, Sampler) or name in ("sampler", "batch_sampler"):
+                waiting.append(value)
+    return list(found.values())
 
 
 def only_shuffles(sampler: Any) -> bool:
@@ -175,7 +196,7 @@ class BatchOrder:
             for part in parts:
                 if hasattr(part, "initial_seed"):  # the library accelerate shuffles with this seed and the epoch
                     part.initial_seed, part.epoch = own, 0
-            reseed((self._loader, *parts), own)
+            reseed((self._loader, *parts, *_with_inner([sampler], self._loader.dataset)), own)
             for (index, name), first in (self._counters or {}).items():  # the loops only change copies of the sampler
                 setattr(parts[index], name, first + max(0, epoch - since))
             before = _integers(parts)
@@ -231,7 +252,7 @@ class BatchOrder:
         parts: tuple[Any, ...] = (self._loader.batch_sampler, self._loader.sampler)
         if resumed and any(isinstance(part, (list, tuple, np.ndarray, torch.Tensor)) for part in parts):
             return 0
-        parts += (getattr(parts[0], "sampler", None),)
+        parts += tuple(samplers_of(self._loader))
         epochs = [(x, x.epoch) for x in parts if hasattr(x, "set_epoch") and "epoch" in getattr(x, "__dict__", ())]
         try:
             for part, _ in epochs:  # a script that continues from its checkpoint has already set a later epoch

@@ -48,6 +48,7 @@ DEVIATES = (
 )
 CHANGE, TOLERANCE, TINY = 1.1, 1.3, 0.03  # see RateCheck; rates below TINY times the highest one are not compared
 NEAR = 16  # steps of one learner
+LASTS = 6  # in multiples of NEAR; see `RateCheck._is_certain`
 HIGH = 0.3  # a schedule that ends above this share of its highest rate has probably not ended
 KEPT_CHANGES = 20_000  # of the learning rates
 GroupKey = tuple[int, int]  # the ids of a parameter group's optimizer, and of its first parameter
@@ -299,7 +300,7 @@ class RateCheck:
         self._due = 2 if engine.participant.came_late else 0  # the step after which it asks next; 0: never
         self._asked: RatePoint | None = None  # the own rate that waits for its comparison
         self._settled = not self._due  # whether a comparison has passed, or has led to the warning
-        self._suspect = False  # whether the last comparison has failed
+        self._suspect: RatePoint | None = None  # the first own rate of the comparisons that have just failed
 
     def after_step(self, now: RatePoint) -> None:
         participant = self._engine.participant
@@ -342,12 +343,20 @@ class RateCheck:
         rates, self._asked = [x.rate for x in near] or [own.rate], None
         known = min(rates, key=lambda rate: abs(rate - own.rate))
         if min(rates) / TOLERANCE <= own.rate <= max(rates) * TOLERANCE or max(known, own.rate) < TINY * highest:
-            self._settled, self._suspect, self._due = True, False, self._own + NEAR
-        elif self._suspect:
+            self._settled, self._suspect, self._due = True, None, self._own + NEAR
+        elif self._suspect and self._is_certain(self._suspect, own, rates):
             self._settled, self._due = True, 0
             logs.warn(DEVIATES.format(own.rate, known))
         else:
-            self._suspect, self._due = True, self._own + 3
+            self._suspect, self._due = self._suspect or own, self._own + 3
+
+    def _is_certain(self, since: RatePoint, own: RatePoint, rates: list[float]) -> bool:
+        """Return whether a repeated deviation from the run's `rates` deserves the warning.
+
+        Steps are estimates, so in a long run, some comparisons of a changing rate fail by chance.
+        """
+        is_constant = since.rate == own.rate and min(rates) == max(rates)
+        return not self._settled or is_constant or own.steps - since.steps >= LASTS * self._near
 
 
 class RateChecks:
