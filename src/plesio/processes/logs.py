@@ -24,7 +24,8 @@ LOOK_S = 5.0  # time between two checks of the logs' sizes
 LOG_VARIABLE = "PLESIO_LOG"  # environment variable: the log of a process that a launcher has started
 RUN_WARNINGS = "logs/warnings.log"  # in a run's folder: the warnings that its events do not contain, a line for each
 _COPY_BYTES = 1 << 20
-_RECEIVING = ("get", "get_many", "wait", "update", "__iter__")  # calls of plesio that lose no data if they fail
+# The calls of plesio that lose no data if they fail.
+_RECEIVING = ("get", "get_many", "peek", "is_set", "wait", "update", "__iter__", "__aiter__")
 
 
 def redirect_output(log: Path, mode: int = 0o600) -> None:
@@ -151,7 +152,7 @@ def _hide_closed() -> None:
         frames = (frame for frame, _ in traceback.walk_tb(failure.exc_traceback))
         call = next((x.f_code.co_name for x in frames if str(x.f_globals.get("__name__")).startswith("plesio.")), "")
         is_closed = isinstance(failure.exc_value, PlesioError) and " is closed; " in str(failure.exc_value)
-        if not (is_closed and call in _RECEIVING):
+        if not (is_closed and call.removesuffix("_async") in _RECEIVING):
             former(failure)
 
     former, threading.excepthook = threading.excepthook, hook

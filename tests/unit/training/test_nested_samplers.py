@@ -1,13 +1,16 @@
-"""A DistributedSampler inside of other samplers follows the run's epoch, too."""
+"""Samplers inside of other samplers shuffle in each epoch, and alike on all learners."""
 
 from __future__ import annotations
 
+import importlib
+import random
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, Sampler
 
 from plesio.training.prepared.order import BatchOrder
 from tests.unit.training.test_prepared_loader import Dealer, Learner, numbers
@@ -76,3 +79,57 @@ def test_a_list_of_samplers_with_generators_shuffles_each_epoch() -> None:
     tasks = Tasks(*(BatchSampler(RandomSampler(data, generator=torch.Generator()), size, False) for size in (2, 4)))
     one, other = (BatchOrder(DataLoader(data, batch_sampler=tasks)) for _ in range(2))
     assert one.batches(5, 0)[-1] != one.batches(5, 1)[-1] and one.batches(5, 1) == other.batches(5, 1)
+
+
+class Shuffled(Sampler[int]):
+    def __init__(self, generator: Any) -> None:
+        self.generator = generator
+
+    def __iter__(self) -> Iterator[int]:
+        if isinstance(self.generator, torch.Generator):
+            return iter(torch.randperm(80, generator=self.generator).tolist())
+        return iter(sorted(range(80), key=lambda _: self.generator.random()))
+
+
+class Pairs:
+    def __init__(self, *generators: Any) -> None:
+        self.parts = dict(enumerate(map(Shuffled, generators)))
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return map(list, zip(*self.parts.values(), strict=True))
+
+
+@pytest.mark.parametrize("make", [random.Random, np.random.default_rng, lambda n: torch.Generator().manual_seed(n)])
+def test_inner_samplers_have_the_same_order_only_if_they_would_without_plesio(make: Any) -> None:
+    for generators, alike in ([make(1), make(2)], False), ([make(1)] * 2, False), ([make(1), make(1)], True):
+        one, late = (BatchOrder(DataLoader(numbers(80), batch_sampler=Pairs(*generators))) for _ in range(2))
+        assert one.batches(5, 1) != one.batches(5, 2) == late.batches(5, 2)
+        assert all(a == b for a, b in one.batches(5, 2)) == alike
+
+
+def test_a_sampler_in_lightnings_wrapper_shuffles_each_epoch() -> None:
+    wrap = importlib.import_module("lightning.fabric.utilities.distributed").DistributedSamplerWrapper
+    sampler = wrap(RandomSampler(data := numbers(80), generator=torch.Generator()), num_replicas=1, rank=0, shuffle=False)
+    order = BatchOrder(DataLoader(data, 2, sampler=sampler))
+    assert order.batches(5, 0) != order.batches(5, 1)
+
+
+def test_accelerates_wrapped_sampler_shuffles_each_epoch() -> None:
+    library = importlib.import_module("accelerate.data_loader")
+    batches = BatchSampler(library.SeedableRandomSampler(data := numbers(80)), 2, False)
+    order = BatchOrder(DataLoader(data, batch_sampler=library.BatchSamplerShard(batches)))
+    assert order.batches(5, 0) != order.batches(5, 1)
+
+
+def test_two_distributed_samplers_keep_their_different_epochs() -> None:
+    pairs: Any = Pairs()
+    pairs.parts = {number: DistributedSampler(numbers(80), 1, 0) for number in range(2)}
+    pairs.parts[1].set_epoch(1)
+    assert any(a != b for a, b in BatchOrder(DataLoader(numbers(80), batch_sampler=pairs)).batches_to_deal(5, 0))
+
+
+def test_a_generator_in_a_helper_object_shuffles_each_epoch() -> None:
+    outer: Any = Pairs()
+    outer.parts = {"no Sampler": Pairs(random.Random(1))}
+    one, late = (BatchOrder(DataLoader(numbers(80), batch_sampler=outer)) for _ in range(2))
+    assert one.batches(5, 1) != one.batches(5, 2) == late.batches(5, 2)

@@ -102,11 +102,21 @@ def _with_inner(samplers: list[Any], dataset: Any) -> list[Any]:
             continue
         found[id(part)] = part
         for name, value in getattr(part, "__dict__", {}).items():
-            if isinstance(value, list | tuple) and value and isinstance(value[0], Sampler):
+            if isinstance(value, dict) and isinstance(next(iter(value.values()), None), Sampler):
+                waiting += [value[key] for key in sorted(value, key=lambda key: key if isinstance(key, str) else "")]
+            elif type(value).__name__ == "_DatasetSamplerWrapper":  # Lightning keeps the user's sampler in it
+                waiting.append(getattr(value, "_sampler", None))
+            elif isinstance(value, list | tuple) and value and isinstance(value[0], Sampler):
                 waiting += value
             elif isinstance(value, Sampler) or name in ("sampler", "batch_sampler"):
                 waiting.append(value)
     return list(found.values())
+
+
+def shuffled_by_run(loader: DataLoader[Any]) -> list[Any]:
+    """Return the loader's DistributedSampler, if it has exactly one. Several ones may need different epochs."""
+    found = list(filter(only_shuffles, samplers_of(loader)))
+    return found if len(found) == 1 else []
 
 
 def only_shuffles(sampler: Any) -> bool:
@@ -178,6 +188,7 @@ class BatchOrder:
     def __init__(self, loader: DataLoader[Any], since: int = 0) -> None:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
+        self._streams: dict[int, int] = {}  # see `reseed`
         self._warned = False
         self._ignoring = ignoring_index(getattr(loader, "dataset", None))
         self._since: int | None = since  # the sampler's first epoch; None: that of the next call of `batches`
@@ -190,13 +201,13 @@ class BatchOrder:
         if self._counters is None and epoch != since:
             self.batches(seed, since)
         if self._batches is None or self._batches[:2] != (seed, epoch):
-            sampler = self._sampler()
+            sampler = self._sampler(copies := list[Any]())
             own = mix(seed, epoch)
             parts: tuple[Any, ...] = (sampler, getattr(sampler, "sampler", None))
-            for part in parts:
-                if hasattr(part, "initial_seed"):  # the library accelerate shuffles with this seed and the epoch
-                    part.initial_seed, part.epoch = own, 0
-            reseed((self._loader, *parts, *_with_inner([sampler], self._loader.dataset)), own)
+            inner = _with_inner([sampler], self._loader.dataset)
+            for index, part in enumerate(x for x in inner if hasattr(x, "initial_seed")):
+                part.initial_seed, part.epoch = mix(own, index) if index else own, 0  # accelerate shuffles with these
+            reseed((*parts, *inner, self._loader, *copies), own, self._streams)
             for (index, name), first in (self._counters or {}).items():  # the loops only change copies of the sampler
                 setattr(parts[index], name, first + max(0, epoch - since))
             before = _integers(parts)
@@ -209,7 +220,7 @@ class BatchOrder:
 
     def batches_to_deal(self, seed: int, epoch: int) -> list[Any]:
         """Like `batches`, but a DistributedSampler shuffles by the run's epoch, because the scripts' epochs can differ."""
-        own_epochs = [(x, x.epoch) for x in samplers_of(self._loader) if only_shuffles(x)]
+        own_epochs = [(x, x.epoch) for x in shuffled_by_run(self._loader)]
         try:
             for sampler, _ in own_epochs:
                 sampler.epoch = epoch
@@ -292,8 +303,11 @@ class BatchOrder:
                 found.add(describe([self._loader.dataset[key] for key in keys]))
         return crc32(found.pop().encode()) if len(found) == 1 else 0
 
-    def _sampler(self) -> Any:
-        """Return the loader's sampler. If it is not torch's, return a copy, because its use may change it."""
+    def _sampler(self, copies: list[Any] | None = None) -> Any:
+        """Return the loader's sampler. If it is not torch's, return a copy, because its use may change it.
+
+        `copies`: receives all copied objects. Their generators would give the same numbers in each copy.
+        """
         loader = self._loader
         found: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
         if all(type(part).__module__.startswith("torch.utils.data") for part in (found, loader.sampler)):
@@ -301,10 +315,12 @@ class BatchOrder:
         data = loader.dataset
         kept = {id(part): part for part in (data, *getattr(data, "__dict__", {}).values())}  # do not copy the data
         try:
-            return copy.deepcopy(found, kept)
+            found = copy.deepcopy(found, kept)
         except TypeError:  # something in it, such as an open file, cannot be copied
             self._repeatable = False
-            return found
+        if copies is not None:
+            copies += (new for old, new in kept.items() if id(new) != old)
+        return found
 
 
 def _integers(parts: tuple[Any, ...]) -> dict[tuple[int, str], int]:

@@ -12,7 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from plesio.processes import logs
-from plesio.training.prepared.order import is_in_order, only_shuffles, samplers_of
+from plesio.training.prepared.order import is_in_order, samplers_of, shuffled_by_run
 from plesio.training.prepared.place import is_for_loop
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_TRAINED, TOO_LONG, TRAINED_TWICE, TRAINS_REST
@@ -99,8 +99,8 @@ def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) 
     """Call this if the script has left a pass after so many batches. It may have meant to exclude the other ones."""
     if not script.equal_parts and is_in_order(loader) and batches * script.learners < len(loader):
         logs.warn(GOES_ON)
-    own = [x for x in samplers_of(loader) if not (only_shuffles(x) or hasattr(x, "initial_seed"))]  # see BatchOrder
-    if not script.equal_parts and script.learners > 1 and any(hasattr(x, "set_epoch") for x in own):
+    own = [x for x in samplers_of(loader) if hasattr(x, "set_epoch") and not hasattr(x, "initial_seed")]  # see BatchOrder
+    if not script.equal_parts and script.learners > 1 and any(x not in shuffled_by_run(loader) for x in own):
         logs.warn(OWN_EPOCHS)
 
 

@@ -55,21 +55,39 @@ def has_generator(owner: Any) -> bool:
     return any(isinstance(x, GENERATORS) for x in values)
 
 
-def reseed(owners: Iterable[Any], seed: int) -> None:
-    """Seed all random-number generators that are attributes of these objects."""
-    for owner in owners:
-        for name, value in list(getattr(owner, "__dict__", {}).items()):
-            if isinstance(value, torch.Generator):
-                value.manual_seed(seed)
-            elif isinstance(value, random.Random):
-                value.seed(seed)
-            elif isinstance(value, (np.random.Generator, np.random.RandomState)):
-                made = (
-                    np.random.default_rng(seed)
-                    if isinstance(value, np.random.Generator)
-                    else np.random.RandomState(seed)
-                )
-                setattr(owner, name, made)
+def reseed(owners: Iterable[Any], seed: int, streams: dict[int, int]) -> None:
+    """Seed all generators that are attributes of these objects.
+
+    Two generators get the same seed only if the script has seeded them alike.
+    `streams`: position of a generator -> number of its seed. The first call fills it; pass the same dict in each call.
+    """
+    found = [(x, *item) for x in owners for item in getattr(x, "__dict__", {}).items() if isinstance(item[1], GENERATORS)]
+    starts, seeded = dict[object, int](), dict[int, Any]()
+    for owner, name, value in found:
+        if isinstance(value, random.SystemRandom):  # it has no state
+            continue
+        if id(value) not in seeded:
+            stream = streams.setdefault(len(seeded), starts.setdefault(_start_of(value), len(starts)))
+            seeded[id(value)] = _seeded(value, mix(seed, stream) if stream else seed)
+        if seeded[id(value)] is not value:
+            setattr(owner, name, seeded[id(value)])
+
+
+def _start_of(generator: Any) -> object:
+    if isinstance(generator, torch.Generator):
+        return generator.initial_seed()
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    return str(generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.get_state())
+
+
+def _seeded(generator: Any, seed: int) -> Any:
+    if isinstance(generator, torch.Generator):
+        return generator.manual_seed(seed)
+    if isinstance(generator, random.Random):
+        generator.seed(seed)
+        return generator
+    return np.random.default_rng(seed) if isinstance(generator, np.random.Generator) else np.random.RandomState(seed)
 
 
 @contextmanager
