@@ -33,8 +33,8 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     runs = [file["kills"] for file in load("churn*.json")]
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
-    assert len(runs) == 20
-    assert f"In twenty runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert len(runs) == 21
+    assert f"In 21 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
 
@@ -60,10 +60,12 @@ def test_the_table_has_the_median_and_the_range_of_all_runs() -> None:
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
 
 
-def test_the_longer_run_has_the_medians_of_all_its_files() -> None:
-    peer, own = (seconds(method, 20, "longer*", 2.2) for method in ("ddp:powersgd8-fp16", "default"))
-    assert (len(peer), peer.count(math.inf), own.count(math.inf)) == (17, 2, 4)
-    assert f"a median of {median(peer):.0f} s in seventeen runs, and plesio {median(own):.0f} s" in README
+def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap() -> None:
+    older = {"", "again", "third", "fourth", "fifth", "sixth", "seventh", "eighth", "ninth"}
+    files = [path.stem for path in RESULTS.glob("links_text*/longer*.json") if path.stem.partition("_")[2] not in older]
+    peer, own = ([x for file in files for x in seconds(name, 20, file, 2.2)] for name in ("ddp:powersgd8-fp16", "default"))
+    assert len(peer) == len(own) == 9 and max(peer) < min(own)
+    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the nine runs" in README
 
 
 def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
