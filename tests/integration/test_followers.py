@@ -432,7 +432,7 @@ def test_a_follow_token_cannot_push_vote_or_stop(tmp_path: Path) -> None:
                     channel.receive()
         with plesio.follow(address, token_file=folder / "follow-token") as weights:
             for loss in (0.0, 1e3, 1e6, 1e9):  # from a learner, these losses would make the run go back
-                assert weights.log(loss=loss, own_score=1.0) and weights.wait(60) and weights.update()
+                assert weights.log({"own_score": 1.0}, loss=loss) and weights.wait(60) and weights.update()
         (tmp_path / "end").touch()
         assert command.end() == 0
     finally:

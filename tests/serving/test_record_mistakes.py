@@ -73,6 +73,12 @@ def test_numpys_times_become_texts_in_any_unit(unit: str) -> None:
     assert json.loads(text(outputs[0])) == [["2026-01-02T03:04:05", None], "PT2S"]
 
 
+def test_times_in_a_record_array_become_texts() -> None:
+    rows = np.array([("2026-01-02", "[ns]", [1, 2])], [("at", "M8[ns]"), ("text", "O"), ("pair", "i4", 2)])
+    expected = ["2026-01-02T00:00:00", "[ns]", [1, 2]]
+    assert json.loads(text(run(engine_for(lambda _: [rows, rows[0]], 0))[0])) == [[expected], expected]
+
+
 def test_a_method_tokens_that_returns_the_tokens_is_explained() -> None:
     with pytest.raises(InvalidRequest, match="must return a number"):
         engine_for(SimpleNamespace(batch=list, tokens=str.split), "two words")

@@ -298,11 +298,19 @@ def call_one(call: Callable[[Any], Any], record: Any) -> Any:
 
 def _to_plain(value: Any) -> Any:
     """Turn an array or a tensor into a list."""
-    if (unit := getattr(getattr(value, "dtype", None), "str", "")[1:]) in ("M8[ns]", "m8[ns]"):
-        value = value.astype(unit.replace("ns", "us"))  # `tolist` would turn times in nanoseconds into plain integers
+    is_of_numpy = hasattr(getattr(value, "dtype", None), "subdtype")
+    if is_of_numpy and (value.dtype.names or value.dtype.kind in "Mm"):
+        value = value.astype(_in_microseconds(value.dtype))
     if hasattr(value, "tolist"):
         return value.tolist()
     raise TypeError(f"a {type(value).__name__} cannot be written as JSON; return plain values, such as a dict")
+
+
+def _in_microseconds(dtype: Any) -> Any:
+    """Replace nanoseconds in a dtype of numpy, because `tolist` would turn such times into plain integers."""
+    if dtype.names:
+        return [(name, _in_microseconds(dtype[name].base), dtype[name].shape) for name in dtype.names]
+    return dtype.str.replace("[ns]", "[us]") if dtype.kind in "Mm" else dtype
 
 
 to_json = msgspec.json.Encoder(enc_hook=_to_plain).encode

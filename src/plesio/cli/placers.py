@@ -105,7 +105,7 @@ class PlacerOptions:
             raise UserError(f"Ray cannot reserve {gpus:g} GPUs; give --gpus-per-worker a whole number, or one below 1")
         if "://" in os.environ.get("RAY_ADDRESS", ""):
             raise UserError(
-                "--ray must run on a node of the cluster, but RAY_ADDRESS is a URL; run it there, without it"
+                "--ray does not work with a URL in RAY_ADDRESS; unset RAY_ADDRESS, and run plesio on a node of the cluster"
             )
         try:  # a file in this folder tells Ray to which cluster it connects
             permissions.check(Path(os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp", "ray"))

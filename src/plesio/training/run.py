@@ -11,7 +11,7 @@ import signal
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
@@ -116,7 +116,7 @@ class Run(StateKeeper):
     def replaying(self) -> bool:
         """True while a late learner goes through the epochs that the run has finished, until its first step that counts.
 
-        Its model does not change meanwhile. So put early stopping under `if not run.replaying:`, but not a scheduler's step.
+        The model does not change while this is true, so skip your check for early stopping. Keep calling `scheduler.step()`.
         """
         return self.script is not None and self.script.replaying
 
@@ -212,8 +212,11 @@ class Run(StateKeeper):
         client = self._shared or self._joined("shared").participant.connection.shared
         return client.open(name, initial, consistency, merge)
 
-    def log(self, **values: Any) -> None:
-        """Show these numbers in the run's table, report and TensorBoard files. `loss` is the training loss."""
+    def log(self, numbers: Mapping[str, Any] | None = None, /, **values: Any) -> None:
+        """Show numbers, given by keyword or in a dict, in the table, report and TensorBoard. `loss` is the training loss."""
+        from plesio.training.learner.meter import named_values
+
+        values = named_values(numbers, values)
         if self.script is not None:
             self.script.log(values)
         elif self._engine is not None:

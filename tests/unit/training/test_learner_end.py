@@ -22,6 +22,7 @@ from plesio.training.core.spec import RunSpec
 from plesio.training.learner import loop
 from plesio.training.learner import participant as runtime
 from plesio.training.learner.loop import LEAVE_S, LearnerEngine
+from plesio.training.run import join
 from plesio.training.strategies.presets import Decoupled, Sync
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.tensors.flat import pack_state, unpack_state
@@ -209,6 +210,14 @@ def test_a_learner_does_not_take_a_late_answer_for_the_end_of_its_data(
     monkeypatch.setattr(learner.engine.participant, "handle_until", lambda *args: (answer_late(), handle_until(*args)))
     assert learner.engine.has_next(Dataset(8, 1, 1), 0) is bool(spans)
     assert waits >= 3
+
+
+def test_a_run_logs_a_dict_and_refuses_a_number_without_a_name(learner: Learner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run := join(), "_engine", learner.engine)
+    run.log({"val/score": 1.0}, numbers=2)
+    assert learner.engine.meter.logged.newest == {"val/score": 1.0, "numbers": 2.0}
+    with pytest.raises(UserError, match="name each number"):
+        run.log(1.0)  # type: ignore[arg-type]
 
 
 def test_logging_in_a_forked_process_warns(learner: Learner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -318,7 +318,7 @@ class Client(AsyncExecutor):
         return self.follow([name])[0] if name else None
 
     def cancel(self, names: Sequence[str]) -> None:
-        """Cancel the tasks with these names. Ignores tasks that have ended, and other clients' tasks that wait for room."""
+        """Cancel the named tasks. Ignores ended tasks, and other clients' tasks that still wait to enter a full queue."""
         self._connection.check()
         self._submitter.cancel(ids_of(names))
 

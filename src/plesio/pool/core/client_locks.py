@@ -81,7 +81,7 @@ class ClientLocks:
         return self._release_unawaited(number) if waits or isinstance(outcome, GrantLock) else None
 
     def abandon(self, number: int) -> Release:
-        """Return a `Release` for this `Acquire`, whatever its state. The pool ignores a release that is not needed."""
+        """Give up the `Acquire` with this number, and always return a `Release` for it. The pool ignores a needless one."""
         self.give_up(number)
         begun = (x for x in self._unanswered.values() if isinstance(x, Release) and x.request == number)
         return next(begun, None) or self._release_unawaited(number)

@@ -44,7 +44,7 @@ def _at_limit(volatile: VolatilePool, node: str) -> bool:
 
 
 def explain_stall(volatile: VolatilePool) -> str:
-    """Return a message if all tasks wait, and the nodes may start no more spare slots for other tasks. Otherwise ''."""
+    """Return a warning if all running tasks wait, and each node with a free slot has reached MAX_SPARES. Otherwise ''."""
     free = [slot for slot in volatile.slots.values() if not slot.reserved and slot.name not in volatile.waiting]
     if free and all(slot.name in volatile.unblocked and _at_limit(volatile, slot.node) for slot in free):
         return "the tasks in all slots and spare slots wait for the pool; add workers, or make the waiting tasks async"

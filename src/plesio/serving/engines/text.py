@@ -26,9 +26,10 @@ class TokenBatch(Protocol):
 
 
 class TextEngine:
-    """An `Engine` that generates text. `make_batch`: gets the model of a new version.
+    """An `Engine` that generates text.
 
-    `restart`: whether a request that is not streamed begins again with a new version.
+    `make_batch`: a function that takes the model of a new version, and returns a `TokenBatch` for it.
+    `restart`: whether a new version restarts the requests that have begun to generate, unless they are streamed.
     `most_versions`: how many versions can run at once. With 1, new requests wait until the old version is idle.
     """
 

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +28,7 @@ from plesio.training.followers.access import FollowedRun, start_of
 from plesio.training.followers.downloader import FROZEN, MISSED, REPLACED, TROUBLE, Downloader
 from plesio.training.followers.images import WeightsImage
 from plesio.training.followers.shared import SharedWeights, private_root
-from plesio.training.learner.meter import LoggedValues
+from plesio.training.learner.meter import LoggedValues, named_values
 from plesio.training.reports import follower_values
 from plesio.training.reports.report import write_results
 from plesio.training.synchronizer.state_checks import check_files
@@ -136,13 +136,13 @@ class Follower:
             raise UserError(FORKED)
         return loading.Pin(self._gate, lambda: self.version)
 
-    def log(self, **values: Any) -> bool:
+    def log(self, numbers: Mapping[str, Any] | None = None, /, **values: Any) -> bool:
         """Show numbers that were measured with the current version in the run's report. They never influence the run.
 
         If the numbers cannot be delivered, `log` prints them with the reason, and returns False.
         """
         logged = LoggedValues()
-        for name, value in values.items():
+        for name, value in named_values(numbers, values).items():
             logged.add(name, value)
         try:
             if self._run.folder is not None:

@@ -24,7 +24,8 @@ SAME_FACTOR = 0.02  # scale factors count as equal if their binary logarithms di
 LARGEST_NORM = 1e15  # the synchronizer refuses larger values, so a larger gradient is pushed as the script has clipped it
 OWN_GRADIENT = (
     "the script changes its gradients between backward() and optimizer.step() in a way that plesio cannot repeat on the "
-    "mean. So each learner changes its own gradient, while DDP would change the mean. For a fixed mask, both are the same. "
+    "mean of all learners' gradients. So each learner changes its own gradient, while DDP would change the mean. "
+    "If the script only multiplies the gradients by a fixed mask, the result is the same. "
     "To clip the mean, call torch's clip_grad_norm_ or clip_grad_value_ as the last change before the step"
 )
 IN_GROUP = "with --ranks, each learner clips its own gradient, while DDP would clip the mean of all learners' gradients"

@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -18,6 +19,13 @@ from plesio.training.core import hangs
 from plesio.training.protocol import NAME_LENGTH, STACK_LENGTH, VALUES
 
 COPY_S = 1.0  # seconds between two copies of a value from a GPU, because each copy waits for the GPU
+
+
+def named_values(numbers: object, keywords: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a `log` call as a new dict. `numbers`: its positional argument, if it had one."""
+    if not isinstance(numbers, Mapping | None):
+        raise UserError(f"log(...) got a {type(numbers).__name__}; name each number, as in log(loss=loss), or pass a dict")
+    return {str(name): value for name, value in (numbers or {}).items()} | keywords
 
 
 def to_number(name: str, value: Any) -> float:

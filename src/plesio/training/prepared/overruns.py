@@ -20,7 +20,7 @@ from plesio.training.protocol import NOT_TRAINED, TOO_LONG, TRAINED_TWICE, TRAIN
 GUARD = (
     "the script has left its loop after len(loader) batches, as with `if i >= len(loader): break`. So all learners "
     "take equally many steps from now on. If a learner dies, no other learner takes over its batches. "
-    f"{NOT_TRAINED} then. Remove the limit, and let the DataLoader end the loop"
+    f"{NOT_TRAINED} in that case. Remove the limit, and let the DataLoader end the loop"
 )
 GOES_ON = (
     "the script has left its loop early, and its DataLoader does not shuffle. Without plesio, its next loop "

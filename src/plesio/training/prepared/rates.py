@@ -287,8 +287,8 @@ class RateCheck:
     """Warns once if a learning rate of a late learner is not the run's, whatever the cause. Owned by the main thread.
 
     The first learner shares its recent rates. A late learner compares its own with them again and again, because a
-    wrong position in a schedule may show only at the next milestone. It warns if its rate is off by the factor TOLERANCE
-    twice in a row. It never waits for the coordinator. After a resume, it compares with the former first learner's notes.
+    wrong position in a schedule may show only at the next milestone. It warns if its rate stays off by the factor
+    TOLERANCE. It never waits for the coordinator. After a resume, it compares with the former first learner's notes.
     `name`: identifies the rate in the run.
     """
 

@@ -342,7 +342,10 @@ def _step(scheduler: Any, times: int) -> None:
 
 
 def _start_again(scheduler: Any) -> bool:
-    """Undo all steps of a late learner's scheduler. Returns False if other schedulers or tensors hold its rates."""
+    """Undo all steps of a late learner's scheduler. Return whether that was possible.
+
+    It fails if a learning rate is not a float, or if the scheduler contains other schedulers or shares its optimizer.
+    """
     if not all(isinstance(group["lr"], float) for group in scheduler.optimizer.param_groups):
         return False
     if hasattr(scheduler, "_schedulers") or sum(x.optimizer is scheduler.optimizer for x in _following) > 1:
