@@ -315,6 +315,7 @@ MODELS_DIFFER = "their models stay different"  # likewise
 LOST_CHANGE = "the model may lack that change"  # likewise
 TRAINS_REST = "the model is also trained on the later batches"  # likewise
 OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise
+WRONG_SAMPLES = "the run may miss samples"  # likewise
 TRAINED_TWICE = "some samples were trained twice"  # likewise
 WRONG_SCORES = "return wrong scores"  # likewise
 NEW_ESTIMATE = "estimates its step size anew"  # likewise

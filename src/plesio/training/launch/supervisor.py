@@ -92,6 +92,7 @@ class Supervisor(ProcessGroup):
         marks = (
             "run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY,
             m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, m.LOST_CHANGE, m.ENDED_IN_REPLAY, *m.WRONG_RATE,
+            m.WRONG_SAMPLES,
         )  # fmt: skip
         found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
         return list(dict.fromkeys(map(printable_lines, found)))

@@ -18,9 +18,10 @@ from torch.utils.data import DataLoader
 from plesio.training.learner.position import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
-from plesio.training.prepared.order import BatchOrder, is_endless
+from plesio.training.prepared.order import BatchOrder
 from plesio.training.prepared.overruns import ScheduleOvershoot
 from plesio.training.prepared.place import ScriptPlace, is_library
+from plesio.training.prepared.sampling.copies import is_endless
 from plesio.training.prepared.script import PreparedScript
 
 # A script sees this text if it calls `next` more often than its loader has batches.

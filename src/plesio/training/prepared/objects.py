@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from plesio.errors import UserError
 from plesio.training.prepared.accelerated import AcceleratedLoader
-from plesio.training.prepared.order import is_endless, is_in_order, without_repeats
+from plesio.training.prepared.order import is_in_order, without_repeats
+from plesio.training.prepared.sampling.copies import is_endless
 from plesio.training.prepared.schedules import unwrap
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.split import SplitLoader

@@ -18,27 +18,26 @@ from torch.utils.data import (
     ConcatDataset,
     DataLoader,
     IterableDataset,
-    Sampler,
     SequentialSampler,
     Subset,
 )
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 from torch.utils.data.distributed import DistributedSampler
 
-from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.core.evaluations import RATES
 from plesio.training.learner.loop import LearnerEngine
-from plesio.training.tensors.seeds import mix, reseed, restored, shared
+from plesio.training.prepared.sampling.copies import copy_sampler, is_seedable, snapshot, with_inner
+from plesio.training.prepared.sampling.epochs import SamplerEpochs
+from plesio.training.tensors.seeds import restored, separated, shared
 
-MANY_SAMPLES = 10_000_000
 COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch
-SPARE_BATCHES = 10_000  # a sampler may always yield this many batches more than its loader's length
 COMPARED = 32  # how many batches of an epoch the learners compare
 OTHER_ORDER = (
     "this learner's DataLoader has had other batches than another learner's in the same epoch. So some samples were trained "
     "twice, and others not at all. Each learner has its own random numbers. If the script shuffles or draws its data "
-    "between epochs, use a generator that depends only on the epoch, such as `random.Random(epoch)`, or use `shuffle=True`"
+    "between epochs, use a generator that depends only on the epoch, such as `random.Random(epoch)`, or use `shuffle=True`. "
+    "If the script also evaluates with this loader, that may change the sampler; evaluate with a DataLoader of its own"
 )
 NO_LENGTH = (
     "a DataLoader's sampler shuffles, but has no length, so each learner has taken its part from its own order. In each "
@@ -73,15 +72,6 @@ def ignoring_index(data: Any) -> str:
     return type(data).__name__ if advances and not draws and code.co_varnames[1] not in variables else ""
 
 
-def is_endless(loader: DataLoader[Any]) -> bool:
-    """Return whether a loader has no length, or draws its samples so often that the script will never finish an epoch."""
-    try:
-        samples = len(loader) * (loader.batch_size or 1)
-    except TypeError:
-        return True
-    return samples > MANY_SAMPLES and isinstance(loader.dataset, Sized) and samples > 10 * len(loader.dataset)
-
-
 def is_in_order(loader: DataLoader[Any]) -> bool:
     """Return whether a loader yields its samples in the order of its data set."""
     loader = without_repeats(loader)
@@ -91,26 +81,7 @@ def is_in_order(loader: DataLoader[Any]) -> bool:
 
 def samplers_of(loader: DataLoader[Any]) -> list[Any]:
     """Return the objects that choose a loader's samples, except for its data set."""
-    return _with_inner([loader.batch_sampler, loader.sampler], loader.dataset)
-
-
-def _with_inner(samplers: list[Any], dataset: Any) -> list[Any]:
-    """Return these samplers and those that they wrap, at any depth. Leave out `dataset`, which can be its own sampler."""
-    found, waiting = dict[int, Any](), list(samplers)
-    while waiting:
-        if (part := waiting.pop()) is None or part is dataset or id(part) in found:
-            continue
-        found[id(part)] = part
-        for name, value in getattr(part, "__dict__", {}).items():
-            if isinstance(value, dict) and isinstance(next(iter(value.values()), None), Sampler):
-                waiting += [value[key] for key in sorted(value, key=lambda key: key if isinstance(key, str) else "")]
-            elif type(value).__name__ == "_DatasetSamplerWrapper":  # Lightning keeps the user's sampler in it
-                waiting.append(getattr(value, "_sampler", None))
-            elif isinstance(value, list | tuple) and value and isinstance(value[0], Sampler):
-                waiting += value
-            elif isinstance(value, Sampler) or name in ("sampler", "batch_sampler"):
-                waiting.append(value)
-    return list(found.values())
+    return with_inner([loader.batch_sampler, loader.sampler], loader.dataset)
 
 
 def shuffled_by_run(loader: DataLoader[Any]) -> list[Any]:
@@ -163,59 +134,20 @@ def _only_passes_on(loader: DataLoader[Any]) -> bool:
     return bool(names) and names <= iterators
 
 
-def read_epoch(loader: DataLoader[Any], sampler: Any) -> list[Any]:
-    """Return the samples of all batches that `sampler` yields. Raises UserError if it goes far beyond `len(loader)`."""
-    if not isinstance(loader, DataLoader) or is_endless(loader):  # it has no length that tells the size of an epoch
-        return list(sampler)
-    length = len(loader)
-    most_samples = 10 * len(loader.dataset) if isinstance(loader.dataset, Sized) else 0
-    batches, samples = [], 0
-    for batch in sampler:
-        batches.append(batch)
-        samples += max(1, len(batch)) if isinstance(batch, (list, tuple)) else loader.batch_size or 1
-        if len(batches) > 10 * length + SPARE_BATCHES and samples > most_samples:
-            raise UserError(
-                f"len(loader) is {length}, but the loader's sampler has not ended after {len(batches)} batches. plesio "
-                "reads all batches of an epoch in advance, so the sampler must end after one epoch. If it repeats to keep "
-                "the workers alive, use an ordinary DataLoader with `persistent_workers=True` instead"
-            )
-    return batches
-
-
 class BatchOrder:
     """The samples of each batch in each epoch. They are the same on all learners that use the same seed."""
 
     def __init__(self, loader: DataLoader[Any], since: int = 0) -> None:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
-        self._streams: dict[int, int] = {}  # see `reseed`
+        self._epochs = SamplerEpochs(loader, since)
         self._warned = False
         self._ignoring = ignoring_index(getattr(loader, "dataset", None))
-        self._since: int | None = since  # the sampler's first epoch; None: that of the next call of `batches`
-        self._repeatable = True  # false if the sampler cannot be copied, so that each use changes it
-        self._counters: dict[tuple[int, str], int] | None = None  # the first values of `_integers` that each loop increases
 
     def batches(self, seed: int, epoch: int) -> list[Any]:
         """Return the samples of all batches of an epoch, in order."""
-        since = self._since = epoch if self._since is None else self._since
-        if self._counters is None and epoch != since:
-            self.batches(seed, since)
         if self._batches is None or self._batches[:2] != (seed, epoch):
-            sampler = self._sampler(copies := list[Any]())
-            own = mix(seed, epoch)
-            parts: tuple[Any, ...] = (sampler, getattr(sampler, "sampler", None))
-            inner = _with_inner([sampler], self._loader.dataset)
-            for index, part in enumerate(x for x in inner if hasattr(x, "initial_seed")):
-                part.initial_seed, part.epoch = mix(own, index) if index else own, 0  # accelerate shuffles with these
-            reseed((*parts, *inner, self._loader, *copies), own, self._streams)
-            for (index, name), first in (self._counters or {}).items():  # the loops only change copies of the sampler
-                setattr(parts[index], name, first + max(0, epoch - since))
-            before = _integers(parts)
-            with shared(own):
-                self._batches = seed, epoch, read_epoch(self._loader, sampler)
-            if self._counters is None:
-                after = _integers(parts)
-                self._counters = {key: n for key, n in before.items() if after.get(key) == n + 1}
+            self._batches = seed, epoch, self._epochs.read(seed, epoch)
         return self._batches[2]
 
     def batches_to_deal(self, seed: int, epoch: int) -> list[Any]:
@@ -232,7 +164,8 @@ class BatchOrder:
     def for_successor(self, loader: DataLoader[Any]) -> BatchOrder:
         """Return the order of a loader that replaces this one's. It repeats no warning."""
         new = BatchOrder(loader)
-        new._warned, new._since = self._warned, self._since if shares_sampler(loader, self._loader) else None
+        new._warned, new._epochs.warned = self._warned, self._epochs.warned
+        new._epochs.since = self._epochs.since if shares_sampler(loader, self._loader) else None
         return new
 
     def check_index(self) -> None:
@@ -243,15 +176,16 @@ class BatchOrder:
 
     def forget(self) -> None:
         """Let the next call of `batches` ask the sampler again, unless this would change the sampler."""
-        if self._repeatable:
+        if self._epochs.repeatable:
             self._batches = None
 
     def endless(self, index: int, count: int) -> Iterator[Any]:
         """Yield the samples of the batches index, index + count and so on, for a loader that `is_endless`."""
-        yield from itertools.islice(self._sampler(), index, None, count)
-        if count > 1 and self._repeatable and not self._warned:  # the sampler has no length, but it has epochs
+        yield from map(snapshot, itertools.islice(self._epochs.copy().sampler, index, None, count))
+        if count > 1 and self._epochs.repeatable and not self._warned:  # the sampler has no length, but it has epochs
             with restored():
-                self._warned = len({describe(list(itertools.islice(self._sampler(), COMPARED))) for _ in range(2)}) > 1
+                starts = (itertools.islice(self._epochs.copy().sampler, COMPARED) for _ in range(2))
+                self._warned = len({describe(list(map(snapshot, start))) for start in starts}) > 1
             if self._warned:
                 logs.warn(NO_LENGTH)
 
@@ -264,6 +198,8 @@ class BatchOrder:
         if resumed and any(isinstance(part, (list, tuple, np.ndarray, torch.Tensor)) for part in parts):
             return 0
         parts += tuple(samplers_of(self._loader))
+        if resumed and any(hasattr(x, "set_epoch") and not (only_shuffles(x) or is_seedable(x)) for x in parts):
+            return 0  # its `set_epoch` may have changed more than the attribute `epoch`
         epochs = [(x, x.epoch) for x in parts if hasattr(x, "set_epoch") and "epoch" in getattr(x, "__dict__", ())]
         try:
             for part, _ in epochs:  # a script that continues from its checkpoint has already set a later epoch
@@ -303,31 +239,6 @@ class BatchOrder:
                 found.add(describe([self._loader.dataset[key] for key in keys]))
         return crc32(found.pop().encode()) if len(found) == 1 else 0
 
-    def _sampler(self, copies: list[Any] | None = None) -> Any:
-        """Return the loader's sampler. If it is not torch's, return a copy, because its use may change it.
-
-        `copies`: receives all copied objects. Their generators would give the same numbers in each copy.
-        """
-        loader = self._loader
-        found: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-        if all(type(part).__module__.startswith("torch.utils.data") for part in (found, loader.sampler)):
-            return found
-        data = loader.dataset
-        kept = {id(part): part for part in (data, *getattr(data, "__dict__", {}).values())}  # do not copy the data
-        try:
-            found = copy.deepcopy(found, kept)
-        except TypeError:  # something in it, such as an open file, cannot be copied
-            self._repeatable = False
-        if copies is not None:
-            copies += (new for old, new in kept.items() if id(new) != old)
-        return found
-
-
-def _integers(parts: tuple[Any, ...]) -> dict[tuple[int, str], int]:
-    """Return the integer attributes of those samplers that have no `set_epoch`, by the sampler's index and their name."""
-    own = {index: getattr(part, "__dict__", {}) for index, part in enumerate(parts) if not hasattr(part, "set_epoch")}
-    return {(index, name): n for index, values in own.items() for name, n in values.items() if type(n) is int}
-
 
 def describe(samples: list[Any]) -> str:
     """Describe the numbers and texts in these samples. Sums are rounded, because machines may decode images differently."""
@@ -346,6 +257,8 @@ def load(loader: DataLoader[Any], samples: Any) -> DataLoader[Any]:
     """Return a DataLoader that loads the batches with these samples as the user's loader would."""
     own = copy.copy(loader)
     own.__dict__.update({"sampler" if loader.batch_sampler is None else "batch_sampler": samples, "_iterator": None})
+    if own.num_workers and own.generator is not None and not isinstance(own.dataset, IterableDataset):
+        own.generator = separated(own.generator)  # it seeds the workers; only a stream must be alike on all learners
     if hasattr(own, "next_iter_state"):  # torchdata's StatefulDataLoader must not skip batches, because the run deals them
         own.__dict__.update(next_iter_state=None, _initial_iter_for_state_dict=False)
         vars(loader).update(next_iter_state=None)  # its `state_dict` would load this into the shared data set
@@ -354,7 +267,7 @@ def load(loader: DataLoader[Any], samples: Any) -> DataLoader[Any]:
 
 def with_copied_sampler(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a loader with the same batches. A loop over it does not advance the counters of the user's sampler."""
-    return load(loader, BatchOrder(loader)._sampler())
+    return load(loader, copy_sampler(loader).sampler)
 
 
 def shares_sampler(loader: Any, other: Any) -> bool:

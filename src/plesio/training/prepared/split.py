@@ -19,8 +19,9 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from plesio.processes import logs
 from plesio.records import NO_PART
 from plesio.training.prepared.loader import PreparedLoader
-from plesio.training.prepared.order import BatchOrder, describe, is_endless, load
+from plesio.training.prepared.order import BatchOrder, describe, load
 from plesio.training.prepared.place import is_for_loop, loop_counters
+from plesio.training.prepared.sampling.copies import is_endless
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.prepared.step_numbers import LONGEST_ITERATION
 from plesio.training.protocol import TOO_EARLY, TOO_LONG, TRAINED_TWICE
@@ -242,8 +243,6 @@ class SplitLoader(PreparedLoader):
         samples = part.sampler if part.batch_sampler is None else part.batch_sampler
         rest = iter(samples)
         for skipped, last in deque(enumerate(itertools.islice(rest, self._missed - kept + 1)), maxlen=1):
-            if part.generator is not None and part.num_workers:  # the workers must not repeat their random numbers
-                part.generator = torch.Generator().manual_seed(mix(torch.initial_seed(), self._number))
             self._missed -= skipped
             return load(part, samples[skipped:] if isinstance(samples, list) else itertools.chain([last], rest))
         return part

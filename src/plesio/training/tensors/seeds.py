@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -49,26 +49,33 @@ def separate_unused() -> None:
         np.random.seed()
 
 
+def separated(generator: torch.Generator) -> torch.Generator:
+    """Return a new generator that differs between learners, and between calls. Draws a number from `generator`."""
+    drawn = int(torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator))
+    return torch.Generator(generator.device).manual_seed(mix(drawn, torch.initial_seed()))
+
+
 def has_generator(owner: Any) -> bool:
     """Return whether an attribute of this object, or of its class, is a random-number generator."""
     values = *getattr(owner, "__dict__", {}).values(), *vars(type(owner)).values()
     return any(isinstance(x, GENERATORS) for x in values)
 
 
-def reseed(owners: Iterable[Any], seed: int, streams: dict[int, int]) -> None:
-    """Seed all generators that are attributes of these objects.
+def reseed(owners: Sequence[Any], seed: int, streams: dict[int, int]) -> None:
+    """Seed all generators among these objects and their attributes.
 
     Two generators get the same seed only if the script has seeded them alike.
     `streams`: position of a generator -> number of its seed. The first call fills it; pass the same dict in each call.
     """
     found = [(x, *item) for x in owners for item in getattr(x, "__dict__", {}).items() if isinstance(item[1], GENERATORS)]
-    starts, seeded = dict[object, int](), dict[int, Any]()
+    found += [(None, "", x) for x in owners if isinstance(x, GENERATORS)]  # a list or a dict may hold them
+    starts, seeded, own = dict[object, int](), dict[int, Any](), {id(x) for owner, _, x in found if owner is None}
     for owner, name, value in found:
         if isinstance(value, random.SystemRandom):  # it has no state
             continue
         if id(value) not in seeded:
             stream = streams.setdefault(len(seeded), starts.setdefault(_start_of(value), len(starts)))
-            seeded[id(value)] = _seeded(value, mix(seed, stream) if stream else seed)
+            seeded[id(value)] = _seeded(value, mix(seed, stream) if stream else seed, in_place=id(value) in own)
         if seeded[id(value)] is not value:
             setattr(owner, name, seeded[id(value)])
 
@@ -81,13 +88,22 @@ def _start_of(generator: Any) -> object:
     return str(generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.get_state())
 
 
-def _seeded(generator: Any, seed: int) -> Any:
+def _seeded(generator: Any, seed: int, *, in_place: bool) -> Any:
+    """Without `in_place`, replace a generator of numpy, because the data set may use it, too."""
     if isinstance(generator, torch.Generator):
         return generator.manual_seed(seed)
     if isinstance(generator, random.Random):
         generator.seed(seed)
         return generator
-    return np.random.default_rng(seed) if isinstance(generator, np.random.Generator) else np.random.RandomState(seed)
+    is_modern = isinstance(generator, np.random.Generator)
+    if not in_place:
+        return np.random.default_rng(seed) if is_modern else np.random.RandomState(seed)
+    bits = generator.bit_generator if is_modern else generator._bit_generator
+    if not is_modern and isinstance(bits, np.random.MT19937):
+        generator.seed(seed)
+    else:
+        bits.state = type(bits)(seed).state
+    return generator
 
 
 @contextmanager

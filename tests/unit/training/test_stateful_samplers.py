@@ -1,0 +1,153 @@
+"""Samplers that change themselves, their batches or their data set give the samples that they give in torch."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch.utils.data import DataLoader, Dataset, Sampler, get_worker_info
+
+from plesio.training.prepared.order import BatchOrder, load
+from plesio.training.protocol import WRONG_SAMPLES
+from tests.unit.training.test_prepared_loader import Dealer, Learner, numbers
+
+
+class Cursor(Sampler[Any]):
+    """Each loop continues where the last one has ended."""
+
+    def __init__(self) -> None:
+        self.samples, self.at = list(range(100)), 0
+
+    def __len__(self) -> int:
+        return 20
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self.samples[self.at : self.at + 20]
+        self.at = (self.at + 20) % 100
+
+
+def loader_of(sampler: Any) -> DataLoader[Any]:
+    return DataLoader(numbers(100), 2, sampler=sampler)
+
+
+def epoch_of(order: BatchOrder, epoch: int) -> list[int]:
+    return [sample for batch in order.batches(5, epoch) for sample in batch]
+
+
+@given(st.lists(st.integers(0, 9)))
+def test_a_sampler_keeps_its_position_in_whatever_order_the_epochs_are_read(epochs: list[int]) -> None:
+    plain, order = Cursor(), BatchOrder(loader_of(Cursor()))
+    expected = [list(plain) for _ in range(10)]
+    assert [epoch_of(order, epoch) for epoch in epochs] == [expected[epoch] for epoch in epochs]
+
+
+def test_a_script_trains_all_samples_of_such_a_sampler() -> None:
+    learner, seen = Learner(Dealer(), 0, loader_of(Cursor())), []
+    for _ in range(5):
+        for (batch,) in learner.loaders[0]:
+            learner.train()
+            seen += batch.tolist()
+    assert sorted(seen) == list(range(100))
+
+
+def test_the_script_can_still_change_such_a_sampler() -> None:
+    order = BatchOrder(loader_of(sampler := Cursor()))
+    assert epoch_of(order, 1)[0] == 20
+    sampler.samples.reverse()
+    assert epoch_of(order, 2)[0] == 59
+
+
+def test_a_sampler_that_the_script_must_fill_again_stays_full() -> None:
+    class Emptied(Cursor):
+        def __iter__(self) -> Iterator[int]:
+            while self.samples:
+                yield self.samples.pop()
+
+    assert len(epoch_of(BatchOrder(loader_of(Emptied())), 3)) == 100
+
+
+@pytest.mark.parametrize("moves", [True, False])
+def test_a_position_that_set_epoch_does_not_compute_gets_a_warning(moves: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    class WithEpochs(Cursor):
+        initial_seed = epoch = 0  # accelerate's sampler has these names, too
+
+        def set_epoch(self, epoch: int) -> None:
+            self.epoch = epoch
+
+        def __iter__(self) -> Iterator[int]:
+            self.at = 20 * self.epoch if moves else self.at
+            return super().__iter__()
+
+    order = BatchOrder(loader_of(sampler := WithEpochs()))
+    for epoch in range(3):
+        sampler.set_epoch(epoch)
+        assert epoch_of(order, epoch)[0] == 20 * epoch * moves
+    assert capsys.readouterr().err.count(WRONG_SAMPLES) == (not moves)
+
+
+def test_a_sampler_may_fill_one_list_again_and_again() -> None:
+    class Reuses(Cursor):
+        def __iter__(self) -> Iterator[list[int]]:
+            batch: list[int] = []
+            for sample in range(20):
+                batch.append(sample)
+                yield batch
+                del batch[:]
+
+    order = BatchOrder(DataLoader(numbers(20), batch_sampler=Reuses()))
+    assert epoch_of(order, 0) == list(range(20)) and list(order.endless(1, 10)) == [[1], [11]]
+
+
+def test_a_sampler_that_changes_its_data_set_gets_one_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    class Resizes(Cursor):
+        def __iter__(self) -> Iterator[int]:
+            for sample in range(20):
+                vars(loader.dataset)["size"] = sample, sample
+                yield sample
+
+    order = BatchOrder(loader := loader_of(Resizes()))
+    assert epoch_of(order, 0) == epoch_of(order, 1) and capsys.readouterr().err.count("`size` of its data set") == 1
+
+
+@pytest.mark.parametrize("make", [random.Random, np.random.default_rng, np.random.RandomState, lambda _: np.random])
+def test_a_generator_in_a_list_shuffles_each_epoch_alike_on_all_learners(make: Any) -> None:
+    class Listed(Cursor):
+        def __init__(self) -> None:
+            self.samples, self.generators = list(range(20)), [make(None)]
+
+        def __iter__(self) -> Iterator[int]:
+            self.generators[0].shuffle(self.samples)
+            return iter(self.samples)
+
+    one, late = (BatchOrder(loader_of(Listed())) for _ in range(2))
+    assert epoch_of(one, 1) != epoch_of(one, 2) == epoch_of(late, 2)
+
+
+def test_a_resumed_learner_does_not_compare_a_sampler_that_set_epoch_has_shuffled() -> None:
+    class Eager(Cursor):
+        def set_epoch(self, epoch: int) -> None:
+            random.Random(epoch).shuffle(self.samples)
+
+    first = BatchOrder(loader := loader_of(sampler := Eager())).checksum()
+    sampler.set_epoch(3)
+    assert first and BatchOrder(loader).checksum(resumed=True) in (0, first)
+
+
+class WorkerSeeds(Dataset[int]):
+    def __getitem__(self, index: int) -> int:
+        return int(getattr(get_worker_info(), "seed", 0))
+
+
+def test_a_loaders_generator_gives_each_learners_workers_their_own_seeds() -> None:
+    seeds = []
+    for learner in (0, 1, 0):
+        torch.manual_seed(learner)
+        loader = DataLoader(WorkerSeeds(), num_workers=1, generator=torch.Generator().manual_seed(0), timeout=120)
+        seeds += [int(batch) for _ in range(2) for batch in load(loader, [[0]])]
+    assert len(set(seeds)) == 4 and seeds[:2] == seeds[4:]
