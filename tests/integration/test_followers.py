@@ -38,6 +38,7 @@ from plesio.training.synchronizer.outer_state import snapshot_name
 from plesio.wire import blocking, tls
 from plesio.wire.resumable import MessagePart
 from tests.followed_by_hand import TOKEN, HandRun
+from tests.unit.training.test_changed_models import WithExtraState
 
 Start = Callable[..., HandRun]
 
@@ -114,6 +115,32 @@ def test_a_model_inside_autocast_computes_with_the_new_version(start: Start) -> 
         for version in (1, 2):
             reach(weights, run.step())
             assert model(torch.zeros(8)).tolist() == [version] * 8
+
+
+def test_a_follower_loads_the_runs_extra_state(start: Start) -> None:
+    start(zeros(), nn.Sequential(WithExtraState(7))).follow(nn.Identity(), nn.Sequential(layer := WithExtraState(1)))
+    assert layer.scale == 7
+
+
+def test_a_follower_refuses_values_that_it_cannot_load(start: Start) -> None:
+    run = start(WithExtraState(7, torch.uint8))
+    with pytest.raises(ModelMismatch, match="must not consist of bytes"):  # the module could unpickle them
+        run.follow(WithExtraState(1, torch.uint8))
+    run.follow(WithExtraState(7, torch.uint8))
+    hooked: Any = WithExtraState(7, torch.uint8)
+    hooked.register_state_dict_post_hook(lambda _, state, *__: state.update(weight=state["weight"].detach().clone()))
+    with pytest.raises(ModelMismatch, match="cannot load the run's weight"):
+        run.follow(hooked)
+
+
+@pytest.mark.parametrize("assign", [False, True])
+def test_the_next_version_restores_frozen_weights_that_the_program_has_replaced(start: Start, assign: bool) -> None:
+    trained, model = nn.Linear(2, 2), nn.Linear(2, 2)
+    trained.bias.requires_grad_(False)
+    weights = (run := start(trained)).follow(model)
+    model.load_state_dict(nn.Linear(2, 2).state_dict(), assign=assign)
+    reach(weights, run.step())
+    assert torch.equal(model.bias, trained.bias)
 
 
 def test_an_interrupted_update_leaves_a_whole_version(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

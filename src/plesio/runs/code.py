@@ -84,6 +84,8 @@ def _find_code(folder: Path, token: str, say: Callable[[str], None]) -> Iterator
 
 
 def _is_own_folder(folder: Path) -> bool:
+    if folder.name.startswith("joined-") and (folder / "logs").is_dir():  # of `plesio worker` or `plesio join`
+        return True
     return any((folder / name).is_file() and (folder / x).exists() for name, others in OWN_FOLDERS.items() for x in others)
 
 

@@ -12,6 +12,7 @@ from plesio import permissions
 from plesio.errors import TaskFailed, UserError, WireError
 from plesio.pool.client import Client, Future
 from plesio.pool.core.failures import RAISED
+from plesio.processes import logs
 from plesio.processes.launcher import MODULE
 from plesio.runs import code
 from plesio.runs.run_task import LEAVE_S
@@ -149,6 +150,9 @@ def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], No
         path = (into / name).resolve()
         if not path.parent.is_relative_to(into.resolve()):
             raise UserError(f"the pool sent {name!r}, which is outside of the run's folder; the copy is incomplete")
+        if ".git" in Path(name.lower()).parts:  # its configuration can name commands, which even a shell's prompt runs
+            logs.warn(f"{name!r} is not copied, because git could run commands from it")
+            continue
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = path.with_name(f"{path.name}.part")
         temporary.unlink(missing_ok=True)

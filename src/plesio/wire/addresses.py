@@ -49,6 +49,8 @@ def is_loopback(host: str) -> bool:
 
 def describe(host: str, port: int) -> str:
     """Return an address for messages."""
+    if host.startswith("/"):  # a Unix socket has no port
+        return host
     return f"the address in {host[1:]}" if host.startswith("@/") else f"{host}:{port}"
 
 

@@ -107,8 +107,8 @@ def test_nothing_is_sent_if_git_cannot_tell_what_it_ignores(
 @pytest.mark.parametrize("git", [[], ["init"], ["init", "add ."]], ids=["no git", "untracked", "tracked"])
 def test_folders_and_secrets_of_plesio_are_never_packed(git: list[str], source: Path, typed_in: Callable[..., Any]) -> None:
     own = ("out/r/run.json", "out/r/run.lock", "out/r/logs/a.log", "p/lock", "p/journal.db", "s/api-key", "s/logs/a.log")
-    users = ["conf/run.json", "conf/lock", "pkg/token", "pkg/store", "pkg/data.md5"]
-    for name in (*own, *users):
+    users = ["conf/run.json", "conf/lock", "pkg/token", "pkg/store", "pkg/data.md5", "joined-tables/a.py"]
+    for name in (*own, "out/joined-a/logs/a.log", "out/joined-a/code/a.py", *users):
         (source / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).write_text("a" * 32 if name.endswith("md5") else "x")
         (source / name).chmod(0o644)

@@ -40,3 +40,9 @@ def test_fetch_writes_nothing_beside_its_folder(tmp_path: Path, monkeypatch: pyt
     with pytest.raises(UserError, match="outside of the run's folder"):
         requests.fetch(mock.Mock(), "r", tmp_path / "out", mock.Mock())
     assert os.listdir(tmp_path) == ["out"]
+
+
+def test_fetch_writes_no_configuration_of_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = [("x/.git/config", 1), (".git", 1), ("report.html", 1)]
+    monkeypatch.setattr(requests, "ask", lambda _, what, *args: files if what == "files" else b"x")
+    assert requests.fetch(mock.Mock(), "r", tmp_path, mock.Mock()) == 1 and os.listdir(tmp_path) == ["report.html"]

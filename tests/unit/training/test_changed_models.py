@@ -192,6 +192,26 @@ def test_a_loaded_state_does_not_move_a_stream_when_the_script_saves_later() -> 
     assert next(batches) == 1 and loader.state_dict() and next(batches) == 2
 
 
+class WithExtraState(nn.Linear):
+    def __init__(self, scale: float, dtype: torch.dtype = torch.float32) -> None:
+        super().__init__(2, 2)
+        self.scale, self.dtype = scale, dtype
+
+    def get_extra_state(self) -> torch.Tensor:
+        return torch.tensor(self.scale, dtype=self.dtype)
+
+    def set_extra_state(self, state: torch.Tensor) -> None:
+        self.scale = state.item()
+
+
+@pytest.mark.parametrize(("dtype", "scale"), [(torch.float32, 7), (torch.uint8, 1)])
+def test_a_learner_takes_the_runs_extra_state_unless_it_could_be_a_pickle(dtype: Any, scale: int, capsys: Any) -> None:
+    models = WithExtraState(7, dtype), WithExtraState(1, dtype)
+    first, second = (Replica([x], [torch.optim.SGD(x.parameters())], None) for x in models)
+    second.load(torch.zeros(6), first.state_tensors())
+    assert models[1].scale == scale and ("trains with its own value" in capsys.readouterr().err) == (scale == 1)
+
+
 def test_extra_state_that_changes_causes_one_warning(capsys: Any) -> None:
     class Scaled(nn.Module):
         scale = 1.0

@@ -23,6 +23,7 @@ from plesio.training.core import coordinator as core
 from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
+from plesio.training.core.coordinator import name_refusal
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
@@ -310,3 +311,7 @@ def test_a_follower_refuses_a_configuration_that_names_a_kernel() -> None:
     follower = mock.Mock(_models=[], _tensors={"file.config.json": torch.tensor(list(text), dtype=torch.uint8)})
     with pytest.raises(CodecError, match="may name code"):
         Follower.files(follower)
+
+
+def test_a_learner_cannot_take_the_name_of_a_fragments_synchronizer() -> None:
+    assert name_refusal("synchronizer.0") and not name_refusal("synchronizer.example.org-1")

@@ -130,11 +130,11 @@ def _start_run(tx: RunTransaction, stimulus: s.StartRun) -> None:
 
 def name_refusal(name: str) -> str:
     """Return why a learner may not have this name; '' if it may."""
-    if NAME.fullmatch(name) and name not in RESERVED_NAMES:
+    if NAME.fullmatch(name) and name not in RESERVED_NAMES and name.rstrip("0123456789") != "synchronizer.":
         return ""
     return (
         f"the learner's name {name[:80]!r} is not valid; choose 1 to 80 letters, digits, '.', '_' or '-', "
-        "but not 'coordinator' or 'synchronizer'"
+        "but not 'coordinator', 'synchronizer' or 'synchronizer.N'"
     )
 
 

@@ -32,6 +32,7 @@ from plesio.training.learner.meter import LoggedValues, named_values
 from plesio.training.reports import follower_values
 from plesio.training.reports.report import write_results
 from plesio.training.synchronizer.state_checks import check_files
+from plesio.training.tensors import extra_states
 from plesio.training.tensors.models import FILE, config_names, model_files, without_files
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
@@ -63,6 +64,7 @@ class Follower:
         self.end_tokens: set[int] = set()  # the tokens that end a text of the run's first model
         self.unused_models: list[str] = []  # the file names of the run's further models, which this follower does not load
         self._frozen: tuple[str, dict[str, Tensor]] = "", {}  # the digest and the tensors of the frozen parameters
+        self._stamps: set[tuple[int, int]] = set()  # of the models' tensors after the last update; see `loading.stamp`
         self._gate, self._updating = loading.StepGate(), threading.Lock()
         self._pid = os.getpid()
         self._close = weakref.finalize(self, _stop, downloader, self._pid)
@@ -231,10 +233,12 @@ class Follower:
         problem_types, self.end_tokens = loading.match_configs(self._models, tensors), loading.end_tokens(tensors)
         self.unused_models = loading.further_models(len(self._models), without_files(tensors))
         loaded = set(map(id, self._frozen[1].values()))
-        pairs = [pair for pair in pairs if id(pair[1]) not in loaded]
+        due = [(own, new) for own, new in pairs if id(new) not in loaded or loading.stamp(own) not in self._stamps]
 
         def switch() -> None:
-            loading.copy(pairs)
+            extra_states.load(self._models, tensors)
+            loading.copy(due)
+            self._stamps = {loading.stamp(own) for own, _ in pairs}
             for config, kind in problem_types:
                 config.problem_type = kind
             self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from plesio.errors import ModelMismatch, UserError
-from plesio.training.tensors import buffers
+from plesio.training.tensors import buffers, extra_states
 from plesio.training.tensors.models import (
     COMPUTING,
     by_file,
@@ -35,6 +35,10 @@ POLL_S = 0.002  # how often a coroutine looks whether an update has ended
 MERGED = (
     "the layer {!r} has merged its adapter into its weights, so it would ignore the run's adapter. Keep adapters unmerged "
     "while a model follows a run: call `unmerge_adapter()` with PEFT, or pass `merge_weights=False` with loralib"
+)
+ONLY_A_COPY = (
+    "plesio cannot load the run's {}, because the model's `state_dict()` returns only a copy of it. Remove the hook that "
+    "copies it, or keep it in a buffer. An extra state needs `set_extra_state`, and must not consist of bytes"
 )
 STILL_PINNED = (
     "a new version waits until no `with weights.pinned()` block is under way. If such a block contains an `await`, the "
@@ -75,7 +79,24 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
         raise ModelMismatch(
             f"the model differs from the run's: {'; '.join(wrong[:SHOWN])}; build it as the training script does"
         )
+    _refuse_copies(models, found.kept, weights)
     return [(tensor, weights[name]) for name, tensor in own.items()]
+
+
+def _refuse_copies(models: Sequence[torch.nn.Module], kept: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
+    """Raise ModelMismatch if a new value would only reach a temporary tensor, which `state_dict` has made."""
+    lasting = {id(x) for model in models for x in (*model.parameters(), *model.buffers())}
+    if others := {name: x for name, x in kept.items() if id(x) not in lasting}:
+        again, holders = tensors_of(models, ()).kept, extra_states.holders(models)
+        for name, tensor in others.items():
+            is_lost = again[name].data_ptr() != tensor.data_ptr() and not extra_states.can_take(holders.get(name), tensor)
+            if is_lost and extra_states.differs(tensor, weights[name]):
+                raise ModelMismatch(ONLY_A_COPY.format(in_words(name)))
+
+
+def stamp(tensor: Tensor) -> tuple[int, int]:
+    """Return a value that changes when a tensor is replaced or overwritten. Inference tensors do not count their changes."""
+    return id(tensor), 0 if tensor.is_inference() else tensor._version
 
 
 def further_models(count: int, weights: Mapping[str, Tensor]) -> list[str]:

@@ -22,7 +22,7 @@ from plesio.training.learner.privacy import warn_of_opacus
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.strategies.base import Kind
-from plesio.training.tensors import buffers, shards
+from plesio.training.tensors import buffers, extra_states, shards
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
 from plesio.training.tensors.models import in_eval_mode, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
@@ -242,6 +242,8 @@ class Replica:
         """
         self._check_shapes()
         buffers.write({name: tensors[buffers.PREFIX + name] for name in self.buffers}, self.buffers)
+        if self._frozen_sums is None:  # later loads must not reset what the script has set since `prepare`
+            extra_states.load_or_warn(self.models, self.buffers)
         self._remember_buffers()
         self.base.copy_(flat)
         if keep_work:

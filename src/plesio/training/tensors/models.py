@@ -65,7 +65,7 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
         tables = (x for x in model.modules() if isinstance(x, torch.nn.Embedding | torch.nn.EmbeddingBag))
         sparse = {id(table.weight) for table in tables if table.sparse}
         for raw, tensor in model.state_dict(keep_vars=True).items():
-            name = (f"@{number}:" if number else "") + raw.replace(COMPILED, "")
+            name = full_name(number, raw)
             if not isinstance(tensor, Tensor):
                 raise UserError(
                     f"the model's state {raw!r} has the type {type(tensor).__name__}, but learners exchange only tensors; "
@@ -89,6 +89,11 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
             else:
                 found.kept[(FROZEN if id(tensor) in parameters else "") + name] = tensor
     return found
+
+
+def full_name(number: int, key: str) -> str:
+    """Return the run's name for a key in the `state_dict` of the model with this number."""
+    return (f"@{number}:" if number else "") + key.replace(COMPILED, "")
 
 
 def can_have_gradient(tensor: Tensor) -> bool:
