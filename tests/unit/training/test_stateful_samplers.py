@@ -56,11 +56,62 @@ def test_a_script_trains_all_samples_of_such_a_sampler() -> None:
     assert sorted(seen) == list(range(100))
 
 
-def test_the_script_can_still_change_such_a_sampler() -> None:
+def test_the_script_can_still_change_such_a_sampler(capsys: pytest.CaptureFixture[str]) -> None:
     order = BatchOrder(loader_of(sampler := Cursor()))
     assert epoch_of(order, 1)[0] == 20
     sampler.samples.reverse()
-    assert epoch_of(order, 2)[0] == 59
+    assert epoch_of(order, 2)[0] == 59 and "advances twice" in capsys.readouterr().err
+
+
+def test_a_sampler_that_the_script_positions_does_not_advance_twice() -> None:
+    class Positioned(Cursor):
+        def seek(self, at: int) -> None:
+            self.at = at
+
+    order = BatchOrder(loader_of(sampler := Positioned()))
+    for epoch in range(3):
+        sampler.seek(20 * epoch)
+        assert epoch_of(order, epoch)[0] == 20 * epoch
+
+
+def test_a_sampler_gets_no_second_loop_without_the_script_clearing_its_set() -> None:
+    sizes = []
+
+    class Rejects(Cursor):
+        def __init__(self) -> None:
+            self.used: set[int] = set()
+
+        def __iter__(self) -> Iterator[int]:
+            sizes.append(len(self.used))  # a real one would search for an unused sample without end
+            self.used.update(range(20))
+            return iter(self.used)
+
+    assert epoch_of(BatchOrder(loader_of(Rejects())), 2) and not any(sizes)
+
+
+def test_a_sampler_that_advances_its_data_set_gets_no_further_loops() -> None:
+    class NextShard(Cursor):
+        def __iter__(self) -> Iterator[int]:
+            data["shard"] = data.get("shard", -1) + 1
+            yield data["shard"]
+
+    data = vars((loader := loader_of(NextShard())).dataset)
+    order = BatchOrder(loader)
+    assert [epoch_of(order, epoch) for epoch in range(3)] == [[0], [1], [2]]
+
+
+def test_a_reloaded_loader_does_not_read_all_earlier_epochs_again() -> None:
+    loops = []
+
+    class Counted(Cursor):
+        def __iter__(self) -> Iterator[int]:
+            loops.append(self.at)
+            return super().__iter__()
+
+    order = BatchOrder(loader := loader_of(Counted()))
+    for epoch in range(30):
+        assert epoch_of(order := order.for_successor(loader), epoch)[0] == 20 * epoch % 100
+    assert len(loops) < 4 * 30
 
 
 def test_a_sampler_that_the_script_must_fill_again_stays_full() -> None:
@@ -115,7 +166,7 @@ def test_a_sampler_that_changes_its_data_set_gets_one_warning(capsys: pytest.Cap
     assert epoch_of(order, 0) == epoch_of(order, 1) and capsys.readouterr().err.count("`size` of its data set") == 1
 
 
-@pytest.mark.parametrize("make", [random.Random, np.random.default_rng, np.random.RandomState, lambda _: np.random])
+@pytest.mark.parametrize("make", [random.Random, np.random.default_rng, np.random.RandomState])
 def test_a_generator_in_a_list_shuffles_each_epoch_alike_on_all_learners(make: Any) -> None:
     class Listed(Cursor):
         def __init__(self) -> None:

@@ -166,6 +166,8 @@ class BatchOrder:
         new = BatchOrder(loader)
         new._warned, new._epochs.warned = self._warned, self._epochs.warned
         new._epochs.since = self._epochs.since if shares_sampler(loader, self._loader) else None
+        if new._epochs.since is not None:
+            new._epochs.take_over(self._epochs)
         return new
 
     def check_index(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import random
 from collections.abc import Iterator, Sequence
@@ -69,15 +70,20 @@ def reseed(owners: Sequence[Any], seed: int, streams: dict[int, int]) -> None:
     """
     found = [(x, *item) for x in owners for item in getattr(x, "__dict__", {}).items() if isinstance(item[1], GENERATORS)]
     found += [(None, "", x) for x in owners if isinstance(x, GENERATORS)]  # a list or a dict may hold them
-    starts, seeded, own = dict[object, int](), dict[int, Any](), {id(x) for owner, _, x in found if owner is None}
+    starts, seeded = dict[object, int](), dict[int, Any]()
     for owner, name, value in found:
         if isinstance(value, random.SystemRandom):  # it has no state
             continue
         if id(value) not in seeded:
             stream = streams.setdefault(len(seeded), starts.setdefault(_start_of(value), len(starts)))
-            seeded[id(value)] = _seeded(value, mix(seed, stream) if stream else seed, in_place=id(value) in own)
-        if seeded[id(value)] is not value:
-            setattr(owner, name, seeded[id(value)])
+            seeded[id(value)] = _seeded(value, mix(seed, stream) if stream else seed)
+        if (new := seeded[id(value)]) is value:
+            continue
+        if owner is not None:
+            setattr(owner, name, new)
+        else:  # a generator of numpy that cannot be replaced
+            bits = value._bit_generator
+            bits.state = type(bits)(copy.deepcopy(new._bit_generator).random_raw()).state
 
 
 def _start_of(generator: Any) -> object:
@@ -88,22 +94,13 @@ def _start_of(generator: Any) -> object:
     return str(generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.get_state())
 
 
-def _seeded(generator: Any, seed: int, *, in_place: bool) -> Any:
-    """Without `in_place`, replace a generator of numpy, because the data set may use it, too."""
+def _seeded(generator: Any, seed: int) -> Any:
     if isinstance(generator, torch.Generator):
         return generator.manual_seed(seed)
     if isinstance(generator, random.Random):
         generator.seed(seed)
         return generator
-    is_modern = isinstance(generator, np.random.Generator)
-    if not in_place:
-        return np.random.default_rng(seed) if is_modern else np.random.RandomState(seed)
-    bits = generator.bit_generator if is_modern else generator._bit_generator
-    if not is_modern and isinstance(bits, np.random.MT19937):
-        generator.seed(seed)
-    else:
-        bits.state = type(bits)(seed).state
-    return generator
+    return np.random.default_rng(seed) if isinstance(generator, np.random.Generator) else np.random.RandomState(seed)
 
 
 @contextmanager

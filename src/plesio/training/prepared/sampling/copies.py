@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import random
 from collections.abc import Iterator, Sized
 from typing import Any, NamedTuple
 
@@ -33,7 +32,7 @@ def copy_sampler(loader: DataLoader[Any]) -> SamplerCopy:
     data = loader.dataset
     if all(type(part).__module__.startswith("torch.utils.data") for part in (found, loader.sampler)):
         return SamplerCopy(found)
-    kept = {id(part): part for part in (data, *getattr(data, "__dict__", {}).values(), random, np.random)}
+    kept = {id(part): part for part in (data, *getattr(data, "__dict__", {}).values())}  # do not copy the data
     try:
         copied = copy.deepcopy(found, kept)
     except (TypeError, RuntimeError):

@@ -12,10 +12,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 from torch.utils.data import DataLoader
 
 from plesio.processes import logs
 from plesio.training.prepared.sampling.copies import SamplerCopy, copy_sampler, is_seedable, read_epoch, with_inner
+from plesio.training.prepared.sampling.methods import assigned, script_may_rewind
 from plesio.training.protocol import WRONG_SAMPLES
 from plesio.training.tensors.seeds import mix, reseed, shared
 
@@ -29,6 +31,11 @@ SETS_DATA = (
     f"advance, so all batches get the last value. If the samples depend on it, {WRONG_SAMPLES}. "
     "Then yield the value with each index, as in `(index, size)`"
 )
+MOVED_TWICE = (
+    "a DataLoader's sampler keeps a position between its loops, and the script changes the sampler, too. If the script sets "
+    f"that position, it advances twice, and {WRONG_SAMPLES}. Then set it in a method of the sampler, such as `set_epoch`"
+)
+PLAIN = {int, str, np.int64, np.int32}  # samples that can be compared as they are
 MARGIN = 8  # samples; a smaller difference between two epochs can be chance
 
 
@@ -61,20 +68,38 @@ class SamplerEpochs:
         self.repeatable &= not copy.failed
         return copy
 
+    def take_over(self, former: SamplerEpochs) -> None:
+        """If a reloaded DataLoader has the same batches as the former one, do not read all earlier epochs again."""
+        new, old = self._loader, former._loader
+        same = new.sampler is old.sampler and (new.batch_size, new.drop_last) == (old.batch_size, old.drop_last)
+        same |= new.batch_sampler is not None and new.batch_sampler is old.batch_sampler
+        if same and former._continues is not None:
+            self._continues, self._used = former._continues, former._used if new.dataset is old.dataset else None
+
     def read(self, seed: int, epoch: int) -> list[Any]:
         """Return the samples of each batch of an epoch."""
         since = self.since = epoch if self.since is None else self.since
         follows = self._used is not None and (self._used.seed, epoch) == (seed, since + 1)
         if epoch == since or self._counters is None:
-            batches = self._read_new(copy := self.copy(), seed, since)
-            if copy.objects and self._continues is None:
-                self._used = UsedCopy(copy, seed, since, _samples(batches))
+            batches = self._read_first(seed, since)
             if epoch == since:
                 return batches
         if epoch > since and self._continues is None:
             self._examine(seed, since, follows=follows)
         continued = self._continued(seed, since, epoch) if self._continues and epoch > since else []
         return continued or self._read_new(self.copy(), seed, epoch)
+
+    def _read_first(self, seed: int, since: int) -> list[Any]:
+        """Read the sampler's first epoch. Keep the copy for `_examine`, if further loops over it are safe."""
+        copy = self.copy()
+        if not copy.objects or self._continues is not None or any(map(script_may_rewind, self._parts(copy))):
+            return self._read_new(copy, seed, since)
+        settings, batches = self._settings(), self._read_new(copy, seed, since)
+        if settings == self._settings():
+            self._used = UsedCopy(copy, seed, since, _samples(batches))
+        else:  # each further loop would advance the data set
+            self._continues = False
+        return batches
 
     def _examine(self, seed: int, since: int, *, follows: bool) -> None:
         """Find out whether one copy must run through all epochs. `follows`: whether the script begins its second epoch.
@@ -95,6 +120,8 @@ class SamplerEpochs:
     def _continued(self, seed: int, since: int, epoch: int) -> list[Any]:
         """Return an epoch of the copy that runs through all epochs. Begin anew if the script has changed the sampler."""
         first, used = _samples(self._read(copy := self.copy(), seed, since)), self._used
+        if used is not None and used.seed == seed and used.first != first:
+            self._warn(MOVED_TWICE)
         if used is None or (used.seed, used.first) != (seed, first) or epoch <= used.epoch - len(used.newest):
             used = self._used = UsedCopy(copy, seed, since, first)
         while used.epoch < epoch:
@@ -129,11 +156,16 @@ class SamplerEpochs:
         attributes, first = getattr(self._loader.dataset, "__dict__", {}), None
         for batch in batches:
             if first is None:
-                first = {name: value for name, value in attributes.items() if _is_setting(value)}
+                first = self._settings()
             for name, value in first.items():
                 if (now := attributes.get(name)) is not value and _is_setting(now) and now != value:
                     self._warn(SETS_DATA.format(name))
             yield batch
+
+    def _settings(self) -> dict[str, Any]:
+        """Return the numbers, texts and tuples of the data set, except those that its `__getitem__` sets, as for a cache."""
+        own = assigned(data := self._loader.dataset, "__getitem__", "__len__")
+        return {name: x for name, x in getattr(data, "__dict__", {}).items() if name not in own and _is_setting(x)}
 
     def _parts(self, copy: SamplerCopy) -> tuple[Any, ...]:
         return copy.sampler, getattr(copy.sampler, "sampler", None), *with_inner([copy.sampler], self._loader.dataset)
@@ -162,6 +194,8 @@ def _samples(batches: list[Any]) -> list[Any]:
 def _key(value: Any) -> Any:
     if isinstance(value, int | float | str):
         return value
+    if type(value) is list and PLAIN.issuperset(map(type, value)):  # much faster
+        return tuple(value)
     if hasattr(value, "tolist"):
         return _key(value.tolist())
     if isinstance(value, list | tuple | range | dict):

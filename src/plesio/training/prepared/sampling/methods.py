@@ -1,0 +1,42 @@
+"""Reads from an object's code which attributes its methods change. The answer is the same in all learners and epochs."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from typing import Any
+
+REFILLING = {"clear", "extend", "fill", "fill_", "zero_"}  # calls that change a container
+REWINDING = "reset", "refill", "rewind", "set_", "shuffle"  # `__init__` and the script may both call such methods
+
+
+def _instructions(owner: Any, *methods: str) -> dict[str, list[dis.Instruction]]:
+    """Return the instructions of these methods, and of the object's methods that they call, by the method's name."""
+    found, waiting = dict[str, list[dis.Instruction]](), list(methods)
+    while waiting:
+        if (name := waiting.pop()) not in found and inspect.isfunction(method := getattr(type(owner), name, None)):
+            for code in (codes := [method.__code__]):
+                codes += filter(inspect.iscode, code.co_consts)
+                found.setdefault(name, []).extend(dis.get_instructions(code))
+                waiting += code.co_names
+    return found
+
+
+def assigned(owner: Any, *methods: str) -> set[str]:
+    """Return the attributes that these methods assign, and "[]" if they change a container."""
+    steps = [step for method in _instructions(owner, *methods).values() for step in method]
+    refills = any(x.opname in ("STORE_SUBSCR", "STORE_SLICE") or str(x.argval) in REFILLING for x in steps)
+    return {x.argval for x in steps if x.opname == "STORE_ATTR"} | ({"[]"} if refills else set())
+
+
+def script_may_rewind(sampler: Any) -> bool:
+    """Return whether the script may rewind this unused sampler between its loops. Without that, a second loop may never end.
+
+    The signs are a public method that changes the sampler, or an empty set, which probably collects the used samples.
+    """
+    if any(isinstance(value, set) and not value for value in getattr(sampler, "__dict__", {}).values()):
+        return True
+    others = {*_instructions(sampler, "__iter__", "__len__"), "state_dict", "load_state_dict"}
+    others |= {name for name in _instructions(sampler, "__init__") if not name.startswith(REWINDING)}
+    public = [name for name in dir(type(sampler)) if not name.startswith("_") and name not in others]
+    return bool(assigned(sampler, *public) - {"epoch", "_epoch"})
