@@ -13,7 +13,7 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
-from torch.utils.data import ChainDataset, DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, ChainDataset, DataLoader, IterableDataset
 
 from plesio.records import NO_PART, DataPosition
 from plesio.training.prepared.accelerated import AcceleratedLoader
@@ -524,3 +524,17 @@ def test_a_schedule_with_a_call_in_each_batch_does_not_overtake_the_batches_afte
                 learner.train()
             scheduler.step()
     assert scheduler.last_epoch == pytest.approx(4 * SAMPLES / 2, abs=4)
+
+
+@pytest.mark.parametrize("options", [
+    {"batch_sampler": BatchSampler(itertools.cycle(range(40)), 4, True)},
+    {"sampler": BatchSampler(itertools.cycle(range(40)), 4, True), "batch_size": None},
+    {"batch_sampler": itertools.repeat([0, 1, 2, 3])},
+    {"batch_sampler": itertools.repeat([0, 1, 2, 3]), "collate_fn": lambda samples: tuple(zip(*samples, strict=True))},
+    {"batch_sampler": itertools.repeat([0, 1, 2, 3]), "collate_fn": lambda samples: [{"image": x} for x in samples]},
+])  # fmt: skip
+def test_each_sample_of_an_endless_batch_sampler_is_a_token(options: dict[str, Any]) -> None:
+    learner: Any = Learner(Dealer(), 0, DataLoader(numbers(), **options))
+    for _ in itertools.islice(learner.loaders[0], 5):
+        learner.train()
+    assert learner.script.engine.tokens == 20

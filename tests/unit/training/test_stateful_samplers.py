@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler, get_worker_info
 
 from plesio.training.prepared.order import BatchOrder, load
 from plesio.training.protocol import WRONG_SAMPLES
+from plesio.training.tensors.seeds import separate
 from tests.unit.training.test_prepared_loader import Dealer, Learner, numbers
 
 
@@ -190,6 +191,12 @@ def test_a_resumed_learner_does_not_compare_a_sampler_that_set_epoch_has_shuffle
     assert first and BatchOrder(loader).checksum(resumed=True) in (0, first)
 
 
+def test_a_resumed_learner_does_not_compare_samples_that_depend_on_the_epoch() -> None:
+    vars(data := numbers())["current_epoch"] = 3
+    order = BatchOrder(DataLoader(data + data))
+    assert order.checksum() and not order.checksum(resumed=True)
+
+
 class WorkerSeeds(Dataset[int]):
     def __getitem__(self, index: int) -> int:
         return int(getattr(get_worker_info(), "seed", 0))
@@ -197,8 +204,9 @@ class WorkerSeeds(Dataset[int]):
 
 def test_a_loaders_generator_gives_each_learners_workers_their_own_seeds() -> None:
     seeds = []
-    for learner in (0, 1, 0):
-        torch.manual_seed(learner)
+    for rank, learner in enumerate((0, 1, 0)):
+        separate(learner, 0)
+        torch.manual_seed(rank)  # the ranks of one learner may need the same samples, however they seed torch
         loader = DataLoader(WorkerSeeds(), num_workers=1, generator=torch.Generator().manual_seed(0), timeout=120)
         seeds += [int(batch) for _ in range(2) for batch in load(loader, [[0]])]
     assert len(set(seeds)) == 4 and seeds[:2] == seeds[4:]

@@ -199,6 +199,8 @@ class BatchOrder:
         parts: tuple[Any, ...] = (self._loader.batch_sampler, self._loader.sampler)
         if resumed and any(isinstance(part, (list, tuple, np.ndarray, torch.Tensor)) for part in parts):
             return 0
+        if resumed and _knows_epoch(self._loader.dataset):
+            return 0
         parts += tuple(samplers_of(self._loader))
         if resumed and any(hasattr(x, "set_epoch") and not (only_shuffles(x) or is_seedable(x)) for x in parts):
             return 0  # its `set_epoch` may have changed more than the attribute `epoch`
@@ -240,6 +242,13 @@ class BatchOrder:
             with shared(0), suppress(NotImplementedError, TypeError):  # a data set may only have `__getitems__`
                 found.add(describe([self._loader.dataset[key] for key in keys]))
         return crc32(found.pop().encode()) if len(found) == 1 else 0
+
+
+def _knows_epoch(data: Any) -> bool:
+    """Return whether a data set has an attribute such as `epoch` or `current_epoch`, on which its samples may depend."""
+    if isinstance(data, Subset | ConcatDataset):
+        return any(map(_knows_epoch, [getattr(data, "dataset", None), *getattr(data, "datasets", ())]))
+    return any(name.endswith("epoch") and not name.endswith("per_epoch") for name in getattr(data, "__dict__", ()))
 
 
 def describe(samples: list[Any]) -> str:

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from plesio.processes import logs
 from plesio.records import NO_PART
+from plesio.training.prepared.batches import samples_in
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import BatchOrder, describe, load
 from plesio.training.prepared.place import is_for_loop, loop_counters
@@ -120,7 +121,7 @@ class SplitLoader(PreparedLoader):
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
             for batch in part if turn else self._until_counted(self._after_missed(part)):
-                self._count(self._loader.batch_size or 1, batch)
+                self._count(samples_in(batch, self._loader), batch)
                 if script.late and not script.ignores_steps:  # a replay ends only with an ignored step
                     script.ignore_next(1)
                 self._left = script.activity != before and script.passes == 1 and not script.replaying

@@ -15,6 +15,7 @@ import torch
 from plesio.processes.launcher import SEED_VARIABLE
 
 GENERATORS = torch.Generator, random.Random, np.random.Generator, np.random.RandomState
+_learner = [0, 0]  # the arguments of `separate`; like the global generators, they belong to the process
 
 
 def mix(*numbers: int) -> int:
@@ -28,6 +29,7 @@ def separate(index: int, version: int) -> None:
     The first learner of a new run keeps the numbers of the script. `version`: how many rounds the run had before the
     learner joined; so a learner that comes back does not repeat its numbers.
     """
+    _learner[:] = index, version
     if index == 0 and version == 0:
         return
     torch.manual_seed(mix(torch.initial_seed(), index, version))
@@ -53,7 +55,7 @@ def separate_unused() -> None:
 def separated(generator: torch.Generator) -> torch.Generator:
     """Return a new generator that differs between learners, and between calls. Draws a number from `generator`."""
     drawn = int(torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator))
-    return torch.Generator(generator.device).manual_seed(mix(drawn, torch.initial_seed()))
+    return torch.Generator(generator.device).manual_seed(mix(drawn, *_learner))
 
 
 def has_generator(owner: Any) -> bool:
