@@ -50,11 +50,20 @@ def copy_version(new: Any, module: Any) -> None:
     """Load the weights of `new` into a module. A classifier of transformers also gets the `problem_type` of `new`."""
     is_inference = any(x.is_inference() for x in (*module.parameters(), *module.buffers()))  # only that mode may change them
     with sys.modules["torch"].inference_mode() if is_inference else contextlib.nullcontext():
-        module.load_state_dict(new.state_dict())
+        _load_state(new.state_dict(), module)
     sys.modules["torch"].clear_autocast_cache()  # an open `autocast` block would go on with its copies of the old weights
     module = getattr(module, "_orig_mod", module)  # the model inside a result of torch.compile
     if hasattr(type(module), "base_model_prefix") and (kind := getattr(getattr(new, "config", None), "problem_type", None)):
         module.config.problem_type = kind
+
+
+def _load_state(state: dict[str, Any], module: Any) -> None:
+    """Like `load_state_dict`, but also copy the scales of 4-bit layers, which bitsandbytes saves but does not load."""
+    if weights := tuple(name.partition("quant_state.")[0] for name in state if ".quant_state.bitsandbytes" in name):
+        for name, tensor in module.state_dict().items():
+            if name.startswith(weights):
+                tensor.copy_(state.pop(name))
+    module.load_state_dict(state)
 
 
 def training_warning(model: Any) -> str:

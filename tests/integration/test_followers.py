@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import signal
 import threading
@@ -119,7 +120,17 @@ def test_a_model_inside_autocast_computes_with_the_new_version(start: Start) -> 
 
 def test_a_follower_loads_the_runs_extra_state(start: Start) -> None:
     start(zeros(), nn.Sequential(WithExtraState(7))).follow(nn.Identity(), nn.Sequential(layer := WithExtraState(1)))
-    assert layer.scale == 7
+    assert layer.scale == 7 and layer.mean.tolist() == [7, 7]
+
+
+def test_a_follower_keeps_the_sums_of_its_own_metric(start: Start) -> None:
+    trained, model = zeros(), zeros()
+    for owner in (trained, model):
+        owner.add_module("score", metric := importlib.import_module("torchmetrics").MeanMetric())
+        metric.persistent(True)
+    metric.update(3.0)
+    start(trained).follow(model)
+    assert metric.compute() == 3.0
 
 
 def test_a_follower_refuses_values_that_it_cannot_load(start: Start) -> None:

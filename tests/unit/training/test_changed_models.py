@@ -14,6 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import BertConfig, BertForSequenceClassification, BertModel
 
 from plesio.errors import UserError
+from plesio.torch_modules import copy_version
 from plesio.training.learner.replica import Replica
 from plesio.training.prepared.changes import ModelChanges
 from plesio.training.prepared.order import load
@@ -196,12 +197,13 @@ class WithExtraState(nn.Linear):
     def __init__(self, scale: float, dtype: torch.dtype = torch.float32) -> None:
         super().__init__(2, 2)
         self.scale, self.dtype = scale, dtype
+        self.register_buffer("mean", torch.full((2,), scale))
 
     def get_extra_state(self) -> torch.Tensor:
         return torch.tensor(self.scale, dtype=self.dtype)
 
     def set_extra_state(self, state: torch.Tensor) -> None:
-        self.scale = state.item()
+        self.scale, self.mean = state.item(), torch.zeros(2, dtype=torch.int64)
 
 
 @pytest.mark.parametrize(("dtype", "scale"), [(torch.float32, 7), (torch.uint8, 1)])
@@ -210,6 +212,18 @@ def test_a_learner_takes_the_runs_extra_state_unless_it_could_be_a_pickle(dtype:
     first, second = (Replica([x], [torch.optim.SGD(x.parameters())], None) for x in models)
     second.load(torch.zeros(6), first.state_tensors())
     assert models[1].scale == scale and ("trains with its own value" in capsys.readouterr().err) == (scale == 1)
+    assert second.buffers["mean"] is models[1].mean and models[1].mean.tolist() == [7, 7]
+
+
+def test_a_served_model_takes_the_scales_that_its_4_bit_layers_do_not_load() -> None:
+    def build(scale: float) -> nn.Module:
+        layer: Any = nn.Linear(2, 2)
+        further = {"weight.absmax": torch.tensor(scale), "weight.quant_state.bitsandbytes__nf4": torch.zeros(1)}
+        layer.register_state_dict_post_hook(lambda _, state, *__: state.update(further))
+        return layer  # type: ignore[no-any-return]
+
+    copy_version(new := build(7.0), served := build(1.0))
+    torch.testing.assert_close(served.state_dict(), new.state_dict())
 
 
 def test_extra_state_that_changes_causes_one_warning(capsys: Any) -> None:

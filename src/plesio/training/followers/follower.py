@@ -236,9 +236,11 @@ class Follower:
         due = [(own, new) for own, new in pairs if id(new) not in loaded or loading.stamp(own) not in self._stamps]
 
         def switch() -> None:
-            extra_states.load(self._models, tensors)
             loading.copy(due)
             self._stamps = {loading.stamp(own) for own, _ in pairs}
+            if extra_states.load(self._models, tensors):  # `set_extra_state` may read tensors, and may replace them
+                now = loading.match(self._models, without_files(tensors))
+                loading.copy([(own, new) for own, new in now if loading.stamp(own) not in self._stamps])
             for config, kind in problem_types:
                 config.problem_type = kind
             self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors

@@ -20,6 +20,7 @@ from plesio.training.tensors.models import (
     by_file,
     config_of,
     file_of,
+    full_name,
     in_words,
     inner_config,
     merged_adapters,
@@ -87,11 +88,22 @@ def _refuse_copies(models: Sequence[torch.nn.Module], kept: Mapping[str, Tensor]
     """Raise ModelMismatch if a new value would only reach a temporary tensor, which `state_dict` has made."""
     lasting = {id(x) for model in models for x in (*model.parameters(), *model.buffers())}
     if others := {name: x for name, x in kept.items() if id(x) not in lasting}:
-        again, holders = tensors_of(models, ()).kept, extra_states.holders(models)
+        again, holders, metrics = tensors_of(models, ()).kept, extra_states.holders(models), _metric_states(models)
         for name, tensor in others.items():
             is_lost = again[name].data_ptr() != tensor.data_ptr() and not extra_states.can_take(holders.get(name), tensor)
-            if is_lost and extra_states.differs(tensor, weights[name]):
+            if is_lost and name not in metrics and extra_states.differs(tensor, weights[name]):
                 raise ModelMismatch(ONLY_A_COPY.format(in_words(name)))
+
+
+def _metric_states(models: Sequence[torch.nn.Module]) -> set[str]:
+    """Return the names of the sums of torchmetrics. They belong to the program that measures, and not to the run."""
+    return {
+        full_name(number, f"{path}.{key}".removeprefix("."))
+        for number, model in enumerate(models)
+        for path, module in model.named_modules(remove_duplicate=False)
+        if hasattr(type(module), "metric_state")
+        for key in vars(module).get("_defaults", ())
+    }
 
 
 def stamp(tensor: Tensor) -> tuple[int, int]:

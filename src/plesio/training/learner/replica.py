@@ -241,9 +241,10 @@ class Replica:
         `flat`: the file's parameters, (n,). `tensors`: all tensors of the file, by name. `in_flight`: see `advance`.
         """
         self._check_shapes()
-        buffers.write({name: tensors[buffers.PREFIX + name] for name in self.buffers}, self.buffers)
+        values = {name: tensors[buffers.PREFIX + name] for name in self.buffers}
         if self._frozen_sums is None:  # later loads must not reset what the script has set since `prepare`
-            extra_states.load_or_warn(self.models, self.buffers)
+            self.buffers |= extra_states.load_in_learner(self.models, self.buffers, values)
+        buffers.write(values, self.buffers)
         self._remember_buffers()
         self.base.copy_(flat)
         if keep_work:
