@@ -41,6 +41,7 @@ def check(path: Path) -> None:
 def make_folder(folder: Path, mode: int = 0o777) -> None:
     """Create a folder if it is missing. Raises UserError as `check` does, and OSError."""
     check(folder)
+    check_way(Path(os.path.normpath(folder)))  # the first check ends at a missing part, as in `missing/../link`
     folder.mkdir(mode, parents=True, exist_ok=True)
     check_way(folder, must_exist=True)  # another user may have been faster, and can move that path away and back
     check(folder)

@@ -293,6 +293,15 @@ def test_a_planted_link_is_refused_before_it_is_resolved(public: Path, tmp_path:
         from_anywhere(f"{public}/job.py:f")
 
 
+@as_root
+def test_no_folder_is_made_through_a_planted_link_after_a_missing_part(public: Path, tmp_path: Path) -> None:
+    (public / "to-mine").symlink_to(tmp_path)
+    os.lchown(public / "to-mine", STRANGER, STRANGER)
+    with pytest.raises(UserError):
+        permissions.make_folder(public / "missing/../to-mine/new")
+    assert not (tmp_path / "new").exists()
+
+
 def test_a_folder_that_is_moved_away_for_the_check_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "mkdir", lambda *_, **__: None)  # the path exists only during this call
     with pytest.raises(FileNotFoundError):
