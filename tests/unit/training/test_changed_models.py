@@ -215,6 +215,14 @@ def test_a_learner_takes_the_runs_extra_state_unless_it_could_be_a_pickle(dtype:
     assert second.buffers["mean"] is models[1].mean and models[1].mean.tolist() == [7, 7]
 
 
+def test_a_learner_keeps_the_extra_state_of_its_own_checkpoint() -> None:
+    trained, resumed = WithExtraState(7), WithExtraState(1)
+    (optimizer := torch.optim.SGD(resumed.parameters())).state[resumed.bias] = {"momentum_buffer": torch.zeros(2)}
+    tensors = Replica([trained], [torch.optim.SGD(trained.parameters())], None).state_tensors()
+    Replica([resumed], [optimizer], None).load(torch.zeros(6), tensors)
+    assert resumed.scale == 1
+
+
 def test_a_served_model_takes_the_scales_that_its_4_bit_layers_do_not_load() -> None:
     def build(scale: float) -> nn.Module:
         layer: Any = nn.Linear(2, 2)

@@ -530,7 +530,7 @@ def test_a_schedule_with_a_call_in_each_batch_does_not_overtake_the_batches_afte
     {"batch_sampler": BatchSampler(itertools.cycle(range(40)), 4, True)},
     {"sampler": BatchSampler(itertools.cycle(range(40)), 4, True), "batch_size": None},
     {"batch_sampler": itertools.repeat([0, 1, 2, 3])},
-    {"batch_sampler": itertools.repeat([0, 1, 2, 3]), "collate_fn": lambda samples: tuple(zip(*samples, strict=True))},
+    {"batch_sampler": itertools.repeat([0, 1, 2, 3]), "collate_fn": lambda samples: torch.zeros(50, len(samples))},
     {"batch_sampler": itertools.repeat([0, 1, 2, 3]), "collate_fn": lambda samples: [{"image": x} for x in samples]},
 ])  # fmt: skip
 def test_each_sample_of_an_endless_batch_sampler_is_a_token(options: dict[str, Any]) -> None:

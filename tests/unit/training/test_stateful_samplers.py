@@ -69,36 +69,51 @@ def test_a_sampler_that_the_script_positions_does_not_advance_twice() -> None:
         def seek(self, at: int) -> None:
             self.at = at
 
-    order = BatchOrder(loader_of(sampler := Positioned()))
+    class Inherits(Positioned):
+        @torch.no_grad()
+        def seek(self, at: int) -> None:
+            super().seek(at)
+
+    order = BatchOrder(loader_of(sampler := Inherits()))
     for epoch in range(3):
         sampler.seek(20 * epoch)
         assert epoch_of(order, epoch)[0] == 20 * epoch
 
 
-def test_a_sampler_gets_no_second_loop_without_the_script_clearing_its_set() -> None:
-    sizes = []
+@pytest.mark.parametrize("marks", [set(), [False] * 20, np.zeros(20, bool), torch.zeros(20, dtype=torch.bool)])
+def test_a_sampler_gets_no_second_loop_without_the_script_clearing_its_marks(marks: Any) -> None:
+    starts = []
 
     class Rejects(Cursor):
         def __init__(self) -> None:
-            self.used: set[int] = set()
+            super().__init__()
+            self.used = marks
 
         def __iter__(self) -> Iterator[int]:
-            sizes.append(len(self.used))  # a real one would search for an unused sample without end
-            self.used.update(range(20))
-            return iter(self.used)
+            starts.append(self.at)  # in a second loop, a real one would search for an unused sample without end
+            return super().__iter__()
 
-    assert epoch_of(BatchOrder(loader_of(Rejects())), 2) and not any(sizes)
+    assert epoch_of(BatchOrder(loader_of(Rejects())), 2) and not any(starts)
 
 
-def test_a_sampler_that_advances_its_data_set_gets_no_further_loops() -> None:
+@pytest.mark.parametrize("in_dict", [False, True])
+def test_a_sampler_that_advances_its_data_set_gets_no_further_loops(in_dict: bool) -> None:
     class NextShard(Cursor):
         def __iter__(self) -> Iterator[int]:
             data["shard"] = data.get("shard", -1) + 1
             yield data["shard"]
 
     data = vars((loader := loader_of(NextShard())).dataset)
+    data = data.setdefault("positions", {}) if in_dict else data
     order = BatchOrder(loader)
     assert [epoch_of(order, epoch) for epoch in range(3)] == [[0], [1], [2]]
+
+
+def test_a_sampler_that_its_data_set_holds_gets_no_further_loops() -> None:
+    loader = loader_of(Cursor())
+    vars(loader.dataset)["sampler"] = loader.sampler
+    order = BatchOrder(loader)
+    assert [epoch_of(order, epoch)[0] for epoch in range(3)] == [0, 20, 40]
 
 
 def test_a_reloaded_loader_does_not_read_all_earlier_epochs_again() -> None:

@@ -38,8 +38,8 @@ MERGED = (
     "while a model follows a run: call `unmerge_adapter()` with PEFT, or pass `merge_weights=False` with loralib"
 )
 ONLY_A_COPY = (
-    "plesio cannot load the run's {}, because the model's `state_dict()` returns only a copy of it. Remove the hook that "
-    "copies it, or keep it in a buffer. An extra state needs `set_extra_state`, and must not consist of bytes"
+    "plesio cannot load the run's {}, because the model's `state_dict()` returns only a copy of it. Build the model with "
+    "the run's value, or keep that in a buffer. An extra state needs `set_extra_state`, and must not consist of bytes"
 )
 STILL_PINNED = (
     "a new version waits until no `with weights.pinned()` block is under way. If such a block contains an `await`, the "

@@ -57,7 +57,7 @@ class Replica:
         fragment: bool = False,
     ) -> None:
         self.models, self._configs = models, UploadedConfigs(models)
-        self.evaluate = evaluate
+        self.evaluate, self._has_checkpoint = evaluate, any(getattr(x, "state", None) for x in optimizers)
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers = buffers.copy(self.buffers)
@@ -242,7 +242,7 @@ class Replica:
         """
         self._check_shapes()
         values = {name: tensors[buffers.PREFIX + name] for name in self.buffers}
-        if self._frozen_sums is None:  # later loads must not reset what the script has set since `prepare`
+        if self._frozen_sums is None and not self._has_checkpoint:  # otherwise, the script may have a newer extra state
             self.buffers |= extra_states.load_in_learner(self.models, self.buffers, values)
         buffers.write(values, self.buffers)
         self._remember_buffers()

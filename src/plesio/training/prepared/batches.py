@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from plesio.errors import UserError
@@ -92,20 +92,6 @@ def size_of(batch: Any) -> int:
     """Guess how many samples a batch has: the length of its first tensor, or 1 if it has no tensor."""
     first = next(_tensors(batch), None)
     return len(first) if first is not None and first.dim() else 1
-
-
-def samples_in(batch: Any, loader: DataLoader[Any]) -> int:
-    """Estimate how many samples a loader has put into a batch. With `batch_sampler=`, `loader.batch_size` is None."""
-    sampler = loader._index_sampler
-    if isinstance(sampler, BatchSampler) and isinstance(size := getattr(sampler, "batch_size", None), int):
-        return size
-    if loader.batch_size or loader.batch_sampler is None:
-        return loader.batch_size or 1
-    first = batch[0] if isinstance(batch, list | tuple) and batch else None
-    if isinstance(first, Mapping) and all(isinstance(part, Mapping) and part.keys() == first.keys() for part in batch):
-        return len(batch)  # the samples were not collated, as in detectron2
-    is_listed = isinstance(first, list | tuple) and all(type(x) is type(first) and len(x) == len(first) for x in batch)
-    return len(batch[0]) if is_listed else size_of(batch)
 
 
 def kept_samples(batch: Any, samples: list[Any]) -> int:

@@ -23,6 +23,25 @@ def count_of(samples: Any) -> int:
     return len(samples) if isinstance(samples, (list, tuple, range)) or getattr(samples, "ndim", 0) > 0 else 1
 
 
+class MeanSize:
+    """Estimates the sizes of batches from what a sampler has chosen. A collated batch does not reliably show its size."""
+
+    def __init__(self) -> None:
+        self._samples = self._batches = 0
+        self._rest = 0.0  # what rounding has left out so far
+
+    def add(self, samples: Any) -> Any:
+        """Count the samples of a batch, and return them."""
+        self._samples, self._batches = self._samples + count_of(samples), self._batches + 1
+        return samples
+
+    def take(self) -> int:
+        """Return the mean size, rounded so that the sum of all results stays right; 1 if there is no sampler."""
+        self._rest += self._samples / self._batches if self._batches else 1
+        self._rest -= (size := round(self._rest))
+        return size
+
+
 class DrawnBatch(NamedTuple):
     unit: UnitId
     of_unit: range  # the numbers of all batches of the unit

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from plesio.processes import logs
 from plesio.records import NO_PART
-from plesio.training.prepared.batches import samples_in
+from plesio.training.prepared.drawn import MeanSize
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import BatchOrder, describe, load
 from plesio.training.prepared.place import is_for_loop, loop_counters
@@ -67,7 +67,7 @@ class SplitLoader(PreparedLoader):
         self.warns_of_break = True  # False after that warning, or if a trainer knows which epochs are over
         self._left = False  # whether the script has trained only with this loader, and left the last pass early
         self._reads_ahead = False  # whether a replay has shown that the script gets batches before it trains on earlier ones
-        self._loops = 0
+        self._loops, self._size = 0, MeanSize()
         self._needs_own_part = False  # whether a trainer splits all its training loaders; `begin_at` sets it
         self._skipped_at: object = None  # the result of `_iteration` after the last pass that was skipped
         self._is_repeated = False  # whether the script has begun the next pass in the same iteration
@@ -121,7 +121,7 @@ class SplitLoader(PreparedLoader):
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
             for batch in part if turn else self._until_counted(self._after_missed(part)):
-                self._count(samples_in(batch, self._loader), batch)
+                self._count(self._loader.batch_size or self._size.take(), batch)
                 if script.late and not script.ignores_steps:  # a replay ends only with an ignored step
                     script.ignore_next(1)
                 self._left = script.activity != before and script.passes == 1 and not script.replaying
@@ -298,14 +298,15 @@ class SplitLoader(PreparedLoader):
                 part.__dict__["dataset"] = EveryNth(loader.dataset, (index + turn) % count, count, self._checksum)
                 yield part
             return
+        size = self._size = MeanSize()
         if is_endless(loader):
             for turn in range(count):  # a sampler without a length may end nevertheless
-                yield load(loader, self._order.endless((index + turn) % count, count))
+                yield load(loader, map(size.add, self._order.endless((index + turn) % count, count)))
             return
         found = self._order.batches(mix(self._script.engine.participant.units.seed, self._number), epoch)
         own = [(index + turn) % len(found) for turn in range(0, len(found), count)]  # the same length for each learner
-        yield load(loader, [found[n] for n in own])
-        yield load(loader, [samples for n, samples in enumerate(found) if n not in own])
+        yield load(loader, [size.add(found[n]) for n in own])
+        yield load(loader, [size.add(samples) for n, samples in enumerate(found) if n not in own])
 
 
 def _copied(batch: Any) -> Any:

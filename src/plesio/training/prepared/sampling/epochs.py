@@ -36,6 +36,7 @@ MOVED_TWICE = (
     f"that position, it advances twice, and {WRONG_SAMPLES}. Then set it in a method of the sampler, such as `set_epoch`"
 )
 PLAIN = {int, str, np.int64, np.int32}  # samples that can be compared as they are
+SHORT = 10_000  # entries; see `_data_state`
 MARGIN = 8  # samples; a smaller difference between two epochs can be chance
 
 
@@ -92,10 +93,12 @@ class SamplerEpochs:
     def _read_first(self, seed: int, since: int) -> list[Any]:
         """Read the sampler's first epoch. Keep the copy for `_examine`, if further loops over it are safe."""
         copy = self.copy()
-        if not copy.objects or self._continues is not None or any(map(script_may_rewind, self._parts(copy))):
+        parts = [part for part in self._parts(copy) if part is not None]
+        is_whole = set(map(id, parts)) <= set(map(id, copy.objects))  # a sampler that the data set holds is not copied
+        if not is_whole or self._continues is not None or any(map(script_may_rewind, parts)):
             return self._read_new(copy, seed, since)
-        settings, batches = self._settings(), self._read_new(copy, seed, since)
-        if settings == self._settings():
+        before, batches = self._data_state(), self._read_new(copy, seed, since)
+        if before == self._data_state():
             self._used = UsedCopy(copy, seed, since, _samples(batches))
         else:  # each further loop would advance the data set
             self._continues = False
@@ -166,6 +169,12 @@ class SamplerEpochs:
         """Return the numbers, texts and tuples of the data set, except those that its `__getitem__` sets, as for a cache."""
         own = assigned(data := self._loader.dataset, "__getitem__", "__len__")
         return {name: x for name, x in getattr(data, "__dict__", {}).items() if name not in own and _is_setting(x)}
+
+    def _data_state(self) -> object:
+        """Return the `_settings`, and the short lists and dicts of the data set, in which a sampler may keep positions."""
+        values = getattr(self._loader.dataset, "__dict__", {}).values()
+        short = (x.values() if type(x) is dict else x for x in values if type(x) in (list, dict) and len(x) <= SHORT)
+        return self._settings(), [[n for n in numbers if type(n) is int] for numbers in short]
 
     def _parts(self, copy: SamplerCopy) -> tuple[Any, ...]:
         return copy.sampler, getattr(copy.sampler, "sampler", None), *with_inner([copy.sampler], self._loader.dataset)
