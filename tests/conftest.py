@@ -97,7 +97,12 @@ def stop_being_a_worker() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def forget_prepared_scripts() -> Iterator[None]:
     """Keep a test's prepared scripts from slowing down later tests. Such a script lives until its process ends."""
+    schedulers = sys.modules.get("torch.optim.lr_scheduler")
+    names = ("Optimizer", "LRScheduler", "SequentialLR", "ChainedScheduler") if schedulers else ()
+    constructors = [(kind := getattr(schedulers, name), kind.__init__) for name in names]
     yield
+    for kind, constructor in constructors:  # each script wraps them; a thousand wrappers would exceed the recursion limit
+        kind.__init__ = constructor
     losses = sys.modules.get("plesio.training.prepared.losses")
     if losses and losses._listeners.cache_info().currsize and losses._listeners():
         losses._listeners().clear()  # otherwise each later backward pass would call all these listeners
