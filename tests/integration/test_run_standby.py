@@ -84,6 +84,7 @@ def test_a_run_on_s3_with_tls_is_handed_over_and_shows_no_secret(
     pin_lease(postgres, "first")
     standby = start("b", STANDBY)
     says(leader, "standbys of this run: 127.0.0.1")
+    says(standby, "a take-over waits up to 60 s")  # because of the pinned lease
     for pid in set(standby.processes()) - {standby.process.pid}:
         assert PASSWORD not in visible_text(pid)
     leader.process.terminate()

@@ -10,10 +10,11 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
+from plesio.journal.leadership import LEASE_S, UNTOUCHED_S
 from plesio.journal.store import Store
 
 WAITING, OVER = "waiting for the database", "the database works again"  # how the lines in the coordinator's log begin
-POLL_S = 0.5
+POLL_S, LEASE_POLL_S = 0.5, 2.0
 
 
 async def report_outages(folder: Path, store: Store, say: Callable[[str], None]) -> None:
@@ -34,3 +35,16 @@ async def report_outages(folder: Path, store: Store, say: Callable[[str], None])
                 said.clear()
                 risk = await store.risk()  # a promoted server may have no standby
                 say(f"{line}; warning: {risk}" if risk else line)
+
+
+async def report_lease(store: Store, say: Callable[[str], None]) -> None:
+    """Warn whenever the leader's lease ends so late that it delays a take-over, until cancelled."""
+    said = False
+    while True:
+        left_s = (await store.head()).expires_s - await store.now_s()
+        if said != (said := left_s > UNTOUCHED_S + LEASE_S) and said:
+            say(
+                f"warning: the leader's lease ends only in {left_s:.0f} s; the database's clock may have been set back. "
+                f"Until then, a take-over waits up to {UNTOUCHED_S:.0f} s, also after a restart of all hosts"
+            )
+        await asyncio.sleep(LEASE_POLL_S)

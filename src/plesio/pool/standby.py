@@ -17,9 +17,8 @@ from typing import Any
 from plesio.errors import UserError
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
-from plesio.journal.leadership import LEASE_S, UNTOUCHED_S
 from plesio.journal.lease import POLL_S, Candidate, wait_for_store
-from plesio.journal.outages import report_outages
+from plesio.journal.outages import report_lease, report_outages
 from plesio.journal.store import Store
 from plesio.journal.urls import open_store, own_host, remember_store, store_of, url_of, warn_of_visible_password
 from plesio.pool.address import LEADER, disk_problem
@@ -126,7 +125,7 @@ async def track_leader(
         )
     tracking = _track(store, folder, token, own, local, say)
     reports = report_outages(folder, store, say), _report_disk(folder, say), _report_standbys(store, own, say)
-    warnings = _report_obstacle(own, say), _report_lease(store, say)
+    warnings = _report_obstacle(own, say), report_lease(store, say)
     await run_until(asyncio.Event(), tracking, *reports, *warnings, _report_hosts(store, own, with_tls, say))
 
 
@@ -154,18 +153,6 @@ async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], No
         alone = "this pool has no standby; to survive the loss of this machine, run `plesio up --standby` on another one"
         if said != (said := f"standbys of this pool: {addresses}" if addresses else alone):
             say(said)
-
-
-async def _report_lease(store: Store, say: Callable[[str], None]) -> None:
-    said = False
-    while True:
-        left_s = (await store.head()).expires_s - await store.now_s()
-        if said != (said := left_s > UNTOUCHED_S + LEASE_S) and said:
-            say(
-                f"warning: the leader's lease ends only in {left_s:.0f} s; the database's clock may have been set back. "
-                f"Until then, a take-over waits up to {UNTOUCHED_S:.0f} s, also after a restart of all hosts"
-            )
-        await asyncio.sleep(STANDBYS_S)
 
 
 async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:

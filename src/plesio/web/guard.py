@@ -11,7 +11,7 @@ import hmac
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Any
 
-from plesio.web.problems import Refusal, busy
+from plesio.web.problems import Refusal, busy, unavailable
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -60,6 +60,21 @@ class Guard:
         if scope["type"] != "http":
             await self.app(scope, receive, send)  # not a request: the server starts or stops the app
             return
+        has_begun = False
+
+        async def send_and_note(message: Message) -> None:
+            nonlocal has_begun
+            has_begun = True
+            await send(message)
+
+        try:
+            await self._handle(scope, receive, send_and_note)
+        except asyncio.CancelledError:  # the server stops; uvicorn would answer with status 500, and without JSON
+            if has_begun:
+                raise
+            await self.refuse(unavailable("the server is stopping; try again"), scope, receive, self._with_timeout(send))
+
+    async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:  # a request without the token counts toward no limit, and its body is not read
             if scope["path"] in self.without_token:
                 await self._run(scope, b"", receive, send)

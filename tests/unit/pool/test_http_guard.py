@@ -212,3 +212,14 @@ def test_a_connection_without_a_complete_request_is_closed(said: bytes) -> None:
         await serving
 
     asyncio.run(run())
+
+
+@in_loop
+async def test_a_request_that_waits_while_the_server_stops_gets_503() -> None:
+    caller = CompleteCaller(guard := Guard(app := App(), TOKEN, refused_by([])), b"")
+    work = asyncio.create_task(guard(caller.scope, caller.receive, caller.send))
+    await until(lambda: app.running == 1)
+    work.cancel()
+    await until(work.done)
+    assert caller.sent[0]["status"] == 503 and json.loads(caller.sent[1]["body"])["kind"] == "away"
+    assert (app.cancelled, guard.requests) == (1, 0)

@@ -91,7 +91,7 @@ def test_a_host_warns_once_of_a_lease_far_in_the_future(
 ) -> None:
     store, said = MemoryStore(), list[str]()
     monkeypatch.setattr(standby, "store_of", lambda _: store)
-    monkeypatch.setattr(standby, "STANDBYS_S", 0.0)
+    monkeypatch.setattr("plesio.journal.outages.LEASE_POLL_S", 0.0)
 
     async def track() -> None:
         await store.elect("127.0.0.1:1 (0)", lease_s)

@@ -19,7 +19,7 @@ import msgspec
 
 from plesio.errors import Fenced, JournalRewound, PlesioError, UserError
 from plesio.journal.leadership import LEASE_S
-from plesio.journal.outages import report_outages
+from plesio.journal.outages import report_lease, report_outages
 from plesio.journal.urls import store_of
 from plesio.processes import logs
 from plesio.processes.launcher import Exit
@@ -82,6 +82,7 @@ class FailoverSupervisor(Supervisor):
         try:
             self.spawn(self._watch_store((await self.store.head()).epoch))
             self.spawn(report_outages(self.plan.run_dir, self.store, self.say))
+            self.spawn(report_lease(self.store, self.say))
             await super().run()
         except FileNotFoundError as error:
             if self.lease_file.path.exists():
