@@ -158,6 +158,25 @@ def test_a_position_that_set_epoch_does_not_compute_gets_a_warning(moves: bool, 
     assert capsys.readouterr().err.count(WRONG_SAMPLES) == (not moves)
 
 
+def test_the_counter_of_a_wrapped_sampler_follows_the_epoch() -> None:
+    class Counts(Cursor):
+        def __iter__(self) -> Iterator[int]:
+            self.at += 1
+            yield self.at
+
+    class Wraps(Cursor):
+        def __init__(self) -> None:
+            self.inner = Counts()
+
+        def set_epoch(self, epoch: int) -> None:
+            self.epoch = epoch
+
+        def __iter__(self) -> Iterator[int]:
+            return iter(self.inner)
+
+    assert epoch_of(BatchOrder(loader_of(Wraps())), 3) == [4]
+
+
 def test_a_sampler_may_fill_one_list_again_and_again() -> None:
     class Reuses(Cursor):
         def __iter__(self) -> Iterator[list[int]]:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from plesio.processes import logs
 from plesio.training.protocol import NOT_IN_MODEL
+from plesio.training.tensors import extra_states
 from plesio.training.tensors.buffers import check_shape
 
 CHECK_EVERY = 64  # the number of steps between two searches for new tensors within a pass
@@ -68,8 +69,7 @@ class ModelChanges:
         self._named: set[tuple[int, str]] = set()  # the tensors that a warning has named
         self._told = False  # whether COPIED was printed
         self.due = True
-        modules = (x for model in models for x in model.modules())
-        self._extra = [(x, x.get_extra_state()) for x in modules if type(x).get_extra_state is not nn.Module.get_extra_state]
+        self._extra = [(x, x.get_extra_state()) for x in extra_states.holders(models).values()]
 
     def _slots(self) -> Iterator[Slot]:
         for prefix, module in (found for model in self._models for found in model.named_modules()):

@@ -43,13 +43,13 @@ def can_take(module: nn.Module | None, value: Tensor) -> bool:
 
 
 def differs(own: Tensor, value: Tensor) -> bool:
-    """Compare in the type of `own`. NaN equals NaN."""
+    """Return whether two tensors differ in the dtype of `own`. NaN equals NaN."""
     value = value.to(own)
     return own.shape != value.shape or not ((own == value) | (own.isnan() & value.isnan())).all()
 
 
 def load(models: Sequence[nn.Module], values: Mapping[str, Tensor]) -> list[str]:
-    """Give each module its value, if it can take it. Return the names of the loaded values."""
+    """Call `set_extra_state` of each module that `can_take` its value. Return the names of the loaded values."""
     loaded = []
     for name, module in holders(models).items():
         if name in values and isinstance(own := module.get_extra_state(), Tensor) and can_take(module, own):
@@ -62,7 +62,7 @@ def load(models: Sequence[nn.Module], values: Mapping[str, Tensor]) -> list[str]
 def load_in_learner(
     models: Sequence[nn.Module], own: Mapping[str, Tensor], values: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Load the extra states that differ from the run's. Return new entries for `own`, because that can replace buffers.
+    """Load the extra states that differ from the run's. Return new entries for `own`, because loading can replace buffers.
 
     `own`, `values`: the buffers of the learner and of the run. Raises UserError if the loading replaces a parameter.
     """
