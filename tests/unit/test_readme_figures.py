@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import operator
 import re
 from pathlib import Path
 from statistics import mean, median
@@ -33,19 +34,27 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     runs = [file["kills"] for file in load("churn*.json")]
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
-    assert len(runs) == 21
-    assert f"In 21 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert len(runs) == 22
+    assert f"In 22 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
+    assert f"in {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} runs also than plesio without them" in README
+
+
+def repeated(method: str, mbps: float) -> list[float]:
+    """Return the seconds in each repetition of the whole table. Further runs of single cells would bias a comparison."""
+    files = sorted(RESULTS.glob("links_text_again/*.json"))
+    return [seconds(method, mbps, x.stem)[0] for x in files if len(json.loads(x.read_text())["cells"]) == 12]
 
 
 def cell(method: str, mbps: float) -> str:
-    times = seconds(method, mbps)
+    times = repeated(method, mbps)
+    assert f"the same {len(times)} repetitions" in README
     middle, least, most = ("> 70" if x > 70.5 else f"{x:.0f}" for x in (median(times), min(times), max(times)))
     return middle if least == most else f"{middle} ({least} to {most})"
 
 
-def test_the_table_has_the_median_and_the_range_of_all_runs() -> None:
+def test_the_table_has_the_median_and_the_range_of_the_same_repetitions() -> None:
     for row in (
         [cell("default", mbps) for mbps in (100, 20, 5, 0)],
         [cell(f"ddp:powersgd{rank}-fp16", mbps) for rank, mbps in ((16, 100), (8, 20), (4, 5))],
@@ -54,7 +63,9 @@ def test_the_table_has_the_median_and_the_range_of_all_runs() -> None:
         [cell("ddp", 0)],
     ):
         assert f"| {' | '.join(row)} |" in README
-    assert median(seconds("default", 5)) > median(seconds("script:alone", 0))
+    for peer, words in ((("ddp:powersgd16-fp16", 100), "PowerSGD won"), (("script:alone", 0), "it won")):
+        assert f"{words} {sum(map(operator.lt, repeated(*peer), repeated('default', 100)))} of the 19" in README
+    assert median(repeated("default", 5)) > median(repeated("script:alone", 0))
     assert "At 5 Mbit/s, **plesio is slower than one machine alone**" in README
     tuned = seconds("script:averaging75", 5)
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
@@ -64,8 +75,8 @@ def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap(
     older = {"", "again", "third", "fourth", "fifth", "sixth", "seventh", "eighth", "ninth"}
     files = [path.stem for path in RESULTS.glob("links_text*/longer*.json") if path.stem.partition("_")[2] not in older]
     peer, own = ([x for file in files for x in seconds(name, 20, file, 2.2)] for name in ("ddp:powersgd8-fp16", "default"))
-    assert len(peer) == len(own) == 9 and max(peer) < min(own)
-    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the nine runs" in README
+    assert len(peer) == len(own) == 10 and max(peer) < min(own)
+    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the ten runs" in README
 
 
 def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
