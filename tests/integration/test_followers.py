@@ -154,6 +154,19 @@ def test_the_next_version_restores_frozen_weights_that_the_program_has_replaced(
     assert torch.equal(model.bias, trained.bias)
 
 
+def test_a_follower_calls_the_hooks_of_load_state_dict_with_each_version(start: Start) -> None:
+    def convert(layer: Any, _keys: object) -> None:
+        layer.cached = layer.weight.detach().clone()
+        layer.bias.data *= 2
+
+    trained, model = nn.Linear(2, 2), nn.Sequential(layer := nn.Linear(2, 2))
+    trained.bias.requires_grad_(False)
+    layer.register_load_state_dict_post_hook(convert)
+    weights = (run := start(nn.Sequential(trained))).follow(model)
+    reach(weights, run.step())
+    assert torch.equal(vars(layer)["cached"], layer.weight) and torch.equal(layer.bias, 2 * trained.bias)
+
+
 def test_an_interrupted_update_leaves_a_whole_version(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     run, model, copy = start(zeros()), zeros(), loading.copy
     weights = run.follow(model)

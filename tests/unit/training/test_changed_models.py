@@ -206,10 +206,11 @@ class WithExtraState(nn.Linear):
         self.scale, self.mean = state.item(), torch.zeros(2, dtype=torch.int64)
 
 
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adagrad])
 @pytest.mark.parametrize(("dtype", "scale"), [(torch.float32, 7), (torch.uint8, 1)])
-def test_a_learner_takes_the_runs_extra_state_unless_it_could_be_a_pickle(dtype: Any, scale: int, capsys: Any) -> None:
+def test_a_learner_takes_the_runs_extra_state_unless_it_is_bytes(kind: Any, dtype: Any, scale: int, capsys: Any) -> None:
     models = WithExtraState(7, dtype), WithExtraState(1, dtype)
-    first, second = (Replica([x], [torch.optim.SGD(x.parameters())], None) for x in models)
+    first, second = (Replica([x], [kind(x.parameters())], None) for x in models)
     second.load(torch.zeros(6), first.state_tensors())
     assert models[1].scale == scale and ("trains with its own value" in capsys.readouterr().err) == (scale == 1)
     assert second.buffers["mean"] is models[1].mean and models[1].mean.tolist() == [7, 7]

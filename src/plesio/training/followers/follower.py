@@ -232,7 +232,8 @@ class Follower:
         pairs = loading.match(self._models, without_files(tensors))
         problem_types, self.end_tokens = loading.match_configs(self._models, tensors), loading.end_tokens(tensors)
         self.unused_models = loading.further_models(len(self._models), without_files(tensors))
-        loaded = set(map(id, self._frozen[1].values()))
+        hooks = loading.load_hooks(self._models)
+        loaded = set() if hooks else set(map(id, self._frozen[1].values()))  # a hook may change frozen weights
         due = [(own, new) for own, new in pairs if id(new) not in loaded or loading.stamp(own) not in self._stamps]
 
         def switch() -> None:
@@ -241,6 +242,8 @@ class Follower:
             if extra_states.load(self._models, tensors):  # `set_extra_state` may read tensors, and may replace them
                 now = loading.match(self._models, without_files(tensors))
                 loading.copy([(own, new) for own, new in now if loading.stamp(own) not in self._stamps])
+            for hook in hooks:
+                hook()
             for config, kind in problem_types:
                 config.problem_type = kind
             self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors

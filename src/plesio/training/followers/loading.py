@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.modules.module import _IncompatibleKeys
 
 from plesio.errors import ModelMismatch, UserError
 from plesio.training.tensors import buffers, extra_states
@@ -104,6 +106,16 @@ def _metric_states(models: Sequence[torch.nn.Module]) -> set[str]:
         if hasattr(type(module), "metric_state")
         for key in vars(module).get("_defaults", ())
     }
+
+
+def load_hooks(models: Sequence[torch.nn.Module]) -> list[Callable[[], object]]:
+    """Return the calls of hooks that `load_state_dict` would make at its end, in the same order."""
+    calls: list[Callable[[], object]] = []
+    for model in models:
+        calls += load_hooks(list(model.children()))
+        hooks = getattr(model, "_load_state_dict_post_hooks", {}).values()  # a TorchScript module may lack them
+        calls += (functools.partial(hook, model, _IncompatibleKeys([], [])) for hook in hooks)
+    return calls
 
 
 def stamp(tensor: Tensor) -> tuple[int, int]:

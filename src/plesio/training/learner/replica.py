@@ -19,6 +19,7 @@ from plesio.processes import logs
 from plesio.records import WHOLE, Fragment
 from plesio.training.learner.configs import UploadedConfigs
 from plesio.training.learner.privacy import warn_of_opacus
+from plesio.training.learner.step_calls import has_stepped
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.strategies.base import Kind
@@ -57,7 +58,7 @@ class Replica:
         fragment: bool = False,
     ) -> None:
         self.models, self._configs = models, UploadedConfigs(models)
-        self.evaluate, self._has_checkpoint = evaluate, any(getattr(x, "state", None) for x in optimizers)
+        self.evaluate, self._has_checkpoint = evaluate, any(map(has_stepped, optimizers))
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers = buffers.copy(self.buffers)

@@ -47,6 +47,12 @@ def only_creates_state() -> bool:
     return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in callers)
 
 
+def has_stepped(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer's state comes from steps. Adagrad has a state before its first step."""
+    states = getattr(optimizer, "state", {}).values()
+    return any(state and state.get("step", 1) for state in states if isinstance(state, dict))
+
+
 def reset_state(optimizer: Optimizer) -> None:
     """Take back the step that has only created the state, because other learners may not have taken it."""
     for state in optimizer.state.values():
