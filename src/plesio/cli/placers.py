@@ -92,7 +92,7 @@ class PlacerOptions:
         try:
             program, *options = shlex.split(self.ssh or "ssh")
         except ValueError as error:
-            raise UserError(f"--ssh {self.ssh!r} is not a command, e.g. 'ssh -p 2222'") from error
+            raise UserError(f"cannot read --ssh {self.ssh!r}; check its quotes, and write it as in 'ssh -p 2222'") from error
         if shutil.which(program) is None:
             raise UserError(f"--hosts needs the program {program!r}; install OpenSSH, or name its path with --ssh")
         return SshPlacer(slots, [program, *options], self.hosts_python or "")

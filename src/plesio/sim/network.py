@@ -28,7 +28,7 @@ class SimConnection:
         return 0
 
     def drop_queued(self) -> None:
-        """Drop the messages of `queued_bytes`."""
+        """Do nothing, because a simulated connection has no queue of unsent messages."""
 
     def send(self, sender: Process, message: Any, payload: Any = None) -> None:
         """Send a message to the other end. It is lost when the connection breaks before it arrives."""

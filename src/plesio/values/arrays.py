@@ -153,7 +153,7 @@ def _from_tensor(torch: Any, value: torch.Tensor) -> ArrayParts:
 def _to_tensor(spec: DtypeSpec, shape: tuple[int, ...], buffer: memoryview | bytearray) -> torch.Tensor:
     size = _TENSOR_ITEM_BYTES.get(spec) if isinstance(spec, str) else None
     if size is None:
-        raise ValueError(f"{str(spec)[:40]!r} is not a dtype of tensors")
+        raise ValueError(f"{str(spec)[:40]!r} is not a tensor dtype that plesio supports")
     _check_size(shape, size, buffer)
     import torch
 

@@ -31,7 +31,7 @@ class TooLarge(PlesioError):
 
 
 def to_json(value: Any) -> Any:
-    """Return a value that json.dumps accepts. Raises TooLarge, and UserError for a type that has no JSON form."""
+    """Convert a value for json.dumps. Raises TooLarge above MAX_JSON_BYTES. Raises UserError if it has no JSON form."""
     try:
         return _Writer().write(value)
     except RecursionError as error:
@@ -108,7 +108,7 @@ class _Writer:
         return {ARRAY: {"dtype": dtype, "shape": list(shape), "data": self._base64(data)}}
 
     def _base64(self, data: Any) -> str:
-        self._spend(len(data))
+        self._spend(memoryview(data).nbytes)
         return base64.b64encode(data).decode()
 
     def _spend(self, size_bytes: int) -> None:

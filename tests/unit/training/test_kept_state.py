@@ -110,7 +110,7 @@ def test_a_module_that_contains_the_model_gets_back_only_its_other_entries() -> 
             next(iter(learner.loaders[0]))
     assert (wrapper["average"].bias.item(), learner.model.bias.item()) == (20, 3)
     learner = started(dealer, 3)
-    with pytest.raises(UserError, match="build the object completely"):
+    with pytest.raises(UserError, match="create all its entries"):
         learner.script.kept.register([torch.nn.ModuleDict({"online": learner.model})])
 
 

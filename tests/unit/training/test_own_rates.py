@@ -131,7 +131,7 @@ def final_warnings(learner: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any) -
     for module in (dealt, script):
         monkeypatch.setattr(module, "succeeded", succeeded)
     learner.script.at_exit()
-    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(warnings=capsys.readouterr().err.splitlines())])
+    supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(name="a", warnings=capsys.readouterr().err.splitlines())])
     return Supervisor.lasting_warnings(supervisor)
 
 

@@ -353,6 +353,14 @@ def test_the_summary_keeps_the_warning_of_a_learner_that_was_killed(tmp_path: Pa
     assert group.lasting_warnings() == [m.TRAINED_TWICE] and not group.ended_in_replay()
 
 
+def test_the_summary_says_which_learners_a_warning_means(tmp_path: Path) -> None:
+    spec = RunSpec(run="r", learners=3, schedule=Schedule.of(Sync()))
+    group = Supervisor(Plan(spec=spec, run_dir=tmp_path, token="t"), print, print)
+    for child in group.learners[1:]:
+        child.warnings = [f"in this learner, {m.TRAINED_TWICE}"]
+    assert group.lasting_warnings() == [f"learner-1, learner-2: in this learner, {m.TRAINED_TWICE}"]
+
+
 @pytest.mark.parametrize("end", ["finished", "stopped"])
 def test_a_guest_that_must_leave_says_how_the_run_has_ended(tmp_path: Path, end: str) -> None:
     said = list[str]()

@@ -38,7 +38,10 @@ def spec_of(scenario: ClusterScenario) -> RunSpec:
             f"topology {scenario.topology!r} only adds pushes up, but {scenario.strategy} needs each; choose star"
         )
     if any(phase.strategy.regional_every for phase in schedule.phases):
-        raise UserError("the simulator has no exchanges inside regions; choose decoupled, with topology = 'two-level'")
+        raise UserError(
+            "the simulator does not support `regional_every`, which the strategy hierarchical uses; "
+            "choose the strategy decoupled, with topology = 'two-level'"
+        )
     remote = any(group.mbps or group.site for group in scenario.learners)
     codecs, _ = codec_fields(scenario.codec or None, schedule, remote, scenario.every == "auto")
     return RunSpec(run="simulated", learners=len(scenario.machines), schedule=schedule, own_learners=True, **codecs)

@@ -1,6 +1,7 @@
 """Keeps a client's queries and commands until the pool has answered them, so that a new connection can repeat them.
 
-A command has no answer of its own. So a query follows it: the pool answers only after it has stored all earlier messages.
+The pool does not answer commands, so the client sends a query after each one. The pool answers that query only after it has
+stored all earlier messages, so the answer confirms the command.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides which tasks and which receivers of messages hang (invariant I6). Pure.
+"""Decides which tasks and which receivers of messages hang. Pure.
 
 See docs/decisions/0021-hangs-in-a-pool.md.
 

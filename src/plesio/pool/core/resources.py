@@ -22,7 +22,7 @@ Use = dict[tuple[str, str], float]  # (node, tag) -> the amount in use
 
 
 def counted(recipe: Recipe) -> dict[str, float]:
-    """Return the amounts that a task uses while it is leased. A reserved tag only selects a slot."""
+    """Return how much of each resource a leased task uses. Omit tags that begin with RESERVED: they only select a slot."""
     return {tag: amount for tag, amount in recipe.requires if amount > 0 and not tag.startswith(RESERVED)}
 
 

@@ -1,7 +1,8 @@
-"""Decides which learners hang (invariant I6). Pure.
+"""Decides which learners hang, so that the run can go on without them. Pure.
 
 A learner's heartbeats come from a thread of their own, so they go on while its script hangs. Each heartbeat says for how
-long the script has not called plesio. Heartbeats of a learner that hangs do not count, so no round waits for it.
+long the script has not called plesio. A cut link to the synchronizer counts as such time, too, at half its length.
+The coordinator ignores the heartbeats of a learner that hangs, so no round waits for it.
 """
 
 from __future__ import annotations

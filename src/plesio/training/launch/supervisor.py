@@ -94,8 +94,11 @@ class Supervisor(ProcessGroup):
             m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, m.LOST_CHANGE, m.ENDED_IN_REPLAY, *m.WRONG_RATE,
             m.WRONG_SAMPLES,
         )  # fmt: skip
-        found = (x for child in self.learners for x in child.warnings if any(mark in x for mark in marks))
-        return list(dict.fromkeys(map(printable_lines, found)))
+        senders = dict[str, list[str]]()
+        for child in self.learners:
+            for text in (x for x in child.warnings if any(mark in x for mark in marks)):
+                senders.setdefault(printable_lines(text), []).append(child.name)
+        return [f"{', '.join(names)}: {x}" if "this learner" in x.lower() else x for x, names in senders.items()]
 
     def stream_warnings(self) -> list[str]:
         """Return the summary's warnings about records of a stream that the model lacks."""

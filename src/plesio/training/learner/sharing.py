@@ -73,7 +73,10 @@ class SharedClient:
         if consistency == "strong" and merge is None:
             return StrongTensor(self, key, initial)
         if consistency != "eventual" or (merge := merge or "mean") not in get_args(SharedMerge):
-            raise UserError("choose consistency='strong' without a merge, or 'eventual' with merge='mean', 'last' or 'max'")
+            raise UserError(
+                f"run.shared got consistency={consistency!r} and merge={merge!r}; choose 'strong' without a merge, or "
+                "'eventual' with merge='mean' (the default), 'last' or 'max'"
+            )
         with self.changed:
             new = key not in self.eventual
             tensor = self.eventual.setdefault(key, EventualTensor(self, key, initial, merge))

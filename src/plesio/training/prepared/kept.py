@@ -262,8 +262,8 @@ def _load(kept: KeptObject, state: Any) -> None:
 def _check_entries(kept: KeptObject, earlier: dict[str, Any]) -> None:
     if other := sorted(earlier.keys() ^ kept.state().keys()):
         raise UserError(
-            f"the script's {type(kept.value).__name__} does not always have the entry {other[0]!r}, so a restart cannot "
-            "restore it; build the object completely before you call run.register_for_checkpointing(...)"
+            f"the script's {type(kept.value).__name__} has gained or lost the entry {other[0]!r}, so a restart cannot "
+            "restore it; create all its entries before you call run.register_for_checkpointing(...)"
         )
 
 

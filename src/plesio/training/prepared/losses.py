@@ -75,7 +75,10 @@ def _is_multiple(root: Tensor, scalar: Any) -> bool:
 
 @functools.cache
 def _listeners() -> weakref.WeakSet[GuessedLoss]:
-    """Replace `torch.autograd.backward`, which `Tensor.backward` calls. No hook tells from which tensor a pass begins."""
+    """Return the set of objects that are told of each backward pass.
+
+    The first call wraps `torch.autograd.backward`, because no hook says from which tensor a pass begins.
+    """
     listeners, real = weakref.WeakSet[GuessedLoss](), torch.autograd.backward
 
     @torch._disable_dynamo  # type: ignore[attr-defined]

@@ -25,7 +25,7 @@ class GuestLimits:
         self._buffers = 0.0
 
     def of_update(self, kind: Kind) -> float:
-        """Return the largest magnitude that a guest's gradient or delta may have."""
+        """Return the largest number allowed in a guest's update. It is infinite until a trusted learner has pushed."""
         # A parameter server knows its optimizers, and judges the step instead.
         return math.inf if kind == "served" else FACTOR * max(1.0, self._updates.get(kind, math.inf))
 
