@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,13 +17,20 @@ from plesio.processes import logs
 from plesio.processes.launcher import MODULE
 from plesio.runs import code
 from plesio.runs.run_task import LEAVE_S
-from plesio.runs.storage import CHUNK_BYTES, OWN_SLOT, QUEUE, REQUESTS, Record, error_text
+from plesio.runs.storage import CHUNK_BYTES, OWN_SLOT, QUEUE, RECORD, REQUESTS, Record, error_text, write_whole
 from plesio.training.core.spec import RunSpec, encode_spec
 
 ANSWER_S = 60.0
 Row = dict[str, Any]  # the state and progress of a run, as `storage.show` returns them
 ENDED = ("finished", "failed", "stopped")
 STATES = {"done": "finished", "dead": "failed", "cancelled": "stopped", "ready": "waiting", "waiting": "waiting"}
+# Any member can choose the files that `fetch` gets. Other names could be code, or lead plesio to another folder or database.
+FETCHED = re.compile(
+    r"[\w.-]+\.safetensors(\.index\.json)?|frozen\.digest|(generation_|inner_)?config(-\d+)?\.json|report\.html|follow-token"
+    r"|(run|pooled|progress|summary|trace|follow|fragments)\.json|(events|metrics|followers|spans|spans\.1)\.jsonl"
+    r"|journal\.db(-wal|-shm)?|logs/[\w.-]+\.log(\.1|\.error)?"
+)
+UNNEEDED = re.compile(r"run\.lock|synchronizer-token|.*\.(tmp|part|\d+|log\.\w+)")  # `fetch` skips these without a warning
 
 
 def start(
@@ -140,19 +148,21 @@ def stop(client: Client, run: str) -> None:
 def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], None]) -> int:
     """Copy a run's folder from the pool to `into`, and return its size in bytes. Raises UserError if the run does not exist.
 
-    `on_file`: called with the name and the size of each file before it is copied.
+    `on_file`: called with the name and the size of each file before it is copied. The copy is always marked as a pool's run.
     """
     check_host(client)
     total, files = 0, ask(client, "files", run)
     permissions.make_folder(into)
+    write_whole(into / RECORD, msgspec.json.encode(Record(run=run, learners=0)))
     for name, size in files:
-        on_file(name, size)
         path = (into / name).resolve()
         if not path.parent.is_relative_to(into.resolve()):
             raise UserError(f"the pool sent {name!r}, which is outside of the run's folder; the copy is incomplete")
-        if ".git" in Path(name.lower()).parts:  # its configuration can name commands, which even a shell's prompt runs
-            logs.warn(f"{name!r} is not copied, because git could run commands from it")
+        if not FETCHED.fullmatch(name):
+            if not UNNEEDED.fullmatch(name):
+                logs.warn(f"{name!r} is not copied, because a run writes no such file")
             continue
+        on_file(name, size)
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = path.with_name(f"{path.name}.part")
         temporary.unlink(missing_ok=True)

@@ -42,7 +42,8 @@ def test_fetch_writes_nothing_beside_its_folder(tmp_path: Path, monkeypatch: pyt
     assert os.listdir(tmp_path) == ["out"]
 
 
-def test_fetch_writes_no_configuration_of_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    files = [("x/.git/config", 1), (".git", 1), ("report.html", 1)]
-    monkeypatch.setattr(requests, "ask", lambda _, what, *args: files if what == "files" else b"x")
-    assert requests.fetch(mock.Mock(), "r", tmp_path, mock.Mock()) == 1 and os.listdir(tmp_path) == ["report.html"]
+def test_fetch_writes_only_a_runs_files_and_marks_them_as_a_pools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = "x/.git/config", ".git", "HEAD", "remote.json", "store", "random.py", "logs/old/run.json", "report.html"
+    monkeypatch.setattr(requests, "ask", lambda _, what, *args: [(x, 1) for x in names] if what == "files" else b"x")
+    assert requests.fetch(mock.Mock(), "r", tmp_path, mock.Mock()) == 1
+    assert sorted(os.listdir(tmp_path)) == ["pooled.json", "report.html"]
