@@ -138,6 +138,7 @@ def test_the_pools_token_and_private_keys_are_left_out_under_any_name(source: Pa
         "literal.py": "".join(f"    {line.encode()!r}\n" for line in (begin, *lines)),
         "write.sh": "".join(f'echo "{line.strip()}" >> key.pem\n' for line in (begin, *lines)),
         "php.json": json.dumps({"key": begin + "MC4/" * 16}).replace("/", "\\/"),
+        "plus.xml": begin + "MC4&#43;" * 16,
         "utf16": key.encode("utf-16-le").decode(), "key.xml": key.replace("\n", "&#13;\n"),
         "old": "".join([begin, "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n", *lines]),
     }  # fmt: skip
