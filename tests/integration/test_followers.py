@@ -123,6 +123,11 @@ def test_a_follower_loads_the_runs_extra_state(start: Start) -> None:
     assert layer.scale == 7 and layer.mean.tolist() == [7, 7]
 
 
+def test_a_follower_names_the_part_of_a_wrapper_that_fits(start: Start) -> None:
+    with pytest.raises(ModelMismatch, match="give plesio only its part 'net'"):
+        start(zeros()).follow(nn.ModuleDict({"net": zeros()}))
+
+
 def test_a_follower_keeps_the_sums_of_its_own_metric(start: Start) -> None:
     trained, model = zeros(), zeros()
     for owner in (trained, model):

@@ -143,6 +143,23 @@ def test_a_target_is_called_and_a_second_run_appends_to_the_log(play, tmp_path, 
     assert (tmp_path / "logs" / "both.log").read_text() == "called\ncalled\n"
 
 
+@pytest.mark.parametrize("seeded", [False, True])
+def test_learners_that_draw_their_own_data_get_other_numbers_unless_they_seed(play, script, tmp_path, seeded):
+    path = script(
+        f"import torch\nfrom plesio.training.tensors.seeds import separate_unused\n{seeded} and torch.manual_seed(0)\n"
+        "print(torch.rand(4).tolist())\nseparate_unused()\nprint(torch.rand(4).tolist())\n"
+    )
+
+    async def scene(launcher: Launcher) -> None:
+        for name in "ab":
+            await launcher.start(ProcessSpec(name=name, script=path))
+        assert {(await launcher.wait_exit()).code for _ in range(2)} == {0}
+
+    play(scene)
+    a, b = ((tmp_path / "logs" / f"{name}.log").read_text().splitlines() for name in "ab")
+    assert a[0] == b[0] and (a[1] == b[1]) == seeded
+
+
 def test_a_fork_has_torch_loaded_and_its_own_random_numbers(play, script, tmp_path):
     path = script(
         "import sys\nassert 'torch' in sys.modules\n"

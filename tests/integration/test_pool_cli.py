@@ -30,6 +30,12 @@ from plesio.pool.worker.node import DRAIN_S, SECOND_SIGNAL_S
 
 PLESIO = [sys.executable, "-m", "plesio"]
 WAIT_S = 150.0
+DRAWS = """
+import os, numpy.random, torch
+
+def draw():
+    return os.getpid(), torch.rand(4).tolist(), numpy.random.random()
+"""
 MODULE = """
 import time
 from pathlib import Path
@@ -162,6 +168,20 @@ def worker(here: Path, up: Command, monkeypatch: pytest.MonkeyPatch) -> Iterator
         yield command
     finally:
         command.end(signal.SIGKILL)
+
+
+def test_the_slots_of_a_worker_that_imports_torch_draw_their_own_numbers(here: Path, up: Command) -> None:
+    (here / "draws.py").write_text(DRAWS)
+    words = ["--token-file", "runs/pool/token", "--slots", "1", "--tag", "draws=1", "--import", "draws"]
+    command = Command(here, "worker", "--join", url(here), *words)
+    try:
+        with plesio.connect(folder=here / "runs/pool") as client:
+            pid, *first = client.submit("draws:draw", requires={"draws": 1}).result(WAIT_S)
+            os.kill(pid, signal.SIGKILL)
+            _, *second = client.submit("draws:draw", requires={"draws": 1}).result(WAIT_S)
+    finally:
+        command.end()
+    assert first[0] != second[0] and first[1] != second[1]
 
 
 def test_a_folder_has_one_pool_and_ctrl_c_loses_no_task(tmp_path: Path) -> None:

@@ -56,6 +56,16 @@ class Careless(Linear):
         super().setup()
 
 
+class Draws:
+    """Has random weights, and sets no seed."""
+
+    def setup(self):
+        self.model = torch.nn.Linear(2, 2)
+
+    def __call__(self, record):
+        return torch.rand(4).tolist()
+
+
 class Modes:
     """Reports torch's modes. A stream changes them for its whole length, and draws numbers from its own seed."""
 

@@ -208,3 +208,12 @@ def test_the_only_replica_starts_again_after_the_end_of_a_run_that_it_followed_b
 def test_a_followed_run_needs_its_token_and_its_files_need_a_run(tmp_path: Path, typed_in: Any) -> None:
     assert "name the run with --follow" in typed_in(tmp_path, "serve", f"{SERVED}:Linear", "--follow-tls", "a,b,c", code=2)
     assert "--follow-token-file" in typed_in(tmp_path, "serve", f"{SERVED}:Linear", "--follow", "127.0.0.1:1", code=2)
+
+
+def test_a_restarted_replica_has_the_same_weights_but_draws_other_numbers(tmp_path: Path) -> None:
+    with serve(tmp_path, f"{SERVED}:Draws") as served:
+        status, first = served.ask("/predict", 1)
+        os.kill(served.pid("replica-0"), signal.SIGKILL)
+        served.wait_until_ready(restarts=1)
+        _, second = served.ask("/predict", 1)
+    assert status == 200 and first["version"] == second["version"] and first["result"] != second["result"]

@@ -319,7 +319,8 @@ def _guess_format(name: str, paths: list[str], is_folder: bool) -> str:
         return format
     if is_folder:
         return FILES
-    raise UserError(f"the format of {name!r} cannot be seen from its name; set --format to one of {', '.join(FORMATS)}")
+    array = ". If it is one JSON array, write one record on each line, as `jq -c '.[]'` does" * name.endswith(".json")
+    raise UserError(f"the name {name!r} does not show its format; set --format to one of {', '.join(FORMATS)}{array}")
 
 
 def _format_of_extension(path: str) -> str:

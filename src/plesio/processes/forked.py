@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from plesio.errors import PlesioError
-from plesio.processes import logs
+from plesio.processes import forked_seeds, logs
 from plesio.processes.child import die_with_parent
 from plesio.processes.restarts import RestartPolicy
 
@@ -76,6 +76,8 @@ class ForkedProcess:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             die_with_parent(parent)
             logs.redirect_output(self.log)
+            forked_seeds.after_fork()
+            forked_seeds.reseed_torch()
             time.sleep(self._pause_s)
             self.main()
             code = 0

@@ -21,7 +21,7 @@ import time
 
 import msgspec
 
-from plesio.processes import child
+from plesio.processes import child, forked_seeds
 from plesio.processes.child import ProcessJob
 from plesio.processes.frozen import stat_fields
 from plesio.processes.launcher import succeeded
@@ -188,8 +188,7 @@ class Zygote:
 
 def _reset_after_fork() -> None:
     """Give this process its own random seed and number of threads, instead of the zygote's."""
-    if "numpy.random" in sys.modules:  # Python's `random` gets a new seed after a fork, numpy does not
-        sys.modules["numpy.random"].seed()
+    forked_seeds.after_fork()
     threads = os.environ.get("OMP_NUM_THREADS", "")
     if threads.isdecimal() and int(threads) > 0:  # OpenMP reads the variable only once, and has done so in the zygote
         sys.modules["torch"].set_num_threads(int(threads))

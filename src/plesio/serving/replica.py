@@ -20,6 +20,7 @@ import msgspec
 from plesio import permissions, torch_modules
 from plesio.batch import work
 from plesio.errors import ModelMismatch, PlesioError, UserError, WireError
+from plesio.processes import forked_seeds
 from plesio.serving import contents, loading, shrinking, sources, stage_loading
 from plesio.serving import messages as m
 from plesio.serving.engines.base import Engine, InvalidRequest
@@ -198,6 +199,7 @@ def _load(settings: m.ReplicaSettings) -> tuple[loading.LoadedModel, contents.Co
     """Return the model and its checksums. Of a model that follows a run, only the code counts: the run's files change."""
     with contents.recorded(files=not settings.follow) as checksums:
         loaded = loading.load(settings)
+    forked_seeds.reseed_torch()
     checksums[settings.model] = hashlib.sha256(loaded.code).hexdigest()[:16]  # also if the class is installed
     return loaded, checksums if settings.follow else checksums | {contents.WEIGHTS: loading.weights_checksum(loaded)}
 

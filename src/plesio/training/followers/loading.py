@@ -79,11 +79,18 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
         elif tensor.is_meta:
             wrong.append(f"{shown} is on the meta device")
     if wrong:
-        raise ModelMismatch(
-            f"the model differs from the run's: {'; '.join(wrong[:SHOWN])}; build it as the training script does"
-        )
+        raise ModelMismatch(f"the model differs from the run's: {'; '.join(wrong[:SHOWN])}; {_mend(named, weights)}")
     _refuse_copies(models, found.kept, weights)
     return [(tensor, weights[name]) for name, tensor in own.items()]
+
+
+def _mend(own: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> str:
+    """Return the advice for a model that differs from the run's. It may only wrap the right one, as DataParallel does."""
+    first = next(iter(weights), "")
+    for prefix in (name.removesuffix(first) for name in own if name.endswith(f".{first}")):
+        if all(prefix + name in own for name in weights):
+            return f"give plesio only its part {prefix[:-1]!r}. A served class that holds a model must not be an nn.Module"
+    return "build it as the training script does"
 
 
 def _refuse_copies(models: Sequence[torch.nn.Module], kept: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from plesio.processes import forked_seeds
 from plesio.processes.launcher import SEED_VARIABLE
 
 GENERATORS = torch.Generator, random.Random, np.random.Generator, np.random.RandomState
@@ -38,11 +39,12 @@ def separate(index: int, version: int) -> None:
 
 
 def separate_unused() -> None:
-    """Give this learner random numbers of its own in numpy and Python, unless its script has seeded or used them.
+    """Give this learner random numbers of its own, unless its script has seeded them, or has used those of numpy or Python.
 
     plesio starts all learners with the same seed. But a script that does not call `run.prepare` expects that each
     learner gets different random numbers.
     """
+    forked_seeds.reseed_torch()
     seed = int(os.environ.get(SEED_VARIABLE) or 0)
     if random.getstate() == random.Random(seed).getstate():
         random.seed()
