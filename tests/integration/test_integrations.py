@@ -350,6 +350,11 @@ def test_a_slow_trainer_that_takes_over_does_not_save_under_an_existing_name(tmp
     assert own.early_stopping_patience_counter == 2
 
 
+def test_accelerate_saves_in_the_first_learner_even_if_that_role_moves_after_the_last_batch(tmp_path: Path) -> None:
+    (log,) = train(tmp_path, "role_moves.py", learners=1)
+    assert "first: False, saves: False\nfirst: True, saves: True" in log
+
+
 def test_each_trainer_evaluates_for_a_greedy_schedule() -> None:
     flow = RunFlow(Mock(first=False), Mock(callback_handler=Mock(callbacks=[])))
     flow.on_train_begin(Mock(), None, None, lr_scheduler=GreedyLR(torch.optim.SGD([torch.zeros(1)], 0.1)))

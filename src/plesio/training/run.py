@@ -150,7 +150,7 @@ class Run(StateKeeper):
             atexit.register(self.script.at_exit)
             save_whole_files(engine.participant.first.keep_copy)
             separate(self.index, engine.push_log.base.number if engine.push_log.base is not None else 0)
-            engine.participant.first.on_take_over = lambda: number_process(self.index, not self.rank)
+            engine.participant.first.on_change = lambda held: number_process(self.index, held and not self.rank)
             number_process(self.index, not self.rank and engine.participant.first.held)
         self._prepared = True
         script = self.script

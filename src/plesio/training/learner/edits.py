@@ -16,6 +16,7 @@ from plesio.training.learner.drift import DriftCheck
 from plesio.training.learner.optimizer_objects import state_versions
 from plesio.training.learner.replica import Replica
 from plesio.training.tensors import buffers, shards
+from plesio.training.tensors.models import in_words
 from plesio.training.tensors.optimizers import read_step
 
 TABLE_STEPS = 20  # sparse tables can be huge, so they are only compared in this many first steps
@@ -171,7 +172,7 @@ class WeightEdits:
         self._steps += 1
         self._owed, self._fresh = goes_on, self._in_step and goes_on
         if self._edited and not goes_on:
-            logs.warn(MERGED.format(self._edited))
+            logs.warn(MERGED.format(in_words(self._edited)))
         if not (lacks and goes_on) or leaving:
             return False
         # With several optimizers, a learner that joins again could step another one than the other learners.

@@ -36,7 +36,7 @@ class FirstRole:
 
     If the first learner dies, its successor has the role at once, even while its script validates. If the first learner's
     script ends by itself, the successor gets the role only when it trains on. Otherwise both would save the same result.
-    `on_take_over`: called on the connection's thread when this learner takes the role from a dead one.
+    `on_change`: gets whether this learner has the role. The connection's thread calls it if the holder has died.
     `steps`: returns how many steps this learner has taken.
     `restores_best`: whether plesio restores the best score in a restarted script, as it does for trainers.
     """
@@ -48,7 +48,7 @@ class FirstRole:
         self._told = name in ("learner-0", "pool-0")  # owned by the main thread
         self.took_over = False  # whether the last holder has died; owned by the connection's thread
         self._announced = self._saw_less = self.restores_best = False
-        self.on_take_over: Callable[[], None] = lambda: None
+        self.on_change: Callable[[bool], None] = lambda held: None
         self._saved: set[str] = set()  # the paths that `keep_copy` has handled
         self._copies: Path | None = None  # the folder with its copies, if it has made any
 
@@ -68,12 +68,13 @@ class FirstRole:
             print(f"plesio: {reason}{self._name} {TAKES_OVER}", file=sys.stderr, flush=True)
         self._announced = first and (message.died or restarted or self._announced)
         if first and message.died:
-            self.on_take_over()
+            self.on_change(True)
         self.took_over = first and (message.died or self.took_over)
 
     def on_handled(self, message: SetFirst, came_late: bool) -> None:
         """Take or give up the role. Called on the main thread, when the script calls plesio."""
         self._told = _gives_role(message, came_late)
+        self.on_change(self.held)
         self._saw_less |= message.saw_less
         if message.first and not self._told and self._unsaved_from is None:
             self._unsaved_from = self._steps()
