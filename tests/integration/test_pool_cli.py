@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -170,18 +171,19 @@ def worker(here: Path, up: Command, monkeypatch: pytest.MonkeyPatch) -> Iterator
         command.end(signal.SIGKILL)
 
 
-def test_the_slots_of_a_worker_that_imports_torch_draw_their_own_numbers(here: Path, up: Command) -> None:
-    (here / "draws.py").write_text(DRAWS)
-    words = ["--token-file", "runs/pool/token", "--slots", "1", "--tag", "draws=1", "--import", "draws"]
-    command = Command(here, "worker", "--join", url(here), *words)
-    try:
-        with plesio.connect(folder=here / "runs/pool") as client:
-            pid, *first = client.submit("draws:draw", requires={"draws": 1}).result(WAIT_S)
-            os.kill(pid, signal.SIGKILL)
-            _, *second = client.submit("draws:draw", requires={"draws": 1}).result(WAIT_S)
-    finally:
-        command.end()
-    assert first[0] != second[0] and first[1] != second[1]
+@pytest.mark.parametrize("seeds", [False, True])
+def test_slots_draw_their_own_numbers_unless_an_imported_module_sets_a_seed(tmp_path: Path, seeds: bool) -> None:
+    (tmp_path / "draws.py").write_text(DRAWS + "torch.manual_seed(0); numpy.random.seed(0)\n" * seeds)
+    with ExitStack() as stack:
+        stack.callback((pool := Command(tmp_path, "up", "--listen", "127.0.0.1:0", "--workers", "0")).end)
+        pool.says("listens on")
+        words = ["--token-file", "runs/pool/token", "--slots", "1", "--import", "draws"]
+        stack.callback(Command(tmp_path, "worker", "--join", url(tmp_path), *words).end)
+        client = stack.enter_context(attach(tmp_path / "runs/pool"))
+        pid, *first = client.submit("draws:draw").result(WAIT_S)
+        os.kill(pid, signal.SIGKILL)
+        _, *second = client.submit("draws:draw").result(WAIT_S)
+    assert (first[0] == second[0], first[1] == second[1]) == (seeds, seeds)
 
 
 def test_a_folder_has_one_pool_and_ctrl_c_loses_no_task(tmp_path: Path) -> None:

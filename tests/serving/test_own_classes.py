@@ -115,6 +115,9 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         run.commit()
         follow(act=nn.Sigmoid(), model=own[0])
         assert torch.equal(own[0].weight, first.weight)
+        own[0].register_load_state_dict_post_hook(lambda layer, _: setattr(layer.bias, "data", 2 * layer.bias.data))
+        follow(model=own[0])
+        assert torch.equal(own[0].bias, 2 * first.bias)
         with torch.inference_mode():
             warm = nn.Linear(2, 2)
         assert not follow(model=warm)

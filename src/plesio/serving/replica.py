@@ -54,6 +54,8 @@ class NewVersions:
         except (TypeError, RuntimeError) as error:
             mend = "keep the object that cannot be copied outside of the torch module"
             raise UserError(f"--follow needs a copy of the model, but copy.deepcopy failed ({error}); {mend}") from error
+        for layer in (layer for module in self._copies for layer in module.modules()):
+            vars(layer).get("_load_state_dict_post_hooks", {}).clear()  # they run when the served model loads a copy
         self._error = ""
 
     def start(self) -> str:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import random
-import runpy
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -80,41 +78,6 @@ def test_a_sampler_that_the_script_positions_does_not_advance_twice() -> None:
     for epoch in range(3):
         sampler.seek(20 * epoch)
         assert epoch_of(order, epoch)[0] == 20 * epoch
-
-
-SCRIPT = """
-def train(epoch):
-    {}
-    return read(order, epoch)[0]
-
-found, loader.sampler.at = [], 0  # a line before the loop rewinds nothing
-for epoch in range(3):
-    found.append(train(epoch))
-"""
-
-
-class ListCursor(Cursor):
-    def __init__(self) -> None:
-        self.places = [0]
-
-    def __iter__(self) -> Iterator[int]:
-        yield self.places[0]
-        self.places[0] += 20
-
-
-@pytest.mark.parametrize(
-    ("kind", "line", "starts"),
-    [
-        (Cursor, "loader.sampler.at = 0", [0, 0, 0]),
-        (Cursor, "loader.sampler.at = 20 * epoch", [0, 20, 40]),
-        (ListCursor, "loader.sampler.places[:] = [0]", [0, 0, 0]),
-        (Cursor, "print(loader.sampler.at); loader.sampler.name = epoch; order.at = 0", [0, 20, 40]),
-    ],
-)
-def test_a_script_may_position_its_sampler_by_an_attribute(kind: Any, line: str, starts: list[int], tmp_path: Path) -> None:
-    (script := tmp_path / "train.py").write_text(SCRIPT.format(line))
-    given = {"loader": (loader := loader_of(kind())), "order": BatchOrder(loader), "read": epoch_of}
-    assert runpy.run_path(str(script), given)["found"] == starts
 
 
 @pytest.mark.parametrize("marks", [set(), [False] * 20, np.zeros(20, bool), torch.zeros(20, dtype=torch.bool)])

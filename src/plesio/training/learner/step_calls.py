@@ -50,7 +50,8 @@ def only_creates_state() -> bool:
 def has_stepped(optimizer: Optimizer) -> bool:
     """Return whether the optimizer's state comes from steps. Adagrad has a state before its first step."""
     states = getattr(optimizer, "state", {}).values()
-    return any(state and state.get("step", 1) for state in states if isinstance(state, dict))
+    steps = (state.get("step", 1) for state in states if isinstance(state, dict) and state)
+    return any(step.any() if isinstance(step, Tensor) else step for step in steps)
 
 
 def reset_state(optimizer: Optimizer) -> None:

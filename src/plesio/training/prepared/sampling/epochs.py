@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 from plesio.processes import logs
 from plesio.training.prepared.sampling.copies import SamplerCopy, copy_sampler, is_seedable, read_epoch, with_inner
-from plesio.training.prepared.sampling.methods import assigned, script_may_rewind, set_by_script
+from plesio.training.prepared.sampling.methods import assigned, script_may_rewind
 from plesio.training.protocol import WRONG_SAMPLES
 from plesio.training.tensors.seeds import mix, reseed, shared
 
@@ -111,9 +111,7 @@ class SamplerEpochs:
         """
         used, self._used, self._continues = self._used, None, False
         with suppress(Exception):  # the sampler may need a call from the script before each loop
-            if used is None or self._is_rewound(seed, since):
-                return
-            if (again := _samples(self._read(used.copy, used.seed, since))) == used.first:
+            if used is None or (again := _samples(self._read(used.copy, used.seed, since))) == used.first:
                 return
             if not any(hasattr(part, "set_epoch") for part in self._parts(used.copy)):
                 copy = self.copy()
@@ -121,19 +119,6 @@ class SamplerEpochs:
                 self._continues = _loses_state(first, second, _samples(self._read_new(self.copy(), seed, since + 1)))
             elif _loses_state(used.first, again, _samples(self._read_new(self.copy(), seed, since + 1))) and follows:
                 self._warn(LOST_STATE)
-
-    def _is_rewound(self, seed: int, epoch: int) -> bool:
-        """Return whether the script sets an attribute that a loop over the sampler changes, too."""
-        if not (names := set_by_script() - {"epoch"}):
-            return False
-        parts = self._parts(copy := self.copy())
-
-        def values() -> list[Any]:
-            return [_key(getattr(part, name, None)) for part in parts for name in names]
-
-        before = values()
-        self._read(copy, seed, epoch)
-        return values() != before
 
     def _continued(self, seed: int, since: int, epoch: int) -> list[Any]:
         """Return an epoch of the copy that runs through all epochs. Begin anew if the script has changed the sampler."""
@@ -222,7 +207,7 @@ def _key(value: Any) -> Any:
         return tuple(value)
     if hasattr(value, "tolist"):
         return _key(value.tolist())
-    if isinstance(value, list | tuple | range | dict | set):
+    if isinstance(value, list | tuple | range | dict):
         return tuple(map(_key, value.values() if isinstance(value, dict) else value))
     return None
 

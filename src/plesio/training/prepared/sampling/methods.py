@@ -1,21 +1,15 @@
-"""Reads from the code which attributes a method or the script changes. The answer is the same in all learners and epochs."""
+"""Reads from an object's code which attributes its methods change. The answer is the same in all learners and epochs."""
 
 from __future__ import annotations
 
-import ast
 import dis
 import inspect
-import linecache
-import sys
-import traceback
 from contextlib import suppress
 from types import CodeType
 from typing import Any
 
 import numpy as np
 import torch
-
-from plesio.training.prepared.place import is_library
 
 REFILLING = {"clear", "extend", "fill", "fill_", "zero_"}  # calls that change a container
 REWINDING = "reset", "refill", "rewind", "set_", "shuffle"  # `__init__` and the script may both call such methods
@@ -68,36 +62,6 @@ def script_may_rewind(sampler: Any) -> bool:
     others |= {name for name in _instructions(sampler, "__init__") if not name.startswith(REWINDING)}
     public = [name for name in dir(type(sampler)) if not name.startswith("_") and name not in others]
     return bool(assigned(sampler, *public) - {"epoch", "_epoch"})
-
-
-def set_by_script() -> set[str]:
-    """Return the attributes of a sampler that the user's running loops set, as in `loader.sampler.position = 0`.
-
-    Such a line often assigns the value that the user's sampler has anyway, so a comparison of values cannot find it.
-    """
-    changed = (_changed_by(node) for block in _repeated_blocks() for node in ast.walk(block))
-    return {x.attr for x in changed if isinstance(x, ast.Attribute) and "sampler" in ast.unparse(x.value).lower()}
-
-
-def _repeated_blocks() -> list[ast.AST]:
-    """Return the user's loops that run now, and the user's functions that run inside them."""
-    blocks = list[ast.AST]()
-    for frame, line in reversed([x for x in traceback.walk_stack(sys._getframe()) if not is_library(x[0])]):
-        repeated = frame.f_code.co_name if blocks else None
-        with suppress(SyntaxError):  # the user has edited the file since its start
-            for x in ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename)))):
-                if isinstance(x, ast.For | ast.While) or (isinstance(x, ast.FunctionDef) and x.name == repeated):
-                    blocks += [x] if x.lineno <= line <= (x.end_lineno or 0) else []
-    return blocks
-
-
-def _changed_by(node: ast.AST) -> ast.AST | None:
-    """Return `x` if this node is the target in `x = 0` or `x[:] = 0`, or the method in `x.clear()`."""
-    if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-        return node
-    if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
-        return node.value
-    return node.value if isinstance(node, ast.Attribute) and node.attr in REFILLING else None
 
 
 def _is_unmarked(value: Any) -> bool:
