@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from plesio.training.core import ledger
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.transaction import RunState
+from plesio.training.learner.connection import LearnerConnection
 from plesio.training.strategies.text import parse
 
 A, B = NAMES = ("learner-0", "learner-1")
@@ -64,6 +66,21 @@ def test_a_round_waits_for_a_pausing_script_as_long_as_its_steps_suggest(
     run.push(B)
     run.push(A)
     run.pause(seconds, B, longest_s=longest_s)
+    assert len(run.of(f.RoundClosed)) == 1 + rounds
+
+
+@pytest.mark.parametrize(("cut_s", "rounds"), [((0, 55), 0), ((0, 65), 1), ((65, 65), 0)])
+def test_a_round_waits_a_minute_for_a_cut_link_however_long_earlier_pauses_were(cut_s: tuple[int, int], rounds: int) -> None:
+    """If all links are cut, the synchronizer has the trouble, so no learner hangs."""
+    run = Pair()
+    for name in (A, B, A):
+        run.push(name)
+    for _ in range(80):
+        run.now_s += 0.25
+        for name, seconds in zip(NAMES, cut_s, strict=True):
+            learner = Mock(identity=s.Beat(name, 1, "x"), **{"meter.pause.return_value": (0.0, 500.0)})
+            learner._bulk.cut_s.return_value = seconds
+            run.give(*filter(None, [LearnerConnection._heartbeat(learner)]))
     assert len(run.of(f.RoundClosed)) == 1 + rounds
 
 

@@ -131,6 +131,14 @@ def test_learners_that_have_left_are_not_said_to_be_unprepared() -> None:
     ]  # fmt: skip
 
 
+def test_a_learner_that_has_joined_again_is_not_blamed_for_its_former_pause() -> None:
+    state, board = RunState(), StatusBoard()
+    board.add_metrics(m.Metrics("a", 1, pause_s=300.0, stack="link is broken"))
+    for generation, stack in ((1, "link is broken"), (2, "")):
+        state.durable.members = {"a": Member("a", generation, "", live=True)}
+        assert board._learner(state, "a", 0.0).stack == stack
+
+
 def test_a_learner_that_the_run_has_removed_is_not_said_to_have_left() -> None:
     state, board = RunState(), StatusBoard()
     state.durable.members = {name: Member(name, 1, "", live=False) for name in BOTH}

@@ -46,8 +46,13 @@ def on_beat(tx: RunTransaction, beat: s.Beat) -> None:
 def _is_left_behind(tx: RunTransaction, beat: s.Beat) -> bool:
     """Return whether a learner pauses for too long while another one does not. Scripts often pause together to evaluate."""
     alive = [x for x in tx.volatile.pauses.values() if not tx.heartbeats(x.name).suspected(tx.now_s)]
-    overdue = beat.pause_s >= deadline_s(max(x.longest_s for x in (beat, *alive)))
+    overdue = _is_overdue(beat, max(x.longest_s for x in (beat, *alive)))
     return overdue and any(x.pause_s < SHORTEST_S / 2 for x in alive)
+
+
+def _is_overdue(beat: s.Beat, longest_s: float) -> bool:
+    """Return whether the run has waited long enough. A script's earlier pauses say nothing about a broken link."""
+    return beat.is_cut or beat.pause_s >= deadline_s(longest_s)
 
 
 def waits_for_first(tx: RunTransaction, asked: s.AskUnits) -> bool:
@@ -82,7 +87,7 @@ def on_all_ended(tx: RunTransaction, _: s.AllEnded) -> None:
     """Record that each script has either ended or hangs. Remove the hung learners, so that the run can finish."""
     volatile, members = tx.volatile, tx.durable.live_members
     volatile.all_ended = True
-    overdue = {name for name, beat in volatile.pauses.items() if beat.pause_s >= deadline_s(beat.longest_s)}
+    overdue = {name for name, beat in volatile.pauses.items() if _is_overdue(beat, beat.longest_s)}
     if tx.durable.finished or commits.newest_needs_learners(tx) or any(m.name not in overdue for m in members):
         return
     for member in members:

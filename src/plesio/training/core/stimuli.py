@@ -66,6 +66,7 @@ class Beat(FromLearner, frozen=True):
     pause_s: float = 0.0  # for how long the script has not called plesio; see also `connection.CUT_SHARE`
     longest_s: float = 0.0  # the longest such pause that has ended
     proof: str = ""  # see Join
+    is_cut: bool = False  # whether the link to the synchronizer has been broken for so long that the learner counts as hung
 
 
 class AskUnits(FromLearner, frozen=True):

@@ -214,8 +214,10 @@ class LearnerConnection:
     def _heartbeat(self) -> s.Beat | None:
         me = self.identity  # read once, because the main thread can replace it at any time
         pause_s, longest_s = self.meter.pause()
-        pause_s = max(pause_s, CUT_SHARE * self._bulk.cut_s())
-        return s.Beat(me.name, me.generation, me.incarnation, pause_s, longest_s, me.proof) if me.generation else None
+        cut_s = CUT_SHARE * self._bulk.cut_s()
+        pause_s, is_cut = max(pause_s, cut_s), cut_s >= hangs.SHORTEST_S
+        beat = s.Beat(me.name, me.generation, me.incarnation, pause_s, longest_s, me.proof, is_cut)
+        return beat if me.generation else None
 
     def _connect_control(self) -> Coroutine[Any, Any, None]:
         return keep_connected(

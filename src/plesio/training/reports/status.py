@@ -159,7 +159,7 @@ class StatusBoard:
         return m.LearnerStatus(
             name, status, member.generation, tokens_per_s, shown.tokens, shown.loss, max(0, behind), last_push_s,
             shown.up_bytes, shown.down_bytes, shown.steps, shown.step_s, shown.backwards, shown.epoch,
-            shown.values, shown.pause_s, "" if status == "gone" else shown.stack,
+            shown.values, shown.pause_s, "" if status == "gone" or shown.generation < member.generation else shown.stack,
             self.removed.get(name) == member.generation,
             status == "idle" and bool(state.durable.unit_table.leased_to(name, member.generation)),
         )  # fmt: skip
