@@ -49,7 +49,7 @@ def hollow_torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Replace torch by an empty module, and return its path."""
     module = tmp_path / "hollow" / "torch.py"
     module.parent.mkdir()
-    module.write_text("def set_num_threads(count): pass\n")
+    module.write_text("def set_num_threads(count): pass\ndef initial_seed(): return 0\n")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(module.parent), os.environ.get("PYTHONPATH", "")]))
     return module
 

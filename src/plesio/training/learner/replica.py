@@ -1,8 +1,7 @@
 """A learner's tensors: the user's models and optimizers, the newest version (the base), and the unsent changes.
 
 The kind of round (Strategy.kind) decides how model and base relate. In 'replicated' rounds the model is the base. In
-'served' rounds the model is a copy of the base.
-In 'local' rounds the model is the base plus the work that is not merged yet.
+'served' rounds it is a copy of the base. In 'local' rounds it is the base plus the work that is not merged yet.
 """
 
 from __future__ import annotations
