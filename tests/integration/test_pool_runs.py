@@ -76,8 +76,9 @@ def test_a_run_trains_on_the_pool_beside_other_tasks_and_can_be_fetched(pool: Po
     copy = pool.code / fetched["folder"]
     assert {"model.safetensors", "summary.json", "report.html"} <= {path.name for path in copy.iterdir()}
     own = pool.folder / "runs/second"
-    lacking = {x.relative_to(own) for x in own.rglob("*")} - {x.relative_to(copy) for x in copy.rglob("*")}
-    assert not [x for x in map(str, lacking) if x != "token" and not requests.UNNEEDED.fullmatch(x)]
+    names = {str(x.relative_to(own)) for x in own.rglob("*")} - {"token", "logs"}
+    assert not [x for x in names if not (requests.FETCHED.fullmatch(x) or requests.UNNEEDED.fullmatch(x))]
+    assert (copy / "logs/coordinator.log").exists()
     assert (
         copy.joinpath("model.safetensors").read_bytes() == (pool.folder / "runs/second/model.safetensors").read_bytes()
     )

@@ -148,7 +148,8 @@ def stop(client: Client, run: str) -> None:
 def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], None]) -> int:
     """Copy a run's folder from the pool to `into`, and return its size in bytes. Raises UserError if the run does not exist.
 
-    `on_file`: called with the name and the size of each file before it is copied. The copy is always marked as a pool's run.
+    `on_file`: called with the name and the size of each file before it is copied.
+    The copy always gets the file RECORD, so that `plesio resume` refuses to run its script.
     """
     check_host(client)
     total, files = 0, ask(client, "files", run)

@@ -1,7 +1,7 @@
 """Decides which learners hang, so that the run can go on without them. Pure.
 
 A learner's heartbeats come from a thread of their own, so they go on while its script hangs. Each heartbeat says for how
-long the script has not called plesio. A cut link to the synchronizer counts as such time, too, at half its length.
+long the script has not called plesio. Half of the time without a link to the synchronizer counts as such a pause, too.
 The coordinator ignores the heartbeats of a learner that hangs, so no round waits for it.
 """
 

@@ -85,11 +85,11 @@ def match(models: Sequence[torch.nn.Module], weights: Mapping[str, Tensor]) -> l
 
 
 def _mend(own: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> str:
-    """Return the advice for a model that differs from the run's. It may only wrap the right one, as DataParallel does."""
+    """Return the advice for a model that differs from the run's. If a part of the model fits, name that part."""
     first = next(iter(weights), "")
     for prefix in (name.removesuffix(first) for name in own if name.endswith(f".{first}")):
         if all(prefix + name in own for name in weights):
-            return f"give plesio only its part {prefix[:-1]!r}. A served class that holds a model must not be an nn.Module"
+            return f"give plesio only its part {prefix[:-1]!r}. If you serve this class, do not inherit from nn.Module"
     return "build it as the training script does"
 
 

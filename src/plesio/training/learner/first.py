@@ -36,7 +36,7 @@ class FirstRole:
 
     If the first learner dies, its successor has the role at once, even while its script validates. If the first learner's
     script ends by itself, the successor gets the role only when it trains on. Otherwise both would save the same result.
-    `on_change`: gets whether this learner has the role. The connection's thread calls it if the holder has died.
+    `on_change`: gets whether this learner has the role now. It runs on the main thread, or on the connection's thread.
     `steps`: returns how many steps this learner has taken.
     `restores_best`: whether plesio restores the best score in a restarted script, as it does for trainers.
     """
