@@ -616,6 +616,25 @@ def test_the_pool_tells_a_receiver_that_its_subscription_is_removed(client: Clie
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(
+    ("filled", "awaited", "is_misspelt"), [("invoices", "invocies", True), ("reply-17", "reply-18", False)]
+)
+def test_the_pool_suggests_a_name_to_the_receiver_of_a_misspelt_queue(
+    client: Client, filled: str, awaited: str, is_misspelt: bool
+) -> None:
+    client.queue(filled).put(1).result(WAIT_S)
+    number = str(client._connection.submitter.submissions.number)
+
+    async def main() -> None:
+        waiting = asyncio.create_task(client.queue(awaited).get_async())
+        await asyncio.sleep(0)
+        assert (f"did you mean {filled!r}" in str(client.ask("unmet", number))) == is_misspelt
+        waiting.cancel()
+
+    asyncio.run(main())
+    client.queue(filled).remove()
+
+
 def test_a_coroutine_cannot_block_for_ever_on_a_deferred_ack(client: Client, monkeypatch: Any) -> None:
     monkeypatch.setattr("plesio.pool.client.consumer.ALIVE_S", 0.01)
     source, full = client.queue("relays"), client.queue("relayed", capacity=1)

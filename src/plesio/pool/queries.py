@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import difflib
+import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -237,7 +239,7 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     if not client:
         return unmet
     of_queues = *_paused(state), *_overused(state, int(client))
-    standstills = *_standstills(state, int(client)), *_removed_subscriptions(state, int(client))
+    standstills = *_standstills(state, int(client)), *_missing_queues(state, int(client))
     return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *standstills]
 
 
@@ -277,12 +279,24 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
             yield f"topic {ready.queue}", f"message {name_of(head.id)} still waits in queue {ready.queue!r}; {mend}"
 
 
-def _removed_subscriptions(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
-    """Yield a key and a message if the client waits for a message of a removed subscription."""
-    own = state.durable.sessions.get(client)
-    for name, requests in state.volatile.message_requests.items():
-        if name in state.volatile.unsubscribed and any(session == own for session, _ in requests):
+def _missing_queues(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
+    """Yield a key and a message if the client waits for a message of a removed subscription, or of a misspelt queue."""
+    own, tasks = state.durable.sessions.get(client), state.durable.tasks
+    awaited = [name for name, requests in state.volatile.message_requests.items() if any(x == own for x, _ in requests)]
+    for name in awaited:
+        if name in state.volatile.unsubscribed:
             yield f"removed {name}", f"waiting for a message, but subscription {name!r} was removed; call subscribe again"
+        elif name == awaited[0] and name not in tasks.queues and (head := _next_in_similar_queue(state, name)):
+            other = f"did you mean {head.recipe.queue!r}, where message {name_of(head.id)} waits?"
+            yield f"missing {name}", f"waiting for a message, but queue {name!r} does not exist yet; {other}"
+
+
+def _next_in_similar_queue(state: PoolState, name: str) -> TaskRecord | None:
+    """Return the next message of a queue with nearly this name. Other digits, as in 'reply-7', are no misspelling."""
+    ready = islice(state.durable.tasks.ready_queues.values(), MAX_ROWS)
+    heads = {x.queue[:40]: x.head() for x in ready if not x.for_slots and x.head() is not None}
+    alike = [x for x in heads if re.findall(r"\d+", x) == re.findall(r"\d+", name[:40]) and x != name[:40]]
+    return next((heads[x] for x in difflib.get_close_matches(name[:40], alike, 1, 0.8)), None)
 
 
 def _with_unleased(state: PoolState) -> str:

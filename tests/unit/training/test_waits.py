@@ -139,6 +139,12 @@ def test_a_learner_that_has_joined_again_is_not_blamed_for_its_former_pause() ->
         assert board._learner(state, "a", 0.0).stack == stack
 
 
+def test_a_push_under_a_clock_that_was_ahead_has_no_negative_age() -> None:
+    state, board = RunState(), StatusBoard()
+    state.durable.members, board.pushed_unix_s = {"a": Member("a", 1, "", live=True)}, {"a": 1e12}
+    assert board._learner(state, "a", 0.0).last_push_s == 0
+
+
 def test_a_learner_that_the_run_has_removed_is_not_said_to_have_left() -> None:
     state, board = RunState(), StatusBoard()
     state.durable.members = {name: Member(name, 1, "", live=False) for name in BOTH}

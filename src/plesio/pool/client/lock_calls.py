@@ -272,13 +272,26 @@ class LockRequests:
                 waits = self._requests.expire()
             self._send(waits)
         elif isinstance(message, QueryReply) and message.number < HOLDERS:
-            with self._lock:  # if the pool has granted the lock meanwhile, the answer names the caller itself
-                self._asked_s, is_open = math.inf, HOLDERS - message.number in self._unreported
-            if is_open and not message.error and (text := msgspec.json.decode(message.body)):
+            with self._lock:
+                self._asked_s, is_current = math.inf, self._is_current(HOLDERS - message.number, time.monotonic())
+            if is_current and not message.error and (text := msgspec.json.decode(message.body)):
                 say(text)
         else:
             return False
         return True
+
+    def _is_current(self, number: int, now_s: float) -> bool:
+        """Return whether an answer about this request's holders still explains its wait.
+
+        If the pool has granted the lock meanwhile, the answer names the caller itself. After a late answer, the holder has
+        waited for the pool, too, so the client asks again later.
+        """
+        if number not in self._unreported:
+            return False
+        due_s, request = self._unreported[number]
+        if is_late := now_s > due_s - AGAIN_S + SILENT_S:
+            self._unreported[number] = now_s + NOTICE_S, request
+        return not is_late
 
     def renew(self, now_s: float) -> None:
         """Send the periodic messages that are due: they renew the lease of this client's locks, and acknowledge replies."""

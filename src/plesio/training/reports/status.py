@@ -154,7 +154,7 @@ class StatusBoard:
         newest = state.durable.merged
         behind = newest.number - shown.base.number if newest and shown.base else 0
         unix_s = time.time()
-        last_push_s = unix_s - self.pushed_unix_s.get(name, unix_s)
+        last_push_s = max(0.0, unix_s - self.pushed_unix_s.get(name, unix_s))  # an earlier host's clock may be ahead
         tokens_per_s = shown.tokens_per_s if status != "gone" else 0.0
         return m.LearnerStatus(
             name, status, member.generation, tokens_per_s, shown.tokens, shown.loss, max(0, behind), last_push_s,
