@@ -93,7 +93,7 @@ def _has_own(path: Path, *names: str) -> bool:
             _check_owner(path := path.absolute() / name)
     except (UserError, OSError) as error:
         if isinstance(error, UserError):
-            _say_once(f"plesio: skipped another user's folder; pass its path, or add that user to {VARIABLE}")
+            _say_once(f"plesio: skipped another user's folder; to use it, give its path, or add its owner to {VARIABLE}")
         return False
     return True
 

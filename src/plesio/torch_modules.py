@@ -57,6 +57,15 @@ def copy_version(new: Any, module: Any) -> None:
         module.config.problem_type = kind
 
 
+def has_other_weights(new: Any, module: Any) -> bool:
+    """Return whether a parameter of `new` differs from the one with its name in `module`, by more than rounding."""
+    known = dict(module.named_parameters())
+    pairs = ((x, known[name]) for name, x in new.named_parameters() if name in known and x.shape == known[name].shape)
+    with contextlib.suppress(RuntimeError, TypeError):  # a quantized tensor may lack these operations
+        return any(bool((x.float() - y.to(x.device).float()).norm() > 0.1 * y.float().norm()) for x, y in pairs)
+    return False
+
+
 def _load_state(state: dict[str, Any], module: Any) -> None:
     """Like `load_state_dict`, but also copy the scales of 4-bit layers, which bitsandbytes saves but does not load."""
     if weights := tuple(name.partition("quant_state.")[0] for name in state if ".quant_state.bitsandbytes" in name):

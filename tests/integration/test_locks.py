@@ -221,6 +221,11 @@ def test_each_change_of_a_counter_happens_once(client: Client) -> None:
         counter.add(1)
 
 
+def test_a_counter_cannot_be_mistaken_for_its_value(client: Client) -> None:
+    with pytest.raises(UserError, match=r"compare counter\.get"):
+        assert client.counter("new") == 0
+
+
 def test_all_parties_leave_a_barrier_together(client: Client, crew: PoolProcesses) -> None:
     with crew.client() as other:
         for generation in range(3):

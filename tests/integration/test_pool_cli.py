@@ -351,6 +351,24 @@ def test_an_acknowledged_message_is_shown(client: Client, typed: Typed) -> None:
     queue.remove()
 
 
+def test_a_program_in_a_subfolder_is_also_told_of_an_embedded_pool_above_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "app").mkdir()
+    monkeypatch.chdir(tmp_path / "app")
+    with plesio.connect(folder=tmp_path / "runs/pool", workers=1), plesio.connect(workers=1):
+        assert "not the pool that runs in" in capfd.readouterr().err
+
+
+def test_a_message_with_broken_json_gets_a_warning(here: Path, up: Command) -> None:
+    for value, is_broken in (("{'id': 1}", True), ('{"id": 1}', False)):
+        words = [sys.executable, "-m", "plesio", "queue", "put", "broken", value]
+        said = subprocess.run(words, cwd=here, capture_output=True, text=True, timeout=WAIT_S, check=True).stderr
+        assert ("check their syntax" in said) == is_broken
+    with plesio.connect(folder=here / "runs/pool") as client:
+        client.queue("broken").remove()
+
+
 def test_a_program_in_a_subfolder_is_told_that_it_does_not_use_the_running_pool(
     here: Path, up: Command, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from collections import UserDict
 from collections.abc import Callable
@@ -97,3 +98,12 @@ def test_a_new_version_reaches_a_module_that_the_class_has_assigned_after_its_se
     engine.update("2", [new])
     engine.step()
     assert engine.versions == ("2",) and torch.equal(later.weight, new.weight)
+
+
+@pytest.mark.parametrize("is_rebuilt", [True, False])
+def test_a_class_that_builds_its_followed_module_again_is_reported(is_rebuilt: bool) -> None:
+    model = SimpleNamespace(net=(first := torch.nn.Linear(8, 8)))
+    engine = RecordEngine(model, [first], "1", ReplicaSettings(model="m", follow="runs/a"))
+    model.net = torch.nn.Linear(8, 8) if is_rebuilt else copy.deepcopy(first).bfloat16()
+    engine.step()
+    assert ("replaced self.net" in engine.trouble) == is_rebuilt

@@ -125,9 +125,14 @@ def put(
     """
     words = value if value else (line.rstrip("\n") for line in sys.stdin)
     queue = client.queue(name)
-    sent = [queue.put(read_value(word), priority) for word in words]
+    sent, broken = [], 0
+    for message in map(read_value, words):
+        sent.append(queue.put(message, priority))
+        broken += isinstance(message, str) and message.startswith(("{'", '{"'))
     for future in sent:
         future.result()
+    if broken:
+        say(f"some messages ({broken}) begin like a JSON object, but the queue has them as text; check their syntax")
     show_record({"queue": name, "put": len(sent)}, as_json)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import socket
 import threading
 import time
@@ -102,17 +103,17 @@ class Exporter:
             time.sleep(POLL_S)
 
     def watch_run(self, name: str, target: Target) -> None:
-        """Read a run over the network for ever, and wait while it is down. Raises AccessRefused."""
+        """Read a run over the network for ever, and wait while it is down. Raises AccessRefused for the first run."""
 
         def show(status: Status) -> None:
             self.update(of_run(name, status, alive=True), of_run(name, status, alive=False))
 
         self.update(of_run(name, None, alive=False), of_run(name, None, alive=False))
         self.say(f"reading the run at {name}; until it answers, {PREFIX}run_up is 0")
-        while True:
+        for earlier_runs in itertools.count():
             viewer = Viewer(target, show, self.say)
             viewer.seen = True  # so that the viewer does not give up if no run answers
-            asyncio.run(viewer.run())
+            asyncio.run(viewer.run(accepted=earlier_runs > 0))
             time.sleep(POLL_S)
 
 

@@ -26,6 +26,7 @@ from plesio.serving.sources import is_code
 from plesio.training.followers.follower import Follower, follow
 
 HEADS = ("classifier.", "score.")  # the weights with which models of transformers classify
+WRAPPERS = ("_orig_mod.", "module.")  # torch.compile and DistributedDataParallel put these before the names of weights
 NO_MODULES = (
     "warning: {} has no modules.json, so the server uses mean pooling without normalization. If the model was trained "
     "from one of sentence-transformers, copy that model's folder, and replace its model.safetensors"
@@ -185,7 +186,10 @@ def read_weights(model_class: Any, folder: str, settings: ReplicaSettings, needs
         dtype="auto" if torch.cuda.is_available() else torch.float32, **options,
     )  # fmt: skip
     if missing := sorted(name for name in report["missing_keys"] if needs_pooler or "pooler" not in name):
-        raise UserError(f"{settings.model} lacks the weights {missing[0]} of {type(model).__name__}; serve your own class")
+        mend = "serve your own class"
+        if prefix := next((name.partition(".")[0] for name in report["unexpected_keys"] if name.startswith(WRAPPERS)), ""):
+            mend = f"its names begin with '{prefix}.', so save the model inside of that wrapper: `model.{prefix}`"
+        raise UserError(f"{settings.model} lacks the weights {missing[0]} of {type(model).__name__}; {mend}")
     if head := sorted(name for name in report["unexpected_keys"] if name.startswith(HEADS) and not needs_pooler):
         mend = 'correct "architectures" in its config.json, or serve your own class'
         raise UserError(f"{settings.model} has the weights {head[0]}, which {type(model).__name__} would ignore; {mend}")

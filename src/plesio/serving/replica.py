@@ -98,7 +98,7 @@ class NewVersions:
             raise ModelMismatch(f"{error}. {mend}") from None
 
     def order_notice(self) -> str:
-        """Return a message if two modules have the same shapes, because a wrong order then causes no error; otherwise ''."""
+        """Return a warning if two modules have the same shapes, so that they could get each other's weights; or ''."""
         states = filter(None, (module.state_dict() for module in self._copies))
         shapes = [frozenset((name, getattr(x, "shape", ())) for name, x in state.items()) for state in states]
         return f"{SAME_SHAPES}. {self._order()}" if len(set(shapes)) < len(shapes) else ""
@@ -236,6 +236,7 @@ def _run(channel: blocking.BlockingChannel, engine: Engine, versions: NewVersion
         beat()
         outputs: list[m.RequestOutput] = []
         trouble, epoch = versions.trouble if versions else "", getattr(engine, "epoch", 0)
+        trouble = trouble or getattr(engine, "trouble", "")
         if not (switching := getattr(engine, "switching", False)):
             up_to_date_s = time.monotonic()
         elif time.monotonic() - up_to_date_s > SWITCH_S:

@@ -58,13 +58,16 @@ class Viewer:
         """Make `run` return."""
         self._over.set()
 
-    async def run(self) -> None:
-        """Watch until the run is over. Raises AccessRefused if the run refuses us, UserError if no run answers."""
+    async def run(self, accepted: bool = False) -> None:
+        """Watch until the run is over. Raises AccessRefused if the run refuses us, UserError if no run answers.
+
+        `accepted`: whether an earlier run at this address has accepted the token. Then a refusal does not end the wait.
+        """
         to = self.target
         watching = keep_connected(
             to.host, to.port, to.token, "viewer", self._on_connected, self._on_message,
             on_lost=self._on_lost, tls=to.tls, on_failed=self._on_failed, address=self._coordinators.address,
-            ticket=self._coordinators.ticket, say=self.say,
+            ticket=self._coordinators.ticket, accepted=accepted, say=self.say,
         )  # fmt: skip
         self._began_s = time.monotonic()
         await run_until(self._over, watching)

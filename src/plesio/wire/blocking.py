@@ -238,8 +238,9 @@ def connect(
         handshake = ClientHandshake(token, role, kind, where, binding_of(None if tls is None or local else sock), journal_id)
         frame: bytes | None = handshake.greeting
         while frame is not None:
-            channel.send(frame)
-            frame = handshake.answer(_next_message(channel, where, answer_s))
+            with contextlib.nullcontext() if tls is None or local else _cut_after(sock, answer_s + CONNECT_S):
+                channel.send(frame)
+                frame = handshake.answer(_next_message(channel, where, answer_s))
         channel.limits, channel.epoch, channel.journal_id = LIMITS, handshake.epoch, handshake.journal_id
         channel.preference = handshake.preference(*ends)
         sock.settimeout(SEND_S)

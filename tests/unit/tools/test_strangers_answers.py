@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
 import io
+import itertools
 import os
 import socket
 import ssl
+import struct
 import threading
 import time
 import traceback
@@ -19,13 +22,16 @@ from unittest import mock
 
 import psycopg
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 import plesio
 from chaos.waiting import wait_for
+from plesio.cli import cert
 from plesio.errors import AccessRefused, TokenRefused, UserError, WireError
 from plesio.ingress import rabbitmq
 from plesio.journal import handshakes
 from plesio.journal.postgres_session import PostgresSession
+from plesio.metrics import exporter
 from plesio.pool.client import dial
 from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.host import PoolHost
@@ -34,11 +40,13 @@ from plesio.processes import logs
 from plesio.training import protocol as m
 from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
 from plesio.training.learner.meter import Meter
+from plesio.training.viewer import Target
 from plesio.wire import blocking, token_file
 from plesio.wire.frames import HEADER
 from plesio.wire.handshake import Ticket
 from plesio.wire.reconnect import ReconnectPauses, keep_connected
 from plesio.wire.server import Server, serve
+from plesio.wire.tls import load
 
 TOKEN, WAIT_S = "a token of the test", 60.0
 
@@ -114,6 +122,23 @@ def test_a_new_learner_with_a_ticket_outlasts_a_refusal(monkeypatch: pytest.Monk
         asyncio.run(keep_connected("a", 1, TOKEN, "learner", ignore, ignore, on_failed=on_failed, ticket=lambda: ticket))
 
 
+def test_an_exporter_outlasts_a_refusal_after_its_run_has_finished(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def watch(*args: Any, **options: Any) -> None:
+        if next(runs):  # the first run finishes at once
+            await keep_connected(*args, **options)
+
+    def say(text: str) -> None:
+        if "trying again" in text:
+            raise LookupError(text)
+
+    runs = itertools.count()
+    monkeypatch.setattr("plesio.training.viewer.keep_connected", watch)
+    monkeypatch.setattr("plesio.wire.channel.connect", refuse)
+    monkeypatch.setattr(exporter, "POLL_S", 0.0)
+    with pytest.raises(LookupError):
+        exporter.Exporter(say).watch_run("run", Target("a", 1, TOKEN))
+
+
 def test_a_client_outlasts_a_refusal_unless_it_comes_from_its_own_folder(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dial, "connect", refuse)
     assert dial.dial(dial.Address("a", 1, TOKEN), Any, iter([False, False, True]).__next__, None) is None
@@ -185,6 +210,47 @@ def test_a_flood_of_tls_records_does_not_hold_a_peer(monkeypatch: pytest.MonkeyP
     tls.client.check_hostname = False
     with flooding(b"") as port, pytest.raises((WireError, OSError)):
         blocking.connect("127.0.0.1", port, TOKEN, "node", tls)
+
+
+def ticket_records(key_log: Path) -> Iterator[bytes]:
+    """Yield encrypted TLS 1.3 records that are full of session tickets; see RFC 8446, sections 4.6.1 and 7.3."""
+    secret = bytes.fromhex(key_log.read_text().partition("SERVER_TRAFFIC_SECRET_0")[2].split()[1])
+
+    def derived(label: bytes, size: int) -> bytes:
+        return hmac.digest(secret, struct.pack(">HB", size, 6 + len(label)) + b"tls13 " + label + b"\0\1", "sha384")[:size]
+
+    cipher, nonce = AESGCM(derived(b"key", 32)), int.from_bytes(derived(b"iv", 12))
+    plain = (b"\4\0\0\x0e" + struct.pack(">IIBHBH", 100, 0, 0, 1, 1, 0)) * 900 + b"\x16"
+    head = b"\x17\3\3" + (len(plain) + 16).to_bytes(2)
+    return (head + cipher.encrypt((nonce ^ number).to_bytes(12), plain, head) for number in itertools.count())
+
+
+def test_a_flood_of_session_tickets_does_not_hold_a_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blocking, "CONNECT_S", 2.0)
+    cert.make(tmp_path / "c", ["run"], ["node"], 1)
+    tls = load(",".join(str(tmp_path / "c" / name) for name in ("node.pem", "node-key.pem", "ca.pem")))
+    context, held, left = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), threading.Event(), threading.Event()
+    context.load_cert_chain(tmp_path / "c/run.pem", tmp_path / "c/run-key.pem")
+    context.num_tickets, context.keylog_filename = 0, str(tmp_path / "keys")
+
+    def flood(listener: socket.socket) -> None:
+        with contextlib.suppress(OSError), listener.accept()[0] as link:
+            with context.wrap_socket(link.dup(), server_side=True) as wrapped:
+                wrapped.recv(4096)
+            records, until_s = ticket_records(tmp_path / "keys"), time.monotonic() + WAIT_S
+            while time.monotonic() < until_s:
+                if left.is_set():
+                    return
+                link.sendall(next(records))
+            held.set()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(WAIT_S)
+        threading.Thread(target=flood, args=(listener,), daemon=True).start()
+        with pytest.raises((WireError, OSError)):
+            blocking.connect(*listener.getsockname(), TOKEN, "node", tls, answer_s=0.5)
+        left.set()
+    assert not held.is_set()
 
 
 def test_a_flood_of_tls_records_does_not_hold_the_connection_to_a_database() -> None:

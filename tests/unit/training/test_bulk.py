@@ -1,14 +1,17 @@
-"""A learner measures its link's speed by what has reached the other machine, not by what is in local buffers."""
+"""How a learner sends large messages over a slow link, and how it measures that link's speed."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Any
 
+import pytest
+
+from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.learner.bulk import POLL_S, BulkTransfer
 from plesio.training.tracing import SpanRecorder
-from plesio.wire.resumable import PartialMessage
+from plesio.wire.resumable import PART_BYTES, PartialMessage
 
 POLLS = 10
 SIZE_BYTES = 3 << 20
@@ -42,3 +45,42 @@ def test_the_measured_time_ends_when_the_peer_has_the_whole_message() -> None:
         assert 0 < bulk.bytes_per_s <= SIZE_BYTES / ((POLLS - 1) * POLL_S)
 
     asyncio.run(asyncio.wait_for(main(), 60.0))
+
+
+class Slow(Buffered):
+    """A channel that records the offset of each part, and lets other coroutines run after each."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.offsets: list[int] = []
+
+    async def send_bulk(self, body: bytes, payload: memoryview) -> None:
+        self.offsets.append(m.decode("bulk", body).offset // PART_BYTES)
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(
+    ("event", "have", "offsets"),
+    [("asked again", 0, [0, 1, 2]), ("model arrives", 0, [0]), ("asked afterwards", 1, [1, 2, 0, 1, 2])],
+)
+def test_a_learner_uploads_its_first_version_no_more_than_needed(event: str, have: int, offsets: list[int]) -> None:
+    async def main() -> None:
+        bulk = BulkTransfer(lambda *_: None, lambda have: m.SubscribeVersions("a", 1, None, have=have), SpanRecorder())
+        upload = m.StateUpload("a", 1, first := Version(1, 0)), bytes(SIZE_BYTES)
+        bulk.channel, bulk.have = channel, PartialMessage(m.upload_id(1, first), have * PART_BYTES)
+        pump = asyncio.create_task(bulk.send_queued())
+        bulk.upload(*upload)
+        while not channel.offsets or (event == "asked afterwards" and bulk._sending):
+            await asyncio.sleep(0)
+        if event == "model arrives":
+            bulk.on_frame(channel, m.encode(m.VersionMade(first, "same", {})), None)
+        else:
+            bulk.upload(*upload)
+            bulk.upload(*upload)
+        for _ in range(100):
+            await asyncio.sleep(0)
+        pump.cancel()
+
+    channel: Any = Slow()
+    asyncio.run(asyncio.wait_for(main(), 60.0))
+    assert channel.offsets == offsets

@@ -118,6 +118,14 @@ def test_an_upload_has_nan_or_inf_only_where_the_runs_model_has_it(name: str, va
         outer.check_state(state_file({name: torch.tensor(values)}))
 
 
+@pytest.mark.parametrize("name", ["table", "=frozen.weight"])
+def test_the_limit_for_uploads_admits_a_model_with_large_untrained_tensors(name: str, tmp_path: Path) -> None:
+    receiver = Synchronizer(tmp_path, TOKEN, "incarnation").receiver
+    receiver.outer = loaded(state_file({}))
+    small_bytes, receiver.outer.buffers[name] = receiver.largest_payload(), torch.empty(1 << 28, device="meta")
+    assert small_bytes < 1 << 30 < receiver.largest_payload()
+
+
 def test_the_upload_of_a_fragment_must_contain_its_frozen_parameters() -> None:
     """It becomes the snapshot. After a roll-back to it, nothing would show where the next upload may have NaN."""
     outer = loaded(honest := state_file({}, fragment=True))

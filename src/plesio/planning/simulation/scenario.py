@@ -42,10 +42,11 @@ class Straggling(Table, frozen=True):
 
 
 class LearnerGroup(Table, frozen=True):
-    """`count` learners, each on a machine of its own. Without `mbps`, they are on the synchronizer's machine.
+    """`count` equal learners. With `mbps`, each has its own machine; without it, they run on the synchronizer's.
 
-    `speed_spread`: each one's `step_s` is drawn once from a log-normal distribution with this deviation. `latency_ms`: one
-    way. `drop`: the share of lost packets. `site`: the name of a shared link. `price`: for one machine and one hour.
+    `speed_spread`: each learner's `step_s` is multiplied once by exp(x), where x is normal with this standard deviation.
+    `latency_ms`: one way. `drop`: the share of lost packets.
+    `site`: the name of a shared link. `price`: for one machine and one hour.
     `mtbf_s`: replaces that of FaultSettings for these machines.
     """
 

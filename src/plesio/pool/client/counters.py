@@ -28,6 +28,13 @@ class Counter:
         self._requests = requests
         self._name = name
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, int | float):
+            raise UserError("a counter is not its value; compare counter.get()")
+        return self is other
+
+    __hash__ = object.__hash__
+
     def add(self, amount: int = 1, fence: HeldLock | None = None) -> int:
         """Add `amount` to the counter and return the new value."""
         return _value(self._requests.call(self._change(ADD, amount, None, fence)))

@@ -110,13 +110,13 @@ def connect(
 
 
 def _warn_of_pool_above() -> None:
-    """Warn if `plesio up` runs in a parent folder, because the user has probably started the program in a wrong folder."""
+    """Warn if a pool runs in a parent folder, because the user has probably started the program in a wrong folder."""
     for folder in (parent / FOLDER for parent in Path.cwd().parents):
         try:
             pool = running_pool(folder)
         except UserError:  # another user's folder
             continue
-        if pool is not None and not pool.embedded:
+        if pool is not None:
             print(
                 f"plesio: this program uses its own pool in {Path(FOLDER).absolute()}, and not the pool that runs in "
                 f"{folder}; to use that pool, call plesio.connect(folder={str(folder)!r})",
@@ -194,7 +194,7 @@ class EmbeddedPool:
         return self.address
 
     def restart(self) -> None:
-        """Start the pool again at the same address if its process has ended. Raises WireError if the process failed."""
+        """Restart the pool at its address if it was killed or has exited. Raises WireError after an exit code above 0."""
         assert self.address is not None
         if self.host is not None:
             code = self.host.poll()

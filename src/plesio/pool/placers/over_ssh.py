@@ -81,14 +81,20 @@ def has_proxy(ssh: Sequence[str], host: str) -> bool:
 def _default_python(own: Path) -> str:
     """Return a shell script that ends with the command for a host's Python. It checks `own` as `risk_of` checks a folder.
 
-    It also checks the target of each link on the way.
+    It also checks the target of each link on the way. Python looks for its library in all folders above it, so another
+    user must not have put one into a public folder there.
     """
     public = '[ -n "$(find -H "$(dirname "$path")" -prune -perm -002)" ]'
     foreign = '[ -z "$(find "$path" -prune -user 0 -o -prune -user "$(id -u)")" ]'
     refuse = 'echo "another user may have created $path; name a Python that you trust with --hosts-python"; exit 2'
     target = 'to=$(readlink "$path"); case $to in /*) ;; *) to=$(dirname "$path")/$to;; esac'
     target += '; while [ "$to" != "${to%?/}" ]; do to=${to%/}; done'  # a final slash would hide the next link
-    step = f'if {public} && {foreign}; then {refuse}; fi; if [ -L "$path" ]; then {target}; (walk "$to") || exit 2; fi'
+    libraries = '"$(dirname "$path")"/lib*/python3*.zip "$(dirname "$path")/pyvenv.cfg"'
+    beside = f'(for path in {libraries}; do if [ -e "$path" ] && {foreign}; then {refuse}; fi; done) || exit 2'
+    step = f'if {public}; then if {foreign}; then {refuse}; fi; {beside}; fi'
+    step += f'; if [ -L "$path" ]; then {target}; (walk "$to") || exit 2; fi'
     walk = f'walk() {{ path=$1; while [ "$path" != "$(dirname "$path")" ]; do {step}; path=$(dirname "$path"); done; }}'
-    check = f'{walk}; walk "$python"'
+    lacks = 'echo "plesio cannot check $python without $tool; name a Python that you trust with --hosts-python"; exit 2'
+    tools = f'for tool in find dirname readlink id; do command -v $tool >/dev/null || {{ {lacks}; }}; done'
+    check = f'{tools}; {walk}; walk "$python"'
     return f'python={shlex.quote(str(own))}; if [ -x "$python" ]; then {check}; else python=python3; fi; exec "$python"'

@@ -59,7 +59,7 @@ class Functions:
         modules.on_unload += (self._known.clear, self._checked.clear, self._matched.clear)
 
     def select_code(self, item: QueuedTask) -> None:
-        """Import the code that the task's client means, for `get`. Raises NotImportable if this worker lacks that code."""
+        """Import the version of the function that the client has submitted. Raises NotImportable if this worker lacks it."""
         if self.reserved:
             if item.fn not in RESERVED_FUNCTIONS:
                 raise NotImportable(

@@ -32,6 +32,10 @@ STEP_S = 0.005  # a step calls a function for single records until this time has
 POSTPONED_S = 0.1  # likewise for postponed requests; the router takes a long step for a hang
 MAX_ITEMS = 1_000_000  # the router keeps a checksum of each item of a stream
 MAX_LOGGED = 100  # different stacks of failed requests
+REBUILT = (
+    "your class has replaced {} with a module that has other weights than the run's, so answers name a wrong version; "
+    "build the module only once, in `setup`"
+)
 _END = object()
 
 
@@ -77,7 +81,8 @@ class RecordEngine:
         self._on_switch = on_switch
         self.model = model
         self.modules = modules
-        self._attributes = torch_modules.attributes(model)
+        self._attributes = self._checked = torch_modules.attributes(model)
+        self.trouble = ""  # why answers can come from other weights than those of their version
         self.version = version
         self.settings = settings
         self._batched = work.BatchedFunction(lambda records: model.batch(records))
@@ -166,7 +171,18 @@ class RecordEngine:
             if (self._holder is None or stream is self._holder) and (output := self._advance(stream)):
                 outputs.append(output)
         self._close_cancelled()
+        if self.settings.follow and not self.trouble:
+            self._check_replacements()
         return outputs
+
+    def _check_replacements(self) -> None:
+        """Set `trouble` if the user's object has just assigned a module with other weights in place of a followed one."""
+        before, self._checked = self._checked, torch_modules.attributes(self.model)
+        for name, first in self._attributes.items():
+            new = self._checked.get(name, first)
+            is_unknown = all(new is not known for known in (before.get(name), *self._attributes.values()))
+            if is_unknown and torch_modules.has_other_weights(new, first):
+                self.trouble = REBUILT.format(name)
 
     def close(self) -> None:
         for id in list(self._streams):

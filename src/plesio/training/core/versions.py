@@ -264,7 +264,9 @@ class Versions:
             return False, []  # after a reconnection, the learner repeated an upload from before a roll-back
         if self.snapshot is not None and self.newest is not None and version <= self.snapshot.version:
             return False, [self.snapshot]  # saved already; the message about it may have been lost
-        if learner in self.uploading or self.donors.get(learner) != generation:
+        if learner in self.uploading:
+            return False, []  # the coordinator asks again while it waits for the earlier upload
+        if self.donors.get(learner) != generation:
             self.unasked.add(learner)
             return False, [s.refused(learner, "sent a state that it was not asked for")]
         self.uploading.add(learner)

@@ -111,8 +111,8 @@ class Follower:
         """Copy the newest version that has arrived into the models, in place. Return whether there was a new one.
 
         Call it between two steps. Other threads must use the models inside `pinned`.
-        `committed`: take the newest version that is on the run's disk; None: as given to `follow`. Only the first call
-        with another value waits for the network. Raises ModelMismatch before it changes anything.
+        `committed`: True takes the newest version on the run's disk, False the newest of all, None the setting of `follow`.
+        If no version of that kind has arrived yet, the call waits for one. After ModelMismatch, the models are unchanged.
         """
         self._gate.check_outside()
         stream = self._stream(committed)

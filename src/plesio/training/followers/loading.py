@@ -94,7 +94,7 @@ def _mend(own: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> str:
 
 
 def _refuse_copies(models: Sequence[torch.nn.Module], kept: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
-    """Raise ModelMismatch if a new value would only reach a temporary tensor, which `state_dict` has made."""
+    """Raise ModelMismatch if an update would be lost, because `state_dict` returns only a copy of a tensor."""
     lasting = {id(x) for model in models for x in (*model.parameters(), *model.buffers())}
     if others := {name: x for name, x in kept.items() if id(x) not in lasting}:
         again, holders, metrics = tensors_of(models, ()).kept, extra_states.holders(models), _metric_states(models)

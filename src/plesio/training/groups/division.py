@@ -30,7 +30,7 @@ TIED = "tied weights cannot be on both sides of a cut; give each side a paramete
 
 
 class Division:
-    """All ranks create one at the same point of their scripts.
+    """Describes how a learner's model is divided among its ranks. All ranks must create it at the same point of the script.
 
     `signature`, `numel`: describe the whole model, however it is divided. `data_part`: (index, count): the part of each
     batch that this rank gets. Several ranks can hold the same part of a parameter; the lowest rank's copy is the valid one.

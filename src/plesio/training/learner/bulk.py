@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from plesio.errors import WireError
+from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.tracing import Kind, SpanRecorder
 from plesio.wire import channel as wire
@@ -48,6 +49,8 @@ class BulkTransfer:
         self._losses = 0, 0.0  # how many connections have broken since one has worked, and when the first of them did
         self.unacknowledged: dict[str, OutgoingMessage] = {}  # key: the message's id; in the order of sending
         self.queue: list[str] = []  # ids of the messages that were not sent on this connection yet
+        self._sending = ""  # the id of the message that is being sent now
+        self._upload = "", Version(0, 0)  # the id and the version of the newest state file
         self.have: PartialMessage | None = None  # how much of an unfinished message the synchronizer has; None: unknown
         self.incoming = Assembler(STATE_BYTES)
         self.wake = asyncio.Event()
@@ -89,6 +92,14 @@ class BulkTransfer:
         self.queue.append(id)
         self.wake.set()
 
+    def upload(self, message: m.StateUpload, payload: bytes) -> None:
+        """Send a state file instead of older ones, unless it is on its way. On a slow link, the run asks for it often."""
+        id = m.upload_id(message.generation, message.version)
+        if id not in self.unacknowledged or id not in (*self.queue, self._sending):
+            self.acknowledge(list(filter(m.is_upload, self.unacknowledged)))
+            self.send(id, message, payload)
+            self._upload = id, message.version
+
     def acknowledge(self, ids: list[str]) -> None:
         """Do not send these messages again."""
         for id in ids:
@@ -122,14 +133,22 @@ class BulkTransfer:
         if isinstance(message, MessagePart):
             whole = self.incoming.add(message, payload)
             if whole is not None:
-                self.on_message(m.decode("bulk", whole[0]), whole[1])
+                self._deliver(m.decode("bulk", whole[0]), whole[1])
         elif isinstance(message, m.Subscribed):
             self.have = have = message.have
             missing = [id for id in self.unacknowledged if id not in message.known]
             self.queue = sorted(missing, key=lambda id: id != have.id)  # send the unfinished message first
             self.wake.set()
         else:
-            self.on_message(message, payload)
+            self._deliver(message, payload)
+
+    def _deliver(self, message: Any, payload: memoryview | None) -> None:
+        """Pass a message on. If the synchronizer has a model, stop uploading the first version: it would delay pushes."""
+        id, version = self._upload
+        if isinstance(message, m.VersionMade) and version == Version(message.version.lineage, 0):
+            self.acknowledge([id])
+            self._sending = "" if self._sending == id else self._sending
+        self.on_message(message, payload)
 
     async def send_queued(self) -> None:
         """Send the queued messages in order, whenever there is a connection, until cancelled."""
@@ -139,8 +158,10 @@ class BulkTransfer:
             while self.queue and self.channel is not None and self.have is not None:
                 outgoing = self.unacknowledged.get(self.queue.pop(0))
                 if outgoing is not None:
+                    have, self.have, self._sending = self.have, PartialMessage(), outgoing.id  # each message replaces `have`
                     with contextlib.suppress(WireError, OSError):
-                        await self._send(self.channel, outgoing, self.have)
+                        await self._send(self.channel, outgoing, have)
+                    self._sending = ""
 
     async def _send(self, channel: wire.Channel, outgoing: OutgoingMessage, have: PartialMessage) -> None:
         began_s, before_bytes = time.monotonic(), channel.bytes_sent
@@ -148,6 +169,8 @@ class BulkTransfer:
         if detour is not None and (short := await detour()) is not None:
             outgoing = OutgoingMessage(outgoing.id, m.encode(short), b"")
         for part, piece in outgoing.parts(have):
+            if self._sending != outgoing.id:
+                return
             await channel.send_bulk(m.encode(part), piece)
         if outgoing.payload and (self._measuring is None or self._measuring.done()):
             self._measuring = asyncio.create_task(self._measure(channel, began_s, before_bytes))

@@ -185,14 +185,10 @@ class LearnerConnection:
         self._thread.call(self._bulk.acknowledge, [m.push_id(generation, seq) for seq in seqs])
 
     def upload(self, version: Version, data: bytes) -> None:
-        """Send this learner's state file. Replaces an older upload that is not acknowledged yet."""
-
-        def upload() -> None:
-            self._bulk.acknowledge([id for id in self._bulk.unacknowledged if m.is_upload(id)])
-            message = m.StateUpload(self.identity.name, self.identity.generation, version)
-            self._bulk.send(m.upload_id(message.generation, version), message, data)
-
-        self._thread.call(upload)
+        """Send this learner's state file; see `BulkTransfer.upload`."""
+        self._thread.call(
+            lambda: self._bulk.upload(m.StateUpload(self.identity.name, self.identity.generation, version), data)
+        )
 
     def bytes_moved(self) -> tuple[int, int]:
         """Return the bytes (sent, received) on the present connections to synchronizers."""

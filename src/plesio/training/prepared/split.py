@@ -264,7 +264,7 @@ class SplitLoader(PreparedLoader):
         self._told, in_order = True, isinstance(self._loader.dataset, IterableDataset)
         if self._script.index == 0 and self._script.learners > 1:
             why = (
-                "a DataLoader can only read its data in order"
+                "one of the script's DataLoaders has an IterableDataset"
                 if in_order
                 else "a DataLoader has no length, or draws its samples without end"
                 if is_endless(self._loader)

@@ -15,7 +15,7 @@ def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[i
     For deltas, `training.core.rounds._factors` scales these factors down afterwards: if only some learners have pushed, and
     in the first round of a run with an adaptive outer optimizer and without synchronous rounds.
 
-    Four rules give each learner a weight, and then scale the learners' weights so that their sum is 1:
+    These rules give each learner a weight, and then scale the learners' weights so that their sum is 1:
     - 'mean': the same weight for all learners.
     - 'tokens': the learner's number of tokens.
     - 'token-weighted' and 'radial': tokens^2 / steps (arXiv 2604.21428).

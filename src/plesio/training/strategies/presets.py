@@ -18,7 +18,7 @@ def _outer(lr: float | None, momentum: float | None) -> Outer:
 
 
 def Sync() -> Strategy:
-    """All learners apply their mean gradient at every step. For fast networks, and to check a port.
+    """All learners apply their mean gradient at every step. For fast networks, and to check a ported script.
 
     Cost: 1 model up and 1 down per step; each step waits for all learners.
 

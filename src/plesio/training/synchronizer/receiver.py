@@ -20,7 +20,7 @@ from plesio.wire.receive_buffers import BufferPool
 from plesio.wire.resumable import PART_BYTES, Assembler, MessagePart
 
 BODY_BYTES = 16 << 20
-STATE_FACTOR, STATE_BYTES = 8, 64 << 20  # largest payload: 8 times the model's size, plus 64 MiB
+STATE_FACTOR, STATE_BYTES = 8, 64 << 20  # largest payload: 8 times the trained parameters, the other tensors, and 64 MiB
 
 
 class PushData(NamedTuple):
@@ -158,4 +158,5 @@ class Receiver:
         """Return the maximum size of a payload in bytes. If a model is loaded, the maximum depends on the model's size."""
         if self.outer.layout is None:
             return Limits().payload_bytes
-        return min(Limits().payload_bytes, STATE_BYTES + STATE_FACTOR * self.outer.parameter_bytes)
+        untrained_bytes = sum(x.nbytes for x in list(self.outer.buffers.values()))  # buffers and frozen parameters
+        return min(Limits().payload_bytes, STATE_BYTES + STATE_FACTOR * self.outer.parameter_bytes + untrained_bytes)

@@ -48,7 +48,7 @@ class SnapshotFolder:
         self.keep = keep
 
     def obstacle(self) -> str:
-        """Return what a call waits for because the storage fails, as the `work` of a status; or ''. For any thread."""
+        """If the storage is full or failing, return a text for the run's status; otherwise ''. Any thread may call this."""
         return ""
 
     def wait_for_lease(self) -> int:
