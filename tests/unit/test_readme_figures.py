@@ -34,8 +34,8 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     runs = [file["kills"] for file in load("churn*.json")]
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
-    assert len(runs) == 22
-    assert f"In 22 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert len(runs) == 23
+    assert f"In 23 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
     assert f"in {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} runs also than plesio without them" in README
@@ -64,7 +64,7 @@ def test_the_table_has_the_median_and_the_range_of_the_same_repetitions() -> Non
     ):
         assert f"| {' | '.join(row)} |" in README
     for peer, words in ((("ddp:powersgd16-fp16", 100), "PowerSGD won"), (("script:alone", 0), "it won")):
-        assert f"{words} {sum(map(operator.lt, repeated(*peer), repeated('default', 100)))} of the 19" in README
+        assert f"{words} {sum(map(operator.lt, repeated(*peer), repeated('default', 100)))} of the 20" in README
     assert median(repeated("default", 5)) > median(repeated("script:alone", 0))
     assert "At 5 Mbit/s, **plesio is slower than one machine alone**" in README
     tuned = seconds("script:averaging75", 5)
@@ -75,8 +75,8 @@ def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap(
     older = {"", "again", "third", "fourth", "fifth", "sixth", "seventh", "eighth", "ninth"}
     files = [path.stem for path in RESULTS.glob("links_text*/longer*.json") if path.stem.partition("_")[2] not in older]
     peer, own = ([x for file in files for x in seconds(name, 20, file, 2.2)] for name in ("ddp:powersgd8-fp16", "default"))
-    assert len(peer) == len(own) == 10 and max(peer) < min(own)
-    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the ten runs" in README
+    assert len(peer) == len(own) == 11 and max(peer) < min(own)
+    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the eleven runs" in README
 
 
 def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
