@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -61,17 +62,23 @@ class Slow(Buffered):
 
 @pytest.mark.parametrize(
     ("event", "have", "offsets"),
-    [("asked again", 0, [0, 1, 2]), ("model arrives", 0, [0]), ("asked afterwards", 1, [1, 2, 0, 1, 2])],
-)
-def test_a_learner_uploads_its_first_version_no_more_than_needed(event: str, have: int, offsets: list[int]) -> None:
+    [
+        ("asked again", 0, [0, 1, 2]), ("model arrives", 0, [0]), ("asked at its end", 0, [0, 1, 2]),
+        ("asked much later", 1, [1, 2, 0, 1, 2]),
+    ],
+)  # fmt: skip
+def test_a_learner_uploads_its_first_version_no_more_than_needed(
+    event: str, have: int, offsets: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def main() -> None:
         bulk = BulkTransfer(lambda *_: None, lambda have: m.SubscribeVersions("a", 1, None, have=have), SpanRecorder())
         upload = m.StateUpload("a", 1, first := Version(1, 0)), bytes(SIZE_BYTES)
         bulk.channel, bulk.have = channel, PartialMessage(m.upload_id(1, first), have * PART_BYTES)
         pump = asyncio.create_task(bulk.send_queued())
         bulk.upload(*upload)
-        while not channel.offsets or (event == "asked afterwards" and bulk._sending):
+        while not channel.offsets or (event in ("asked at its end", "asked much later") and bulk._sending):
             await asyncio.sleep(0)
+        clock.waited_s = 60.0 * (event == "asked much later")
         if event == "model arrives":
             bulk.on_frame(channel, m.encode(m.VersionMade(first, "same", {})), None)
         else:
@@ -82,5 +89,7 @@ def test_a_learner_uploads_its_first_version_no_more_than_needed(event: str, hav
         pump.cancel()
 
     channel: Any = Slow()
+    clock = SimpleNamespace(waited_s=0.0, monotonic=lambda: len(channel.offsets) + clock.waited_s)  # a second for each part
+    monkeypatch.setattr("plesio.training.learner.bulk.time", clock)
     asyncio.run(asyncio.wait_for(main(), 60.0))
     assert channel.offsets == offsets

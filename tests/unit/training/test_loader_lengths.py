@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -18,7 +19,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.prepared.evaluation import evaluate
-from plesio.training.prepared.objects import replace_loader, sort
+from plesio.training.prepared.objects import prepare_loaders, replace_loader, sort
 from plesio.training.prepared.order import OTHER_ORDER, OTHER_SAMPLES
 from plesio.training.protocol import NOT_TRAINED, TRAINED_TWICE
 from tests.unit.training.test_prepared_loader import (
@@ -149,6 +150,12 @@ def test_a_class_of_another_library_with_the_name_of_torchs_is_refused_with_its_
 def test_batches_from_a_trainers_own_iterable_are_refused_with_a_way_out() -> None:
     with pytest.raises(UserError, match=r"DataLoader\(dataset, batch_size=None\)"):
         sort([iter(range(3))], first=False)
+
+
+def test_a_subclass_of_dataloader_without_a_data_set_is_refused_with_a_way_out() -> None:
+    prior = type("PriorDataLoader", (DataLoader,), {"__init__": lambda self: None})()
+    with pytest.raises(UserError, match="A loop without a DataLoader"):
+        prepare_loaders([prior], mock.Mock(dealt=None))
 
 
 def test_a_loss_gets_the_size_of_the_whole_data_set_and_a_progress_line_gets_the_share() -> None:

@@ -23,6 +23,7 @@ from plesio.wire.resumable import Assembler, MessagePart, OutgoingMessage, Parti
 
 POLL_S = 0.005  # seconds between two checks whether the synchronizer's machine has received a message
 STABLE_S = 45.0  # a connection counts as working when it has delivered a payload, or has lasted this long
+STORING_S = 10.0  # a learner does not repeat an upload for as long as it took to send, but at most for this time
 STATE_BYTES = 64 << 30  # the largest state file that a learner accepts
 # Tries to deliver a payload in another way. Returns the message to send instead, without a payload; None if it has failed.
 Detour = Callable[[], Awaitable[msgspec.Struct | None]]
@@ -51,6 +52,7 @@ class BulkTransfer:
         self.queue: list[str] = []  # ids of the messages that were not sent on this connection yet
         self._sending = ""  # the id of the message that is being sent now
         self._upload = "", Version(0, 0)  # the id and the version of the newest state file
+        self._stored_s = 0.0  # when the synchronizer will probably have stored the state file that was sent last
         self.have: PartialMessage | None = None  # how much of an unfinished message the synchronizer has; None: unknown
         self.incoming = Assembler(STATE_BYTES)
         self.wake = asyncio.Event()
@@ -95,7 +97,8 @@ class BulkTransfer:
     def upload(self, message: m.StateUpload, payload: bytes) -> None:
         """Send a state file instead of older ones, unless it is on its way. On a slow link, the run asks for it often."""
         id = m.upload_id(message.generation, message.version)
-        if id not in self.unacknowledged or id not in (*self.queue, self._sending):
+        is_on_its_way = id in (*self.queue, self._sending) or time.monotonic() < self._stored_s
+        if not (id in self.unacknowledged and is_on_its_way):
             self.acknowledge(list(filter(m.is_upload, self.unacknowledged)))
             self.send(id, message, payload)
             self._upload = id, message.version
@@ -175,7 +178,9 @@ class BulkTransfer:
         if outgoing.payload and (self._measuring is None or self._measuring.done()):
             self._measuring = asyncio.create_task(self._measure(channel, began_s, before_bytes))
         seq = 0 if m.is_upload(outgoing.id) else int(outgoing.id.rpartition(".")[2])
-        self.spans.add(Kind.SEND, began_s, time.monotonic() - began_s, seq)
+        self.spans.add(Kind.SEND, began_s, took_s := time.monotonic() - began_s, seq)
+        if m.is_upload(outgoing.id):
+            self._stored_s = began_s + took_s + min(took_s, STORING_S)
 
     async def _measure(self, channel: wire.Channel, began_s: float, before_bytes: int) -> None:
         """Measure the link's speed: a message's bytes, divided by the time until the synchronizer's machine has them.

@@ -126,5 +126,11 @@ def _class_for(loader: DataLoader[Any], may_deal: bool) -> type[SplitLoader]:
 
 
 def _can_be_dealt(loader: DataLoader[Any]) -> bool:
-    """Return whether the loader knows its length, and can load its batches in any order."""
+    """Return whether the loader knows its length, and can load its batches in any order. Raises UserError."""
+    if not hasattr(loader, "dataset"):  # as in TabPFN
+        raise UserError(
+            f"plesio cannot divide the batches of a {type(loader).__name__}, because it has not called DataLoader.__init__. "
+            "If it draws random batches, do not give it to run.prepare; see 'A loop without a DataLoader' in "
+            "docs/guides/port-a-script.md. Otherwise use a DataLoader with a data set"
+        )
     return not isinstance(loader.dataset, IterableDataset) and not is_endless(loader) and len(loader) > 0
