@@ -253,6 +253,14 @@ def test_a_classifier_ranks_pairs_of_texts_but_makes_no_embeddings(tmp_path: Pat
         engine_of(folder, ["sky"], kind="embed")
 
 
+@pytest.mark.parametrize("layers", [1, 2])
+def test_a_configuration_with_fewer_layers_than_its_weights_gets_a_warning(tmp_path: Path, layers: int) -> None:
+    tiny.model(num_hidden_layers=2).save_pretrained(tmp_path)
+    tiny.tokenizer().save_pretrained(tmp_path)
+    tiny.model(num_hidden_layers=layers, architectures=["LlamaForCausalLM"]).config.save_pretrained(tmp_path)
+    assert ("more layers" in loading.load(ReplicaSettings(model=str(tmp_path))).warning) == (layers == 1)
+
+
 def test_a_folder_without_a_tokenizer_or_with_missing_weights_is_refused(tmp_path: Path) -> None:
     tiny.model().save_pretrained(tmp_path)
     with pytest.raises(UserError, match="--tokenizer"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import inspect
+import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -150,8 +151,9 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
     if settings.engine == "vllm" and kind != "ForCausalLM":
         raise UserError(f"--engine vllm is for models that generate text, and {settings.model} is none; omit --engine")
     tokenizer = load_tokenizer(settings.tokenizer or folder, settings)
-    model = read_weights(getattr(transformers, f"AutoModel{kind}"), folder, settings, needs_pooler=bool(kind))
-    warning = _tokenizer_warning(tokenizer, config, settings)
+    unused: list[str] = []
+    model = read_weights(getattr(transformers, f"AutoModel{kind}"), folder, settings, bool(kind), unused)
+    warning = _tokenizer_warning(tokenizer, config, settings) or _layers_warning(config, unused, settings)
     if kind == "ForCausalLM":
         return _language_model(model, tokenizer, folder, settings)._replace(warning=warning)
     if not kind and settings.model == settings.follow:
@@ -179,8 +181,21 @@ def _tokenizer_warning(tokenizer: Any, config: Any, settings: ReplicaSettings) -
     return f"warning: the tokenizer has {len(tokenizer)} tokens, but the model has {size}; check --tokenizer"
 
 
-def read_weights(model_class: Any, folder: str, settings: ReplicaSettings, needs_pooler: bool = True, **options: Any) -> Any:
-    """Return the result of `from_pretrained`, on its device. Raises UserError if weights are missing."""
+def _layers_warning(config: Any, unused: list[str], settings: ReplicaSettings) -> str:
+    count = getattr(config, "num_hidden_layers", None)
+    if not any(re.search(rf"(^|\.)(layers?|h)\.{count}\.", name) for name in unused):
+        return ""
+    return f"warning: {settings.model} has weights for more layers than the {count} in its config.json; they are not used"
+
+
+def read_weights(
+    model_class: Any, folder: str, settings: ReplicaSettings, needs_pooler: bool = True, unused: list[str] | None = None,
+    **options: Any,
+) -> Any:  # fmt: skip
+    """Return the result of `from_pretrained`, on its device. Raises UserError if weights are missing.
+
+    `unused`: gets the names of the stored weights that the model does not have.
+    """
     model, report = model_class.from_pretrained(
         folder, use_safetensors=True, trust_remote_code=False, output_loading_info=True,
         dtype="auto" if torch.cuda.is_available() else torch.float32, **options,
@@ -193,6 +208,8 @@ def read_weights(model_class: Any, folder: str, settings: ReplicaSettings, needs
     if head := sorted(name for name in report["unexpected_keys"] if name.startswith(HEADS) and not needs_pooler):
         mend = 'correct "architectures" in its config.json, or serve your own class'
         raise UserError(f"{settings.model} has the weights {head[0]}, which {type(model).__name__} would ignore; {mend}")
+    if unused is not None:
+        unused += report["unexpected_keys"]
     if settings.engine == "vllm":  # it reads the weights itself
         return model
     if torch.cuda.is_available():
