@@ -111,7 +111,7 @@ def _is_module(value: Any) -> bool:
 def _parts(model: Any) -> dict[str, Any]:
     if _is_module(model):
         return {"self": model}
-    return {f"self.{name}": part for name, part in getattr(model, "__dict__", {}).items()}
+    return {f"self.{name}": part for name, part in getattr(model, "__dict__", {}).copy().items()}  # see `_members`
 
 
 def _members(value: Any) -> Iterable[tuple[Any, Any]]:

@@ -617,8 +617,13 @@ def test_the_pool_tells_a_receiver_that_its_subscription_is_removed(client: Clie
 
 
 @pytest.mark.parametrize(
-    ("filled", "awaited", "is_misspelt"), [("invoices", "invocies", True), ("reply-17", "reply-18", False)]
-)
+    ("filled", "awaited", "is_misspelt"),
+    [
+        ("invoices", "invocies", True), ("chores", "chore", True), ("new_mail", "New-Mail", True),
+        ("reply-1017", "reply-1018", False), ("images-todo", "images-done", False), ("jobs-gpu", "jobs-cpu", False),
+        ("encode", "decode", False),
+    ],
+)  # fmt: skip
 def test_the_pool_suggests_a_name_to_the_receiver_of_a_misspelt_queue(
     client: Client, filled: str, awaited: str, is_misspelt: bool
 ) -> None:

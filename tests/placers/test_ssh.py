@@ -194,18 +194,16 @@ def test_a_host_checks_the_links_on_the_way_to_its_python(tmp_path: Path, plante
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
-@pytest.mark.parametrize("file", ["lib/python311.zip", "lib64/python312.zip", "pyvenv.cfg", "lib/notes.txt"])
+@pytest.mark.parametrize("file", ["lib", "lib64", "pyvenv.cfg", "library"])
 def test_a_host_refuses_a_library_that_another_user_has_put_above_its_python(tmp_path: Path, file: str) -> None:
-    for folder in ("scratch/own", "scratch/lib", "scratch/lib64"):
-        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "scratch/own").mkdir(parents=True)
     (tmp_path / "scratch").chmod(0o1777)
     (tmp_path / "scratch/own/python").symlink_to("/bin/echo")
-    (tmp_path / "scratch" / file).touch()
-    for path in (tmp_path / "scratch" / file, tmp_path / "scratch/lib", tmp_path / "scratch/lib64"):
-        os.chown(path, 65534, 65534)
+    (tmp_path / "scratch" / file).mkdir(0o711)  # it looks empty to other users
+    os.chown(tmp_path / "scratch" / file, 65534, 65534)
     script = f"{_default_python(tmp_path / 'scratch/own/python')} started"
     said = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=60).stdout
-    assert said == "started\n" if "notes" in file else "another user may have created" in said and "started" not in said
+    assert said == "started\n" if file == "library" else "another user may have created" in said and "started" not in said
 
 
 def test_a_host_without_find_does_not_skip_the_check_of_its_python(tmp_path: Path) -> None:

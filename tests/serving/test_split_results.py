@@ -107,3 +107,6 @@ def test_a_class_that_builds_its_followed_module_again_is_reported(is_rebuilt: b
     model.net = torch.nn.Linear(8, 8) if is_rebuilt else copy.deepcopy(first).bfloat16()
     engine.step()
     assert ("replaced self.net" in engine.trouble) == is_rebuilt
+    engine.update("2", [torch.nn.Linear(8, 8)])
+    engine.step()
+    assert not engine.trouble

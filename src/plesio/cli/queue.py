@@ -126,9 +126,9 @@ def put(
     words = value if value else (line.rstrip("\n") for line in sys.stdin)
     queue = client.queue(name)
     sent, broken = [], 0
-    for message in map(read_value, words):
-        sent.append(queue.put(message, priority))
-        broken += isinstance(message, str) and message.startswith(("{'", '{"'))
+    for word in words:
+        sent.append(queue.put(message := read_value(word), priority))
+        broken += isinstance(message, str) and word.startswith("{")
     for future in sent:
         future.result()
     if broken:

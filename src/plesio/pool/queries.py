@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
+from os.path import commonprefix
 from typing import Any
 
 from msgspec import json
@@ -292,11 +292,20 @@ def _missing_queues(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
 
 
 def _next_in_similar_queue(state: PoolState, name: str) -> TaskRecord | None:
-    """Return the next message of a queue with nearly this name. Other digits, as in 'reply-7', are no misspelling."""
     ready = islice(state.durable.tasks.ready_queues.values(), MAX_ROWS)
-    heads = {x.queue[:40]: x.head() for x in ready if not x.for_slots and x.head() is not None}
-    alike = [x for x in heads if re.findall(r"\d+", x) == re.findall(r"\d+", name[:40]) and x != name[:40]]
-    return next((heads[x] for x in difflib.get_close_matches(name[:40], alike, 1, 0.8)), None)
+    return next(filter(None, (x.head() for x in ready if not x.for_slots and _is_misspelt(name, x.queue))), None)
+
+
+def _is_misspelt(name: str, other: str) -> bool:
+    """Return whether one slip in a word tells two names apart. 'reply-7' and 'jobs-gpu' have siblings on purpose."""
+    own, theirs = (re.split(r"[\W_]", x.lower()) for x in (name, other))
+    if len(own) != len(theirs) or len(pairs := [pair for pair in zip(own, theirs, strict=True) if pair[0] != pair[1]]) > 1:
+        return False
+    if not pairs:  # only the case or the separators differ
+        return True
+    a, b = (word[len(commonprefix(pairs[0])) :] for word in pairs[0])
+    is_slip = a[1:] in (b, b[1:]) or a == b[1:] or a == b[1::-1] + b[2:]
+    return is_slip and "".join(pairs[0]).isalpha() and max(map(len, pairs[0])) > 3
 
 
 def _with_unleased(state: PoolState) -> str:

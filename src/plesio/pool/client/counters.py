@@ -31,7 +31,7 @@ class Counter:
     def __eq__(self, other: object) -> bool:
         if isinstance(other, int | float):
             raise UserError("a counter is not its value; compare counter.get()")
-        return self is other
+        return NotImplemented
 
     __hash__ = object.__hash__
 

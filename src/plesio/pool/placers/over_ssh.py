@@ -82,14 +82,14 @@ def _default_python(own: Path) -> str:
     """Return a shell script that ends with the command for a host's Python. It checks `own` as `risk_of` checks a folder.
 
     It also checks the target of each link on the way. Python looks for its library in all folders above it, so another
-    user must not have put one into a public folder there.
+    user must not own `lib` in a public folder there. Its files cannot be checked, because that user can hide them.
     """
     public = '[ -n "$(find -H "$(dirname "$path")" -prune -perm -002)" ]'
     foreign = '[ -z "$(find "$path" -prune -user 0 -o -prune -user "$(id -u)")" ]'
     refuse = 'echo "another user may have created $path; name a Python that you trust with --hosts-python"; exit 2'
     target = 'to=$(readlink "$path"); case $to in /*) ;; *) to=$(dirname "$path")/$to;; esac'
     target += '; while [ "$to" != "${to%?/}" ]; do to=${to%/}; done'  # a final slash would hide the next link
-    libraries = '"$(dirname "$path")"/lib*/python3*.zip "$(dirname "$path")/pyvenv.cfg"'
+    libraries = " ".join(f'"$(dirname "$path")/{name}"' for name in ("lib", "lib64", "pyvenv.cfg"))
     beside = f'(for path in {libraries}; do if [ -e "$path" ] && {foreign}; then {refuse}; fi; done) || exit 2'
     step = f'if {public}; then if {foreign}; then {refuse}; fi; {beside}; fi'
     step += f'; if [ -L "$path" ]; then {target}; (walk "$to") || exit 2; fi'

@@ -164,6 +164,7 @@ class RecordEngine:
             for module, new in zip(self.modules, new_modules, strict=True):
                 for target in (module, *self._replacements(module)):
                     torch_modules.copy_version(new, target)
+            self._checked = {}
             self._on_switch()
         outputs = self._submit_postponed()
         outputs += self._run_batch(records) if (records := self._runnable_records()) else []
@@ -171,18 +172,18 @@ class RecordEngine:
             if (self._holder is None or stream is self._holder) and (output := self._advance(stream)):
                 outputs.append(output)
         self._close_cancelled()
-        if self.settings.follow and not self.trouble:
+        if self.settings.follow:
             self._check_replacements()
         return outputs
 
     def _check_replacements(self) -> None:
-        """Set `trouble` if the user's object has just assigned a module with other weights in place of a followed one."""
+        """Set `trouble` while the user's object has a module with other weights in place of a followed one."""
         before, self._checked = self._checked, torch_modules.attributes(self.model)
-        for name, first in self._attributes.items():
-            new = self._checked.get(name, first)
-            is_unknown = all(new is not known for known in (before.get(name), *self._attributes.values()))
-            if is_unknown and torch_modules.has_other_weights(new, first):
-                self.trouble = REBUILT.format(name)
+        if any(self._checked.get(name) is not before.get(name) for name in self._attributes):
+            known = set(map(id, self._attributes.values()))
+            new = ((name, x) for name, x in self._checked.items() if name in self._attributes and id(x) not in known)
+            wrong = [name for name, x in new if torch_modules.has_other_weights(x, self._attributes[name])]
+            self.trouble = REBUILT.format(wrong[0]) if wrong else ""
 
     def close(self) -> None:
         for id in list(self._streams):
