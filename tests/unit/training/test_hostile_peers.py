@@ -126,6 +126,15 @@ def test_the_limit_for_uploads_admits_a_model_with_large_untrained_tensors(name:
     assert small_bytes < 1 << 30 < receiver.largest_payload()
 
 
+def test_a_few_small_changes_do_not_make_a_learner_download_the_frozen_parameters_again(tmp_path: Path) -> None:
+    synchronizer = Synchronizer(tmp_path, TOKEN, "incarnation")
+    synchronizer.receiver.outer = loaded(state_file({}))
+    synchronizer.outer.buffers["=frozen.weight"] = torch.empty(1 << 34, device="meta")
+    made = m.VersionMade(Version(1, 1), "delta", {})
+    assert synchronizer.versions.receives("a", made, 1 << 20, synchronizer.parameter_bytes)
+    assert not synchronizer.versions.receives("a", made, 1 << 30, synchronizer.parameter_bytes)
+
+
 def test_the_upload_of_a_fragment_must_contain_its_frozen_parameters() -> None:
     """It becomes the snapshot. After a roll-back to it, nothing would show where the next upload may have NaN."""
     outer = loaded(honest := state_file({}, fragment=True))

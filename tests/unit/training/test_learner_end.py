@@ -52,6 +52,9 @@ class NoConnection:
 
     def acknowledge(self, seqs: list[int]) -> None: ...
 
+    def is_uploading(self) -> bool:
+        return False
+
     def leave(self, farewell: Any) -> None:
         self.asked_to_leave = True
 
@@ -231,9 +234,9 @@ def test_logging_in_a_forked_process_warns(learner: Learner, tmp_path: Path, mon
     assert "DataLoader's worker, so its values are lost" in warning
 
 
-@pytest.mark.parametrize("stopped", [False, True])
+@pytest.mark.parametrize(("stopped", "uploads"), [(False, False), (True, False), (True, True)])
 def test_a_learner_stays_while_the_coordinator_asks_for_its_model(
-    learner: Learner, stopped: bool, monkeypatch: pytest.MonkeyPatch
+    learner: Learner, stopped: bool, uploads: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A slow link or a full disk delays the last snapshot. In synchronous rounds, only the learners have this model."""
     participant, now_s = learner.engine.participant, [0.0]
@@ -246,7 +249,8 @@ def test_a_learner_stays_while_the_coordinator_asks_for_its_model(
     monkeypatch.setattr(time, "monotonic", lambda: now_s[0])
     monkeypatch.setattr(participant, "_upload", upload)
     monkeypatch.setattr(participant.connection, "leave", upload)
+    monkeypatch.setattr(participant.connection, "is_uploading", lambda: uploads)
     learner.engine.push_log.in_flight.clear()
     learner.engine.exit_requested = stopped
     learner.engine.leave()
-    assert participant.may_exit != stopped
+    assert participant.may_exit == (uploads or not stopped)

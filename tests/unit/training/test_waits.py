@@ -14,6 +14,7 @@ from plesio.training.core.facts import MemberEnded
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
 from plesio.training.launch import parts_wait
+from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.waits import WaitReporter
 from plesio.training.learner.bulk import BulkTransfer
 from plesio.training.learner.connection import LearnerConnection
@@ -262,3 +263,17 @@ def test_a_run_says_why_all_its_learners_are_idle() -> None:
 def test_a_learner_whose_last_push_keeps_all_others_idle_is_named() -> None:
     ((_, line),) = Waiting().printed(60.0, learner(0, "idle"), learner(1, "idle", owes_push=True))
     assert "last update from learner-1." in line
+
+
+@pytest.mark.parametrize(("sends_s", "rounds_per_s", "ends_s"), [(0, 0, 10), (40, 0, 50), (10_000, 0, 910), (40, 1, 12)])
+def test_a_stop_waits_while_a_learner_uploads_but_not_while_it_trains(sends_s: int, rounds_per_s: int, ends_s: int) -> None:
+    uploads = LastUploads()
+    statuses = (status(learner(0, up_bytes=(min(t, sends_s) << 20) + t), round=rounds_per_s * t) for t in range(1000))
+    assert next(now_s for now_s, shown in enumerate(statuses) if not uploads.may_wait(shown, now_s, 10)) == ends_s
+
+
+def test_a_stop_remembers_the_tokens_that_a_roll_back_has_undone() -> None:
+    uploads = LastUploads()
+    for tokens in (96, 0):
+        uploads.may_wait(msgspec.structs.replace(status(), merged_tokens=tokens), 0, 10)
+    assert uploads.merged_tokens == 96

@@ -25,6 +25,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
+from plesio.training.launch.last_uploads import LONGEST_S, STILL_SENDING, LastUploads
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.parts_wait import PartsWait, step_warnings
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
@@ -315,12 +316,22 @@ class Supervisor(ProcessGroup):
             "committing finished work, then stopping; `plesio resume` continues the run; press Ctrl-C again to stop at once"
         )
         large_s = min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S) if self.status is not None else 0.0
-        await self.leave(GRACE_S + large_s / 10)
-        await self._commit_all(max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + large_s)
+        until_s, uploads, said = began_s + GRACE_S + large_s / 10, LastUploads(), False
+        leaving = self.spawn(self.leave(until_s - began_s + LONGEST_S))
+        while not leaving.done():
+            if not uploads.may_wait(self.status, time.monotonic(), until_s):
+                await self.stop(self.learners, 0.0)
+            elif not said and (said := time.monotonic() > until_s + 1):
+                self.say(STILL_SENDING)
+            await asyncio.wait([leaving], timeout=0.2)
+        await self._commit_all(max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + large_s, uploads)
 
-    async def _commit_all(self, until_s: float) -> None:
-        """Wait until all learners have left and all versions are committed, but not beyond `until_s` or a Ctrl-C."""
-        while time.monotonic() < until_s and not self.stop_requested.is_set() and not self.finished.is_set():
+    async def _commit_all(self, until_s: float, uploads: LastUploads | None = None) -> None:
+        """Wait until all learners have left and all versions are committed. A Ctrl-C ends the wait; also see `may_wait`."""
+        uploads = uploads or LastUploads()
+        while uploads.may_wait(self.status, time.monotonic(), until_s):
+            if self.stop_requested.is_set() or self.finished.is_set():
+                break
             self.send(s.Drain())
             before = self.status
             await asyncio.sleep(0.5)
@@ -329,7 +340,7 @@ class Supervisor(ProcessGroup):
                 continue
             if now.version == now.committed and all(x.state in ("gone", "silent") for x in now.learners):
                 break
-        if self.status is not None and (lost := self.status.merged_tokens - self.status.tokens):
+        if self.status is not None and (lost := max(uploads.merged_tokens, self.status.merged_tokens) - self.status.tokens):
             self.say(f"the last {lost} tokens are not committed; a resumed run trains on them again")
 
     def inject(self) -> None:

@@ -97,11 +97,14 @@ class BulkTransfer:
     def upload(self, message: m.StateUpload, payload: bytes) -> None:
         """Send a state file instead of older ones, unless it is on its way. On a slow link, the run asks for it often."""
         id = m.upload_id(message.generation, message.version)
-        is_on_its_way = id in (*self.queue, self._sending) or time.monotonic() < self._stored_s
-        if not (id in self.unacknowledged and is_on_its_way):
+        if not (id in self.unacknowledged and (id in self.queue or self.is_uploading())):
             self.acknowledge(list(filter(m.is_upload, self.unacknowledged)))
             self.send(id, message, payload)
             self._upload = id, message.version
+
+    def is_uploading(self) -> bool:
+        """Return whether a state file is being sent, or has just been sent."""
+        return m.is_upload(self._sending) or time.monotonic() < self._stored_s
 
     def acknowledge(self, ids: list[str]) -> None:
         """Do not send these messages again."""

@@ -190,6 +190,10 @@ class LearnerConnection:
             lambda: self._bulk.upload(m.StateUpload(self.identity.name, self.identity.generation, version), data)
         )
 
+    def is_uploading(self) -> bool:
+        """Return whether a state file is on its way to the synchronizer. Any thread may call this."""
+        return self._bulk.is_uploading()
+
     def bytes_moved(self) -> tuple[int, int]:
         """Return the bytes (sent, received) on the present connections to synchronizers."""
         channels = list(filter(None, [self._bulk.channel, *(link.channel for link in list(self.region.links.values()))]))

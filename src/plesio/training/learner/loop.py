@@ -94,7 +94,7 @@ class LearnerEngine:
             participant.connection.leave(s.Leave(log.name, log.generation, self.epochs_trained, done, log.position))
             while asked != (asked := self.arrivals.uploads):
                 participant.handle_until(lambda: participant.may_exit, until_s)
-                if participant.decide("asked to exit", self.exit_requested):
+                if participant.decide("asked to exit", self.exit_requested and not participant.connection.is_uploading()):
                     break
                 until_s = time.monotonic() + LEAVE_S
         participant.stop()

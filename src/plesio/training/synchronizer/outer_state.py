@@ -73,6 +73,11 @@ class OuterState:
         """The size of the model's parameters in bytes; 0 while no model is loaded."""
         return 0 if self.layout is None else self.layout.numel * self.layout.dtype.itemsize
 
+    @property
+    def untrained_bytes(self) -> int:
+        """The size of the buffers and the frozen parameters. Any thread may read it."""
+        return sum(x.nbytes for x in list(self.buffers.values()))
+
     def load(self, data: bytes | memoryview) -> None:
         """Load a state file. If the file lacks frozen parameters, keep the present ones.
 

@@ -28,7 +28,7 @@ from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.names import PROOF_VARIABLE
-from plesio.training.core.versions import Versions
+from plesio.training.core.versions import HISTORY_BYTES, Versions
 from plesio.training.followers.access import TOKEN_VARIABLE
 from plesio.training.followers.messages import ROLE as FOLLOWER
 from plesio.training.followers.publisher import WeightsPublisher
@@ -105,7 +105,8 @@ class Synchronizer:
 
     @property
     def parameter_bytes(self) -> int:
-        return self.outer.parameter_bytes
+        """What a download of the whole model costs. The untrained part has a limit, so that queued versions have one."""
+        return self.outer.parameter_bytes + min(HISTORY_BYTES, self.outer.untrained_bytes)
 
     async def run(self, listener: socket.socket, coordinator: tuple[str, int], secret: str, follow_token: str) -> None:
         """Serve learners and followers on `listener`, and obey the coordinator at this address, until `stopping` is set."""

@@ -158,5 +158,5 @@ class Receiver:
         """Return the maximum size of a payload in bytes. If a model is loaded, the maximum depends on the model's size."""
         if self.outer.layout is None:
             return Limits().payload_bytes
-        untrained_bytes = sum(x.nbytes for x in list(self.outer.buffers.values()))  # buffers and frozen parameters
-        return min(Limits().payload_bytes, STATE_BYTES + STATE_FACTOR * self.outer.parameter_bytes + untrained_bytes)
+        model_bytes = STATE_FACTOR * self.outer.parameter_bytes + self.outer.untrained_bytes
+        return min(Limits().payload_bytes, STATE_BYTES + model_bytes)
