@@ -297,7 +297,7 @@ def _next_in_similar_queue(state: PoolState, name: str) -> TaskRecord | None:
 
 
 def _is_misspelt(name: str, other: str) -> bool:
-    """Return whether one slip in a word tells two names apart. 'reply-7' and 'jobs-gpu' have siblings on purpose."""
+    """Return whether two names differ by one typo. Digits and short words do not count, as in 'reply-7' or 'jobs-gpu'."""
     own, theirs = (re.split(r"[\W_]", x.lower()) for x in (name, other))
     if len(own) != len(theirs) or len(pairs := [pair for pair in zip(own, theirs, strict=True) if pair[0] != pair[1]]) > 1:
         return False

@@ -135,6 +135,13 @@ def test_a_few_small_changes_do_not_make_a_learner_download_the_frozen_parameter
     assert not synchronizer.versions.receives("a", made, 1 << 30, synchronizer.parameter_bytes)
 
 
+def test_a_repeated_upload_is_dropped_but_counts_as_no_fault(tmp_path: Path) -> None:
+    versions = Synchronizer(tmp_path, TOKEN, "incarnation").versions
+    versions.donors["a"] = 1
+    assert [versions.expects_upload("a", 1, Version(1, 0)) for _ in range(2)] == [(True, []), (False, [])]
+    assert not versions.unasked
+
+
 def test_the_upload_of_a_fragment_must_contain_its_frozen_parameters() -> None:
     """It becomes the snapshot. After a roll-back to it, nothing would show where the next upload may have NaN."""
     outer = loaded(honest := state_file({}, fragment=True))

@@ -272,6 +272,11 @@ def test_a_stop_waits_while_a_learner_uploads_but_not_while_it_trains(sends_s: i
     assert next(now_s for now_s, shown in enumerate(statuses) if not uploads.may_wait(shown, now_s, 10)) == ends_s
 
 
+def test_a_stop_says_once_why_it_waits_beyond_its_deadline() -> None:
+    uploads = LastUploads()
+    assert [bool(uploads.notice(now_s, 10)) for now_s in (5, 12, 13)] == [False, True, False]
+
+
 def test_a_stop_remembers_the_tokens_that_a_roll_back_has_undone() -> None:
     uploads = LastUploads()
     for tokens in (96, 0):

@@ -25,7 +25,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
-from plesio.training.launch.last_uploads import LONGEST_S, STILL_SENDING, LastUploads
+from plesio.training.launch.last_uploads import LONGEST_S, LastUploads
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.parts_wait import PartsWait, step_warnings
 from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
@@ -316,13 +316,13 @@ class Supervisor(ProcessGroup):
             "committing finished work, then stopping; `plesio resume` continues the run; press Ctrl-C again to stop at once"
         )
         large_s = min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S) if self.status is not None else 0.0
-        until_s, uploads, said = began_s + GRACE_S + large_s / 10, LastUploads(), False
+        until_s, uploads = began_s + GRACE_S + large_s / 10, LastUploads()
         leaving = self.spawn(self.leave(until_s - began_s + LONGEST_S))
         while not leaving.done():
             if not uploads.may_wait(self.status, time.monotonic(), until_s):
                 await self.stop(self.learners, 0.0)
-            elif not said and (said := time.monotonic() > until_s + 1):
-                self.say(STILL_SENDING)
+            elif notice := uploads.notice(time.monotonic(), until_s):
+                self.say(notice)
             await asyncio.wait([leaving], timeout=0.2)
         await self._commit_all(max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + large_s, uploads)
 
@@ -332,6 +332,8 @@ class Supervisor(ProcessGroup):
         while uploads.may_wait(self.status, time.monotonic(), until_s):
             if self.stop_requested.is_set() or self.finished.is_set():
                 break
+            if notice := uploads.notice(time.monotonic(), until_s):
+                self.say(notice)
             self.send(s.Drain())
             before = self.status
             await asyncio.sleep(0.5)

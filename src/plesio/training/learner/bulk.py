@@ -23,7 +23,7 @@ from plesio.wire.resumable import Assembler, MessagePart, OutgoingMessage, Parti
 
 POLL_S = 0.005  # seconds between two checks whether the synchronizer's machine has received a message
 STABLE_S = 45.0  # a connection counts as working when it has delivered a payload, or has lasted this long
-STORING_S = 10.0  # a learner does not repeat an upload for as long as it took to send, but at most for this time
+STORING_S = 10.0  # before a learner repeats an upload, it waits as long as the upload took, but at most this long
 STATE_BYTES = 64 << 30  # the largest state file that a learner accepts
 # Tries to deliver a payload in another way. Returns the message to send instead, without a payload; None if it has failed.
 Detour = Callable[[], Awaitable[msgspec.Struct | None]]
@@ -95,7 +95,7 @@ class BulkTransfer:
         self.wake.set()
 
     def upload(self, message: m.StateUpload, payload: bytes) -> None:
-        """Send a state file instead of older ones, unless it is on its way. On a slow link, the run asks for it often."""
+        """Send a state file, and drop older ones. Ignore a repeated request while the same file is being sent."""
         id = m.upload_id(message.generation, message.version)
         if not (id in self.unacknowledged and (id in self.queue or self.is_uploading())):
             self.acknowledge(list(filter(m.is_upload, self.unacknowledged)))
@@ -164,7 +164,8 @@ class BulkTransfer:
             while self.queue and self.channel is not None and self.have is not None:
                 outgoing = self.unacknowledged.get(self.queue.pop(0))
                 if outgoing is not None:
-                    have, self.have, self._sending = self.have, PartialMessage(), outgoing.id  # each message replaces `have`
+                    have, self.have = self.have, PartialMessage()  # only a connection's first message can resume
+                    self._sending = outgoing.id
                     with contextlib.suppress(WireError, OSError):
                         await self._send(self.channel, outgoing, have)
                     self._sending = ""

@@ -105,7 +105,7 @@ class Synchronizer:
 
     @property
     def parameter_bytes(self) -> int:
-        """What a download of the whole model costs. The untrained part has a limit, so that queued versions have one."""
+        """The size of the whole model. Untrained tensors count only up to HISTORY_BYTES, to bound the queued versions."""
         return self.outer.parameter_bytes + min(HISTORY_BYTES, self.outer.untrained_bytes)
 
     async def run(self, listener: socket.socket, coordinator: tuple[str, int], secret: str, follow_token: str) -> None:
