@@ -131,9 +131,11 @@ def test_undelivered_bytes_are_known() -> None:
             it.channels[0]._transport.pause_reading()  # type: ignore[union-attr]
             sending = asyncio.create_task(client.send_bulk(b"bulk", bytes(64 << 20)))
             await soon(_holds(lambda: client.undelivered_bytes() > client.unsent_bytes))
+            await soon(_holds(lambda: client.bytes_moved()[0] < client.bytes_sent))
             it.channels[0]._transport.resume_reading()  # type: ignore[union-attr]
             await soon(sending)
             await soon(_holds(lambda: not client.undelivered_bytes()))
+            assert client.bytes_moved() == (client.bytes_sent, client.bytes_received)
             client.close()
 
     run(main())

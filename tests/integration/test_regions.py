@@ -26,7 +26,7 @@ from plesio.processes.machines import Machines
 from plesio.records import Version
 from plesio.training import protocol
 from plesio.training.core.versions import Versions
-from plesio.training.launch.process_group import REGIONAL
+from plesio.training.launch.managed import REGIONAL
 from plesio.training.regions import messages as m
 from plesio.training.regions import sums, topology
 from plesio.training.regions.client import RegionClient

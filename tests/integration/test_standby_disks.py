@@ -25,7 +25,7 @@ from chaos.waiting import free_port, wait_for
 from plesio.errors import PlesioError
 from plesio.pool.core.facts import TasksSubmitted
 from plesio.training.launch.joiner import Joiner, Joining
-from plesio.training.launch.process_group import ManagedProcess
+from plesio.training.launch.managed import ManagedProcess
 from plesio.wire import token_file
 from tests.integration.test_run_standby import TABLES, pin_lease, says, until
 from tests.integration.test_s3_folders import WAIT_S, ended

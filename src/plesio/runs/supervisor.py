@@ -30,7 +30,7 @@ from plesio.training import protocol as m
 from plesio.training.core.spec import RunSpec, decode_spec
 from plesio.training.core.stream_parts import any_behind
 from plesio.training.launch import run_lock
-from plesio.training.launch.process_group import ManagedProcess
+from plesio.training.launch.managed import ManagedProcess
 from plesio.training.launch.supervisor import Plan, Supervisor, bind
 from plesio.training.launch.waits import describe_hang, describe_synchronizer
 from plesio.wire.tls import load

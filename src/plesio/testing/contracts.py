@@ -94,7 +94,8 @@ def check_shapes_dtypes_and_sizes(codec: Codec) -> None:
             assert (back.dtype, tuple(back.shape)) == expected, f"{case}: wrong dtype or shape after decoding"
             slack = 1 + 1e-3 if dtype in (torch.bfloat16, torch.float16) else 1 + 1e-6
             assert lost_energy(codec, tensor) <= energy(tensor) * slack + 1e-60, (
-                f"{case}: the error is larger than the tensor, so error feedback can grow; use more levels or smaller blocks"
+                f"{case}: the error is larger than the tensor, so error feedback can grow; check that decoding reverses "
+                "encoding, or use more levels or smaller blocks"
             )
             assert torch.equal(tensor, before), f"{case}: `encode` changed its argument"
 

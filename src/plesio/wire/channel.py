@@ -66,7 +66,7 @@ class Channel(IncomingConnection):
         self.role = self.kind = ""
         self.peer = ""
         self.binding = b""  # identifies a TLS connection; empty without TLS
-        self.bytes_sent = 0
+        self.bytes_sent = self._moved_bytes = 0
         self.bytes_received = 0
         self._reader = FrameReader(limits or Limits())
         self._transport: asyncio.Transport | None = None
@@ -176,14 +176,22 @@ class Channel(IncomingConnection):
 
     def undelivered_bytes(self) -> int:
         """Return how many bytes the peer's machine has not received yet, or `unsent_bytes` if the system cannot tell."""
-        if self._transport is None or not self._is_open():
-            return 0
-        unsent, sock = self.unsent_bytes, self._transport.get_extra_info("socket")
+        return self.unsent_bytes + self._system_bytes() if self._is_open() else 0
+
+    def bytes_moved(self) -> tuple[int, int]:
+        """Return the bytes (sent, received), without those in the system's send buffer. Any thread may call this.
+
+        On a slow link, that buffer needs many seconds to empty, while `bytes_sent` does not change.
+        """
+        self._moved_bytes = max(self._moved_bytes, self.bytes_sent - self._system_bytes())
+        return self._moved_bytes, self.bytes_received
+
+    def _system_bytes(self) -> int:
         try:
-            queued = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
-        except (OSError, ValueError, AttributeError):  # the system or the socket does not support this query
-            return unsent
-        return unsent + int.from_bytes(queued, sys.byteorder)
+            sock: Any = self._transport and self._transport.get_extra_info("socket")
+            return int.from_bytes(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+        except (OSError, ValueError, AttributeError):  # the socket is closed, or does not support this query
+            return 0
 
     async def send_bulk(self, body: bytes, payload: Buffer) -> None:
         """Send a frame with a large payload. After the return, the caller may change the payload.

@@ -14,7 +14,7 @@ from plesio import codecs
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
-from plesio.training.core.arrivals import Arrivals, Ignore, LoadVersion
+from plesio.training.core.arrivals import Arrivals, Ignore, LoadVersion, RejoinRun
 from plesio.training.core.effects import CloseRound
 from plesio.training.core.push_log import PushLog
 from plesio.training.core.spec import RunSpec
@@ -164,7 +164,7 @@ def test_versions_made_while_a_learner_downloads_the_state_follow_as_changes(tmp
         channel: Any = SlowLine()
         subscribers.add(channel, m.SubscribeVersions("a", 1, None), 100)
 
-        async def state() -> bytes:
+        async def state(frozen: bool) -> bytes:
             return b"state"
 
         await subscribers.send_state(state, 100)
@@ -210,3 +210,40 @@ def test_a_late_learner_does_not_download_the_optimizer_state_of_the_synchronous
     late.start(state := server._packed_state())
     assert len(state) < with_state / 2 and not late.optimizer.state and torch.equal(late.base, first.base)
     assert late.optimizer.param_groups[0]["lr"] == 0.01, "the saved rate is outdated, too: it may be that of a warm-up"
+
+
+def adapted(seed: int) -> Replica:
+    """Return a learner with a large frozen layer that depends on the seed, and a small trained layer."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(600, 600).requires_grad_(False), nn.Linear(600, 1))
+    return Replica([model], [torch.optim.SGD(model[1].parameters(), lr=0.1)], None)
+
+
+def test_only_a_learner_with_other_frozen_parameters_downloads_them(tmp_path: Path) -> None:
+    async def main() -> None:
+        server, first, late = synchronizer(tmp_path), adapted(0), {"same": adapted(0), "other": adapted(1)}
+        first.parameters[0].data.add_(1.0)
+        server.outer.load(first.copy_state()())
+        server.versions.loaded(Version(1, 5))
+        for name, learner in late.items():
+            channel: Any = SlowLine()
+            server.subscribers.add(channel, m.SubscribeVersions(name, 1, None, frozen=learner.frozen.digest()), 100)
+        await server._send_state()
+        for name, subscriber in server.subscribers.connected.items():
+            ((made, payload),) = *subscriber.sent, *subscriber.queue
+            assert (len(payload) < 10_000) == bool(made.omitted) == (name == "same")
+            late[name].load(*unpack_state(decompress(payload))[1:])
+            torch.testing.assert_close(late[name].models[0].state_dict(), first.models[0].state_dict(), rtol=0, atol=0)
+        server.subscribers.close()
+        server.tensors.shutdown()
+
+    asyncio.run(main())
+
+
+def test_a_learner_that_has_changed_its_frozen_parameters_loads_no_state_without_them() -> None:
+    arrivals, learner = Arrivals(PushLog(run="", name="a")), adapted(0)
+    assert arrivals.on_welcome(e.WelcomeLearner("a", 1, SPEC, 1))
+    made = m.VersionMade(Version(1, 5), "state", {}, omitted=learner.frozen.digest())
+    learner.buffers["=0.weight"].data[7, 7] *= -1
+    assert isinstance(arrivals.on_version(made, None, learner.frozen.digest()), RejoinRun)
+    assert arrivals.on_version(made, None, adapted(0).frozen.digest()) == LoadVersion(first=True)

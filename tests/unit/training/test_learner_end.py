@@ -52,6 +52,9 @@ class NoConnection:
 
     def acknowledge(self, seqs: list[int]) -> None: ...
 
+    def bytes_moved(self) -> tuple[int, int]:
+        return 0, 0
+
     def is_uploading(self) -> bool:
         return False
 
@@ -254,3 +257,40 @@ def test_a_learner_stays_while_the_coordinator_asks_for_its_model(
     learner.engine.exit_requested = stopped
     learner.engine.leave()
     assert participant.may_exit == (uploads or not stopped)
+
+
+def slow_link(learner: Learner, monkeypatch: pytest.MonkeyPatch, stalls_s: float) -> None:
+    """Let the version that contains the learner's push arrive after 100 virtual seconds. Data move until `stalls_s`."""
+    participant, now_s = learner.engine.participant, [0.0]
+    handle_next, data = participant.handle_next, pack_state(participant.layout, torch.full((4,), 7.0), {})
+
+    def wait_a_second(timeout_s: float | None = None) -> None:
+        now_s[0] += 1
+        if now_s[0] == 100:
+            participant._on_event(m.VersionMade(Version(1, 87), "state", {"a": (1, 1)}), memoryview(data))
+            participant.codec_thread.wait()
+        handle_next(0.0)
+
+    monkeypatch.setattr(time, "monotonic", lambda: now_s[0])
+    monkeypatch.setattr(participant, "handle_next", wait_a_second)
+    monkeypatch.setattr(participant.connection, "bytes_moved", lambda: (int(min(now_s[0], stalls_s)) << 16,) * 2)
+
+
+@pytest.mark.parametrize("stalls_s", [30, 100])
+def test_a_learner_does_not_leave_while_it_sends_its_last_push(
+    learner: Learner, stalls_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow_link(learner, monkeypatch, stalls_s)
+    learner.engine.leave()
+    assert bool(learner.engine.push_log.in_flight) == (stalls_s < 100)
+
+
+@pytest.mark.parametrize(("stalls_s", "weight", "warnings"), [(30, 1.0, 1), (100, 7.0, 0)])
+def test_a_learner_waits_while_the_final_version_arrives_and_warns_if_it_does_not(
+    learner: Learner, stalls_s: float, weight: float, warnings: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv(logs.LOG_VARIABLE, str(tmp_path / "log"))
+    slow_link(learner, monkeypatch, stalls_s)
+    learner.give(e.EndRun(Version(1, 87), "all"))
+    learner.engine.settle()
+    assert learner.model.weight[0, 0].item() == weight and len(logs.take_warnings(tmp_path / "log")) == warnings

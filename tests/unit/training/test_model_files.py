@@ -201,3 +201,22 @@ def test_a_model_without_shapes_must_be_called_first() -> None:
     model = nn.Sequential(nn.LazyLinear(2))
     with pytest.raises(UserError, match="'0.weight' has no shape yet; call the model on a batch before"):
         Replica([model], [torch.optim.SGD(model.parameters(), lr=0.1)], None)
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_snapshots_keep_changed_frozen_parameters_through_several_resumes(restored: bool) -> None:
+    """In synchronous rounds, a script may merge its adapters into the frozen weights, as ReLoRA does."""
+    learner = Learner(0, Everything())
+    outer = train([learner], LocalSGD(every=1), rounds=0)
+    first, weight = outer.frozen_file(), learner.replica.buffers["=backbone.weight"]
+    before = weight.detach().clone()
+    for value in (before + 1, before)[: 1 + restored]:
+        weight.data.copy_(value)
+        outer.load(snapshot := learner.replica.copy_state()())
+    for _ in range(3):
+        late = Learner(0, Everything()).replica
+        late.load(*unpack_state(outer.dense())[1:])
+        assert torch.equal(late.buffers["=backbone.weight"], weight)
+        outer = OuterState("none", first)
+        outer.load(snapshot)
+        snapshot = late.copy_state()()

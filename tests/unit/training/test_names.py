@@ -31,7 +31,7 @@ from plesio.training.groups.directory import Directory
 from plesio.training.groups.ranks import Ranks
 from plesio.training.launch.joiner import Joiner, Joining
 from plesio.training.launch.local_ranks import LocalRanks
-from plesio.training.launch.process_group import ManagedProcess
+from plesio.training.launch.managed import ManagedProcess
 from plesio.training.strategies.text import parse
 from plesio.wire import channel as wire
 from plesio.wire.server import serve

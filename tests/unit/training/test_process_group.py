@@ -23,7 +23,8 @@ from plesio.training.core import hangs
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch import faults
 from plesio.training.launch.joiner import Joiner, Joining
-from plesio.training.launch.process_group import HUNG_S, ManagedProcess, ProcessGroup
+from plesio.training.launch.managed import ManagedProcess
+from plesio.training.launch.process_group import HUNG_S, ProcessGroup
 from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule

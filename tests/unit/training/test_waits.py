@@ -282,3 +282,13 @@ def test_a_stop_remembers_the_tokens_that_a_roll_back_has_undone() -> None:
     for tokens in (96, 0):
         uploads.may_wait(msgspec.structs.replace(status(), merged_tokens=tokens), 0, 10)
     assert uploads.merged_tokens == 96
+
+
+@pytest.mark.parametrize(("sends_s", "steps_per_s", "ends_s"), [(0, 0, 10), (40, 0, 50), (40, 1, 12)])
+def test_a_command_that_leaves_a_run_waits_only_for_its_own_uploads(sends_s: int, steps_per_s: int, ends_s: int) -> None:
+    uploads = LastUploads(["learner-0"])
+    statuses = (
+        status(learner(0, up_bytes=min(t, sends_s) << 20, steps=steps_per_s * t), learner(1, up_bytes=t << 20), round=t)
+        for t in range(1000)
+    )
+    assert next(now_s for now_s, shown in enumerate(statuses) if not uploads.may_wait(shown, now_s, 10)) == ends_s

@@ -105,7 +105,7 @@ class ResultSizes:
         return id in self._sizes
 
     def add(self, id: int, size_bytes: int) -> None:
-        """Make this result the newest one."""
+        """Record this result's size as the newest entry, which replaces any earlier entry for `id`."""
         self.discard(id)
         self._sizes[id] = size_bytes
         self._total_bytes += size_bytes

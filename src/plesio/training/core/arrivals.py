@@ -188,12 +188,17 @@ class Arrivals(msgspec.Struct):
         self.run_over = True
         return self._unstash()
 
-    def on_version(self, made: VersionMade, payload: Any) -> Ignore | Advance | LoadVersion | RejoinRun:
-        """Handle a version that has arrived. `payload`: the version's encoded data, which is not decoded here."""
+    def on_version(self, made: VersionMade, payload: Any, frozen: str = "") -> Ignore | Advance | LoadVersion | RejoinRun:
+        """Handle a version that has arrived. `payload`: the version's encoded data, which is not decoded here.
+
+        `frozen`: if the version omits the frozen parameters, the digest of those that the learner has now.
+        """
         if self.push_log.generation == 0:
             return Ignore()  # the learner is joining again, and this version was sent to its former generation
         if made.kind == "same" and (not self.created or made.digest != self.created):
             return Ignore()  # outdated: the learner has loaded a version since, so its model is another one
+        if made.omitted != frozen and not self.run_over:
+            return RejoinRun("its script has changed frozen parameters, so it needs those of the run")
         return self._on_state(made, payload) if made.kind in ("state", "same") else self._on_change(made, payload)
 
     def _on_change(self, made: VersionMade, payload: Any) -> Ignore | Advance | RejoinRun:

@@ -20,7 +20,7 @@ MAX_SPANS = 1 << 14  # how many spans of units one push may name
 def next_units(
     state: DurableRun, count: int, until_epoch: int | None = None, group: int = 1, held: int = 0, most: float = math.inf
 ) -> tuple[Span, ...]:
-    """Choose up to `count` units that no learner holds: returned units first, then new ones.
+    """Choose about `count` units that no learner holds: returned units first, then new ones.
 
     `until_epoch`: the last data epoch from which to choose; None: any. Near the end of the data or of this epoch, a learner
     gets fewer units than it asks for, so that all learners finish together.

@@ -31,28 +31,27 @@ MAX_HELD_PER_LEARNER = 4  # how many pushes of one learner may wait for their ro
 class VersionMade(WireMessage, frozen=True):
     """The header of a version that a learner receives. `kind` says what the payload is.
 
-    'gradient': the encoded mean gradient. 'delta': the encoded change since the version before. 'params': all encoded
-    parameters. 'values': some encoded parameters. These four are Updates (see tensors/updates.py).
-    'state': a compressed state file, that is, all parameters, buffers and optimizer states. 'same':
-    nothing, because the learner's script has created a state with the same `digest`. 'gap': nothing; the learner must
-    join again, because it missed deleted versions. `merged`: each learner's newest merged push: (generation, seq).
-    `buffers`: the new buffers; b'' if unchanged. `final`, `donor`, `evaluator`, `ends`: see RoundClosed. `step`: an encoded
-    MeanStep, which says how optimizers step on a gradient. `steps`: how many steps of all learners it contains.
+    'gradient': the mean gradient. 'delta': the change since the version before.
+    'params': all parameters. 'values': some parameters. These four kinds are encoded Updates; see tensors/updates.py.
+    'state': a compressed state file, with the parameters, buffers and optimizer states.
+    'same': nothing, because the learner's script has created a state with the same `digest`.
+    'gap': nothing; the learner must join again, because it missed deleted versions.
     """
 
     version: Version
     kind: str
-    merged: dict[str, tuple[int, int]]
-    final: bool = False
+    merged: dict[str, tuple[int, int]]  # each learner's newest merged push: (generation, seq)
+    final: bool = False  # this field, `donor`, `evaluator` and `ends`: see RoundClosed
     donor: str = ""
     evaluator: str = ""
-    buffers: bytes = b""
+    buffers: bytes = b""  # the new buffers; b'' if they are unchanged
     ends: tuple[int, ...] = ()
-    step: bytes = b""
-    steps: int = 0
+    step: bytes = b""  # an encoded MeanStep, which says how optimizers step on a gradient
+    steps: int = 0  # how many optimizer steps of all learners this version contains
     digest: str = ""
     live: int = 0  # this field and the next one: see RoundClosed
     fastest_s: float = 0.0
+    omitted: str = ""  # the digest of the frozen parameters, if the state file leaves them out because the learner has them
 
     def replacing(self, older: VersionMade) -> VersionMade:
         """Return a copy for a learner that skips `older`. If `buffers` or `evaluator` is empty, take it from `older`."""

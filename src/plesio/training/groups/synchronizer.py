@@ -166,7 +166,7 @@ class GroupSynchronizer(process.Synchronizer):
         self._loaded_file = used
         return used, code
 
-    async def _offered_state(self) -> InPieces:
+    async def _offered_state(self, frozen: bool) -> InPieces:
         assert self.versions.newest is not None
         key = "state", self.versions.newest.lineage, self.versions.newest.number
         await self.directory.ask_all([m.OfferState(key)] * self.ranks)

@@ -60,6 +60,11 @@ class RankPieces:
 
         return await asyncio.wrap_future(self._worker.submit(call()))
 
+    def bytes_moved(self) -> tuple[int, int]:
+        """Return the bytes (sent, received) on the link to this fragment's synchronizer. Any thread may call this."""
+        link = self._owner
+        return (0, 0) if link is None else link.channel.bytes_moved()
+
     def add(self, id: str, piece: bytes | SpooledState) -> None:
         if protocol.is_upload(id):
             self.drop([x for x in self._outgoing if protocol.is_upload(x) and x != id])
@@ -166,6 +171,11 @@ class GroupConnection(LearnerConnection):
     def stop(self) -> None:
         if not self.ranks.rank:
             super().stop()
+
+    def bytes_moved(self) -> tuple[int, int]:
+        """Also count the pieces of this rank, but not those of the other ranks."""
+        headers, pieces = super().bytes_moved(), self.pieces.bytes_moved()
+        return headers[0] + pieces[0], headers[1] + pieces[1]
 
     def rejoin(self, identity: LearnerIdentity) -> None:
         self.ranks.thread.call(self.pieces.drop)

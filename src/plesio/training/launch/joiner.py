@@ -17,8 +17,10 @@ from plesio.processes import logs
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
 from plesio.training.core.names import TICKET_VARIABLE, owner_of
+from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.local_ranks import LocalRanks
-from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
+from plesio.training.launch.managed import REGIONAL, ManagedProcess
+from plesio.training.launch.process_group import ProcessGroup
 from plesio.wire import token_file
 from plesio.wire.tls import Tls
 
@@ -27,7 +29,7 @@ SILENT_S = 10.0  # after this many seconds without an answer from the run, tell 
 LOST_S = 300.0  # if the run does not answer for this many seconds, end the learners; resuming a run takes less time
 CHECK_S = 0.1  # seconds between two checks whether the learners must end
 REACH_S = 30.0  # seconds to wait at least for the first status from the run
-GRACE_S = 25.0  # learners that have not sent their finished work after this many seconds are killed
+GRACE_S = 25.0  # leaving learners are killed after this many seconds, unless they are still sending
 SECRET_FILE = "name-token"  # in the command's folder; only a command with this secret can use its names again
 
 
@@ -134,8 +136,8 @@ class Joiner(ProcessGroup):
             self.say(f"the run is being stopped on {host}; leaving it after sending finished work")
             await self.leave(GRACE_S)
             if self.channel is not None:  # the run may finish now; with ranks, its snapshot needs this machine's fragments
-                with contextlib.suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self.channel.wait_closed(), GRACE_S if self.ranks.token else END_S)
+                wait_s, senders = (GRACE_S, None) if self.ranks.token else (END_S, ())
+                await self.wait_for(self.channel.wait_closed(), wait_s, LastUploads(senders))
             if self.status is not None and self.status.failed:
                 raise PlesioError(f"the run has ended with an error; see its output on {host}, resume it, then join again")
             stopped = f"the run is stopped; continue it on {host} with `plesio resume`, then join again"

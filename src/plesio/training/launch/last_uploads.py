@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from plesio.training.protocol import Status
+from collections.abc import Collection
+
+from plesio.training.protocol import DATA_BYTES, Status
 
 QUIET_S = 10.0  # an upload has ended, or is stuck, if the learners have sent no data for this time
-MIN_UPLOAD_BYTES = 16 << 10  # a learner counts as uploading if it sends more than this between two statuses
 LONGEST_S = 900.0  # the longest extension of a deadline
 LAST_ROUNDS = 2  # if more rounds close after a deadline, a learner is training on instead of leaving
 STILL_SENDING = "waiting until the learners have sent their last work; press Ctrl-C again to drop this work"
@@ -15,9 +16,11 @@ class LastUploads:
     """Extends the deadlines of a stop while learners send data.
 
     In synchronous rounds, only the learners have the newest model.
+    `leaving`: the learners that leave while the run may go on; their steps then count instead of its rounds. None: all.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, leaving: Collection[str] | None = None) -> None:
+        self._leaving = leaving
         self.merged_tokens = 0  # the highest number so far; a roll-back lowers the one in the status
         self._sent: dict[str, int] = {}
         self._sent_s = -QUIET_S
@@ -29,10 +32,13 @@ class LastUploads:
         if status is None:
             return now_s < until_s
         self.merged_tokens = max(self.merged_tokens, status.merged_tokens)
-        before, self._sent = self._sent, {x.name: x.up_bytes for x in status.learners if x.state != "gone"}
-        if any(sent > before.get(name, sent) + MIN_UPLOAD_BYTES for name, sent in self._sent.items()):
+        rows = [x for x in status.learners if self._leaving is None or x.name in self._leaving]
+        before, self._sent = self._sent, {x.name: x.up_bytes for x in rows if x.state != "gone"}
+        if any(sent > before.get(name, sent) + DATA_BYTES for name, sent in self._sent.items()):
             self._sent_s = now_s
         number = status.version.number if status.version is not None else 0
+        if self._leaving is not None:
+            number = sum(x.steps for x in rows)
         if now_s < until_s:
             self._round = number
             return True

@@ -27,7 +27,7 @@ from plesio.processes import logs
 from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.launcher import SEED_VARIABLE, Exit, ProcessSpec
 from plesio.processes.local import LocalLauncher
-from plesio.processes.restarts import RestartPolicy, describe_exit
+from plesio.processes.restarts import describe_exit
 from plesio.training import protocol as m
 from plesio.training.core import effects as e
 from plesio.training.core import hangs, names
@@ -35,7 +35,9 @@ from plesio.training.core import stimuli as s
 from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.groups.messages import RESTART
 from plesio.training.launch import gpus
+from plesio.training.launch.last_uploads import LONGEST_S, LastUploads
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
+from plesio.training.launch.managed import REGIONAL, ManagedProcess
 from plesio.training.launch.recorded_errors import ShownWarnings, ended_late, error_of
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
@@ -51,31 +53,6 @@ AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for the end o
 # state of a hung script -> how many seconds to wait for the script's end after the run is finished
 HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}
 STOPPED_CHECKS = 50  # after the run, a script hangs if this many checks in a row, ten a second, find its process stopped
-REGIONAL = "regional-synchronizer"  # the name of its process
-
-
-class ManagedProcess(msgspec.Struct):
-    """A process that is restarted when it dies. Owned by its ProcessGroup."""
-
-    name: str
-    id: str = ""
-    incarnation: str = ""
-    restarts: RestartPolicy = msgspec.field(default_factory=RestartPolicy)
-    started_s: float = 0.0
-    done: bool = False
-    generation: int = 0  # the learner's generation before its present process started
-    prepared: bool = False  # whether the present process has taken part in the run
-    warnings: list[str] = []  # the warnings of all ended processes with this name
-
-    @property
-    def learner(self) -> bool:
-        """Whether this process runs the user's script."""
-        return self.member not in ("coordinator", "synchronizer", REGIONAL)
-
-    @property
-    def member(self) -> str:
-        """The name without the rank; see LocalRanks."""
-        return self.name.partition(".")[0]
 
 
 class ProcessGroup:
@@ -224,15 +201,27 @@ class ProcessGroup:
         self.ending = True
         await asyncio.gather(*(self.launcher.stop(c.id, grace_s) for c in children if c.id))
 
-    async def leave(self, grace_s: float) -> None:
-        """Ask the learners to end, and kill them after `grace_s` seconds. A second Ctrl-C ends the wait."""
+    async def leave(self, grace_s: float, uploads: LastUploads | None = None) -> None:
+        """Ask the learners to end. Kill them after `grace_s` seconds, unless they are still sending; see `wait_for`."""
         self.ending = True
         self.stop_requested.clear()
-        stop = asyncio.create_task(self.stop(self.learners, grace_s))
-        signalled = asyncio.create_task(self.stop_requested.wait())
-        await asyncio.wait([stop, signalled], return_when=asyncio.FIRST_COMPLETED)
-        stop.cancel()
-        signalled.cancel()
+        uploads = uploads or LastUploads(self.running_scripts())
+        if not await self.wait_for(self.stop(self.learners, grace_s + LONGEST_S), grace_s, uploads):
+            await self.stop(self.learners, 0.0)
+
+    async def wait_for(self, work: Any, grace_s: float, uploads: LastUploads) -> bool:
+        """Run a coroutine until it ends, or until a Ctrl-C. Return False if `uploads` allows no further wait first."""
+        task, until_s = self.spawn(work), time.monotonic() + grace_s
+        try:
+            while uploads.may_wait(self.status, time.monotonic(), until_s):
+                await asyncio.wait([task], timeout=0.1)
+                if task.done() or self.stop_requested.is_set():
+                    return True
+                if notice := uploads.notice(time.monotonic(), until_s):
+                    self.say(notice)
+            return False
+        finally:
+            task.cancel()
 
     async def close(self) -> None:
         """Kill all processes of this group, and cancel its background tasks."""

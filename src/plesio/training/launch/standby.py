@@ -31,7 +31,8 @@ from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, obstacle, read_note
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.launch.joiner import REACH_S
-from plesio.training.launch.process_group import HUNG_S, ManagedProcess
+from plesio.training.launch.managed import ManagedProcess
+from plesio.training.launch.process_group import HUNG_S
 from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
 from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, split, stop_listening

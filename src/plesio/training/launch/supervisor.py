@@ -25,10 +25,11 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.followers import access
 from plesio.training.launch.faults import InjectedFault
-from plesio.training.launch.last_uploads import LONGEST_S, LastUploads
+from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.local_ranks import LocalRanks
+from plesio.training.launch.managed import REGIONAL, ManagedProcess
 from plesio.training.launch.parts_wait import PartsWait, step_warnings
-from plesio.training.launch.process_group import REGIONAL, ManagedProcess, ProcessGroup
+from plesio.training.launch.process_group import ProcessGroup
 from plesio.training.launch.waits import STALE_S
 from plesio.wire.addresses import listen
 from plesio.wire.tls import Tls
@@ -316,14 +317,7 @@ class Supervisor(ProcessGroup):
             "committing finished work, then stopping; `plesio resume` continues the run; press Ctrl-C again to stop at once"
         )
         large_s = min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S) if self.status is not None else 0.0
-        until_s, uploads = began_s + GRACE_S + large_s / 10, LastUploads()
-        leaving = self.spawn(self.leave(until_s - began_s + LONGEST_S))
-        while not leaving.done():
-            if not uploads.may_wait(self.status, time.monotonic(), until_s):
-                await self.stop(self.learners, 0.0)
-            elif notice := uploads.notice(time.monotonic(), until_s):
-                self.say(notice)
-            await asyncio.wait([leaving], timeout=0.2)
+        await self.leave(GRACE_S + large_s / 10, uploads := LastUploads())
         await self._commit_all(max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + large_s, uploads)
 
     async def _commit_all(self, until_s: float, uploads: LastUploads | None = None) -> None:

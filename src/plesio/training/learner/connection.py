@@ -73,6 +73,7 @@ class LearnerIdentity(msgspec.Struct):
     leased: int = 0  # this field and the next: see ReportBase
     merged: int = 0
     optimizers: str = ""  # see Join
+    frozen: str = ""  # see SubscribeVersions
 
 
 class LearnerConnection:
@@ -197,7 +198,7 @@ class LearnerConnection:
     def bytes_moved(self) -> tuple[int, int]:
         """Return the bytes (sent, received) on the present connections to synchronizers."""
         channels = list(filter(None, [self._bulk.channel, *(link.channel for link in list(self.region.links.values()))]))
-        return sum(x.bytes_sent for x in channels), sum(x.bytes_received for x in channels)
+        return sum(x.bytes_moved()[0] for x in channels), sum(x.bytes_received for x in channels)
 
     def standstill(self) -> tuple[float, str]:
         """Return for how long the learner has made no progress. If that is too long, also return the end of a message."""
@@ -304,9 +305,8 @@ class LearnerConnection:
 
     def _subscription(self, have: PartialMessage) -> m.SubscribeVersions:
         me = self.identity
-        return m.SubscribeVersions(
-            me.name, me.generation, me.base, me.incarnation, have, me.created if me.base is None else "", me.region
-        )
+        created = me.created if me.base is None else ""
+        return m.SubscribeVersions(me.name, me.generation, me.base, me.incarnation, have, created, me.region, me.frozen)
 
     async def _report_metrics(self) -> None:
         while True:

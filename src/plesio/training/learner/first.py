@@ -26,7 +26,7 @@ NOT_SAVED = (
 )
 SAVED_AGAIN = (
     "`run.first` moved to a restarted learner after the first learner's script had ended. If the script saves its best "
-    "model, a worse one may have replaced that file, because the restarted learner has missed earlier results. "
+    "model, a worse one may have replaced the best, because the restarted learner has missed earlier results. "
     "To prevent that, give the best score to `run.register_for_checkpointing`, and save only when it improves"
 )
 

@@ -6,7 +6,6 @@ The Participant exchanges messages with the run. Everything here runs on the use
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +17,7 @@ from plesio.records import Dataset
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.units import UnitId
+from plesio.training.learner import last_transfers
 from plesio.training.learner.meter import to_number
 from plesio.training.learner.momentum import warning_for
 from plesio.training.learner.participant import Participant, Settings
@@ -29,7 +29,6 @@ from plesio.training.tracing import Kind
 ASK_AGAIN_S = 2.0  # seconds until a learner repeats a request for a part of an evaluation
 ANSWER_S = 1.0  # seconds that a learner waits for a unit that it wants in advance
 LEAVE_S = 20.0  # seconds that a leaving learner waits for the coordinator's permission
-FINAL_S = 30.0  # seconds that a learner waits for the run's final version
 
 
 class LearnerEngine:
@@ -84,19 +83,17 @@ class LearnerEngine:
         participant = self.participant
         participant.leaving = True
         participant.edits.resume()
-        until_s = time.monotonic() + LEAVE_S
         if not self.arrivals.run_over and self.push_log.base is not None:
             participant.units.end()  # forget unfinished units; `_push_rest` would report them as finished
             if not self._push_rest() and self.replica.kind == "local":
                 participant.push_residual()
-            participant.handle_until(lambda: not self.push_log.in_flight or participant.may_exit, until_s - LEAVE_S / 2)
+            last_transfers.wait_for_pushes(participant, LEAVE_S / 2)
             asked, log, done = -1, self.push_log, launcher.succeeded.is_set() and not self.exit_requested
             participant.connection.leave(s.Leave(log.name, log.generation, self.epochs_trained, done, log.position))
             while asked != (asked := self.arrivals.uploads):
-                participant.handle_until(lambda: participant.may_exit, until_s)
+                participant.handle_until(lambda: participant.may_exit, time.monotonic() + LEAVE_S)
                 if participant.decide("asked to exit", self.exit_requested and not participant.connection.is_uploading()):
                     break
-                until_s = time.monotonic() + LEAVE_S
         participant.stop()
 
     def next_unit(
@@ -388,13 +385,7 @@ class LearnerEngine:
         if self.finished:
             return
         self.finished = True
-        until_s = time.monotonic() + FINAL_S
-        while self.push_log.base is None or self.push_log.base < final:
-            if self.push_log.base is None or self.participant.decide("time is up", time.monotonic() > until_s):
-                advice = "so this model is an earlier one; load model.safetensors from the run's folder instead"
-                print(f"plesio: the final version did not arrive, {advice}", file=sys.stderr)
-                break
-            self.participant.handle_next(timeout_s=0.5)
+        last_transfers.wait_for_final(self.participant, final)
         if self.push_log.base is not None:
             self.replica.finish()
         self.meter.phase = "done"

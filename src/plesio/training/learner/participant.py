@@ -66,10 +66,10 @@ class Participant:
 
     def _identity(self) -> LearnerIdentity:
         """Return the identity with which the learner joins. It gets a new incarnation each time it joins again."""
-        me, layout = self.settings, self.layout
+        me, layout, frozen, optimizers = self.settings, self.layout, self.replica.frozen, self.replica.optimizers
         return LearnerIdentity(
             me.name, me.incarnation + (f".{self.rejoins}" if self.rejoins else ""), layout.signature(), layout.numel,
-            region=me.region, proof=me.proof, ticket=me.ticket, optimizers=self.replica.optimizers.first_classes,
+            region=me.region, proof=me.proof, ticket=me.ticket, optimizers=optimizers.first_classes, frozen=frozen.digest(),
         )  # fmt: skip
 
     def join(self) -> None:
@@ -279,7 +279,7 @@ class Participant:
         if made.kind == "state" and value[0].signature() != self.layout.signature():
             raise ModelMismatch("the run's snapshot has another model than this script; start a new run")
         self.edits.resume()
-        action = self.arrivals.on_version(made, value)
+        action = self.arrivals.on_version(made, value, self.replica.frozen.digest() if made.omitted else "")
         if isinstance(action, RejoinRun):
             self._rejoin(action.reason)
         elif isinstance(action, Advance):

@@ -7,20 +7,18 @@ The kind of round (Strategy.kind) decides how model and base relate. In 'replica
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import torch
 from torch import Tensor
 
 from plesio.errors import UserError
-from plesio.processes import logs
 from plesio.records import WHOLE, Fragment
 from plesio.training.learner.configs import UploadedConfigs
+from plesio.training.learner.frozen import FrozenParameters
 from plesio.training.learner.privacy import warn_of_opacus
 from plesio.training.learner.step_calls import has_stepped
 from plesio.training.learner.user_optimizers import UserOptimizers
-from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers, extra_states, shards
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
@@ -28,15 +26,6 @@ from plesio.training.tensors.models import in_eval_mode, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
-EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
-LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
-NEGLIGIBLE = 1e-4  # a frozen parameter may change by this part of its norm, as through the rounding errors of a merge
-ROUNDINGS = 8  # with 16 bits, it may change by so many times its dtype's precision, but then the learner warns
-SLIGHTLY_CHANGED = (
-    "the script has slightly changed the frozen parameter {!r}; " + NOT_IN_MODEL + ". That does no harm if it is "
-    "the rounding error of an adapter that `eval()` merges and `train()` removes. Otherwise, keep the adapter unmerged "
-    "until the training has ended, or let your script save its own model"
-)
 
 
 class Replica:
@@ -61,10 +50,7 @@ class Replica:
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers = buffers.copy(self.buffers)
-        self._frozen_sums: dict[str, int] | None = None  # the frozen parameters' checksums at the last `load`
-        self._frozen_sizes: dict[str, tuple[float, float]] = {}  # likewise, their sums and norms
-        self._warned = False  # whether SLIGHTLY_CHANGED was printed
-        self._checks = 0  # how often `check_frozen` was called
+        self.frozen = FrozenParameters(models, self.buffers, fragment)
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
         self.layout = Layout.of(tensors.trained, described, tensors.aliases, tensors.untrained, tensors.sparse, places)
@@ -194,37 +180,17 @@ class Replica:
         """Raise UserError if the script has resized a buffer, or changed a frozen parameter, which no push contains."""
         self._check_shapes()
         self._configs.check(uploads_again=self.kind == "replicated")
-        self._checks += 1
-        all_due = self._checks.bit_count() == 1 or self._checks % LARGE_EVERY == 0
-        due = {name: x for name in self._frozen_sizes if (x := self.buffers[name]).numel() < LARGE or all_due}
-        for name in (name for name, now in buffers.checksums(due).items() if now != (self._frozen_sums or {})[name]):
-            tensor, shown = due[name], name.removeprefix(buffers.FROZEN)
-            change = buffers.change_since(tensor, self._frozen_sizes[name]) if tensor.is_floating_point() else math.inf
-            if change <= NEGLIGIBLE:
-                continue
-            if not (math.isfinite(change) and change <= ROUNDINGS * torch.finfo(tensor.dtype).eps):
-                raise UserError(
-                    f"the script changes the frozen parameter {shown!r}, but learners only "
-                    "synchronize buffers and the parameters of an optimizer. If it is a counter, a statistic or a codebook, "
-                    "make it a buffer with `register_buffer`. Only if it belongs to a target network that follows the "
-                    "model, give it to the optimizer, too: an optimizer does not change parameters without gradients"
-                )
-            if not self._warned:
-                self._warned = True
-                logs.warn(SLIGHTLY_CHANGED.format(shown))
+        self.frozen.check()
 
     def state_tensors(self) -> dict[str, Tensor]:
         """Return the tensors of the learner's base version, named as in a state file. Makes no copy.
 
-        This leaves out the frozen parameters if the synchronizer already has the same values.
+        This leaves out the frozen parameters if they are those of the run's first version.
         """
         found = self.layout.named(self.base)
         if self.kind != "local":  # the model is the base, or there is no base yet
             found = dict(zip(found, map(shards.local, self.parameters), strict=True))
-        kept = buffers.copy(self.buffers)
-        frozen = buffers.frozen(self.buffers)
-        if self.layout.places or buffers.checksums(frozen) != self._frozen_sums:  # else the synchronizer has them already
-            kept |= frozen
+        kept = buffers.copy(self.buffers) | self.frozen.for_upload()
         found |= {buffers.PREFIX + name: buffer for name, buffer in kept.items()}
         return found | self.optimizers.export() | self._configs.files()
 
@@ -241,11 +207,12 @@ class Replica:
         `flat`: the file's parameters, (n,). `tensors`: all tensors of the file, by name. `in_flight`: see `advance`.
         """
         self._check_shapes()
-        values = {name: tensors[buffers.PREFIX + name] for name in self.buffers}
-        if self._frozen_sums is None and not self._has_checkpoint:  # otherwise, the script may have a newer extra state
+        omitted = {name for name in buffers.frozen(self.buffers) if buffers.PREFIX + name not in tensors}
+        values = {name: tensors[buffers.PREFIX + name] for name in self.buffers if name not in omitted}
+        if self.frozen.sums is None and not self._has_checkpoint:  # otherwise, the script may have a newer extra state
             self.buffers |= extra_states.load_in_learner(self.models, self.buffers, values)
         buffers.write(values, self.buffers)
-        self._remember_buffers()
+        self._remember_buffers(buffers.EDITED in tensors)
         self.base.copy_(flat)
         if keep_work:
             self._rebase(in_flight, self.layout.ranges())
@@ -261,13 +228,9 @@ class Replica:
         self.layout.gather(self.parameters, self.base)
         self.anchor.copy_(self.base)
 
-    def _remember_buffers(self) -> None:
-        frozen, before = buffers.frozen(self.buffers), self._frozen_sums
-        self.base_buffers, self._frozen_sums = buffers.copy(self.buffers), buffers.checksums(frozen)
-        if self._frozen_sums != before:
-            # an embedding with `max_norm` shortens each row that it reads, which does not change the model's results
-            limited = {id(x.weight) for m in self.models for x in m.modules() if isinstance(x, EMBEDDINGS) and x.max_norm}
-            self._frozen_sizes = {name: buffers.measure(x) for name, x in frozen.items() if id(x) not in limited}
+    def _remember_buffers(self, frozen_edited: bool = False) -> None:
+        self.base_buffers = buffers.copy(self.buffers)
+        self.frozen.remember(frozen_edited)
 
     def advance(
         self, kind: str, value: Values, new_buffers: bytes, step: bytes, in_flight: Iterable[bytes] = ()

@@ -231,7 +231,7 @@ class KeptState:
         return saved[0]
 
     def _read(self, kept: KeptObject, otherwise: str) -> tuple[int, Any] | None:
-        """Return the steps and the state of the last save. `otherwise`: what the warning says if there is no such save."""
+        """Return (steps, state) of the last save. Without a save, warn of the consequence `otherwise`, and return None."""
         try:
             steps, kind, state, *paths = values.decode(bytearray(kept.path.read_bytes()))
         except (OSError, PlesioError) as error:

@@ -219,7 +219,10 @@ class EpochRates:
         return tuple(max(notes.find("rates", (self._run, epoch, self._first)), default=(0, ()))[1])
 
     def _shared(self, epoch: int) -> tuple[float, ...]:
-        """Return the first learner's rates, if both scripts began with the same ones, or one has loaded a checkpoint."""
+        """Return the first learner's rates for `epoch`; () if they are unknown or implausible.
+
+        Also return () if that learner and this one began with different rates, and neither has loaded a checkpoint.
+        """
         answers = (self._script.engine.ask_part(_name(epoch, again=again), 1) for again in (True, False))
         resumed, *both = next((answer.sums for answer in answers if answer is not None and answer.sums), (0.0,))
         first, rates = tuple(both[: len(self._first)]), tuple(both[len(self._first) :])  # a script may have added groups

@@ -60,7 +60,7 @@ def _is_copy(found: nn.Module, model: nn.Module) -> bool:
 
 
 def _copies_of(models: list[nn.Module]) -> list[tuple[nn.Module, nn.Module]]:
-    """Return each copy of these models in this process, together with its model."""
+    """Return (copy, original) for each module in this process that is a copy of one of these models."""
     prepared = {id(part) for model in models for part in model.modules()}
     modules = (x for x in gc.get_objects() if issubclass(type(x), nn.Module) and id(x) not in prepared) if models else ()
     return [(found, model) for found in modules for model in models if _is_copy(found, model)]

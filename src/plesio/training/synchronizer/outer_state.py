@@ -56,6 +56,8 @@ class OuterState:
         self.outer_optimizer: OuterOptimizer | None = None
         self.optimizer: dict[str, Tensor] = {}
         self.buffers: dict[str, Tensor] = load_tensors(frozen) if frozen else {}
+        self._frozen_edited = False  # see `buffers.EDITED`
+        self._frozen_digest: str | None = None  # None: not computed yet
         self._loaded_buffers: dict[str, Tensor] = {}  # an upload may have NaN or Inf only where these have it
         # The names of all buffers that learners have ever sent. A version with changed buffers contains all these buffers.
         self.changed: set[str] = set()
@@ -90,7 +92,10 @@ class OuterState:
         self.shadow = tensors.get("shadow", self.theta)
         self.outer_optimizer = OuterOptimizer(self.layout, self.theta, tensors)
         self.optimizer = starting_with(tensors, "optim.")
-        self.buffers = buffers.frozen(self.buffers) | _buffers_in(tensors)
+        before, loaded = buffers.frozen(self.buffers), _buffers_in(tensors)
+        self._frozen_edited |= any(name in loaded and not buffers.is_same(x, loaded[name]) for name, x in before.items())
+        self._frozen_digest = None if buffers.frozen(loaded) else self._frozen_digest
+        self.buffers = before | loaded
         self._loaded_buffers = dict(self.buffers)
         self.files = starting_with(tensors, FILE)
         self._largest_parameter = _largest(self.theta)
@@ -102,7 +107,7 @@ class OuterState:
     def snapshot_parts(self, frozen: bool = False) -> Parts:
         """Return the newest version as a state file, with the outer optimizer's state. `frozen`: with frozen parameters."""
         assert self.layout is not None and self.outer_optimizer is not None
-        kept = self.buffers if frozen else buffers.copy(self.buffers)
+        kept = self.buffers if frozen or self._frozen_edited else buffers.copy(self.buffers)
         extra = {
             **({} if self.shadow is self.theta else {"shadow": self.shadow}),
             "momentum": self.outer_optimizer.momentum,
@@ -113,17 +118,23 @@ class OuterState:
         }
         return state_parts(self.layout, self.theta, self._optimizer_state() | extra, {formats.KEY: str(formats.SNAPSHOT)})
 
-    def dense(self) -> bytes:
-        return b"".join(self.dense_parts())
+    def dense(self, frozen: bool = True) -> bytes:
+        return b"".join(self.dense_parts(frozen))
 
-    def dense_parts(self) -> Parts:
+    def dense_parts(self, frozen: bool = True) -> Parts:
         """Return the state file for a learner that joins: the model as the other learners have decoded it."""
         assert self.layout is not None
-        kept = {buffers.PREFIX + name: buffer for name, buffer in self.buffers.items()}
+        kept = {buffers.PREFIX + name: x for name, x in (self.buffers if frozen else buffers.copy(self.buffers)).items()}
+        kept |= {buffers.EDITED: torch.tensor(1)} if self._frozen_edited else {}
         return state_parts(self.layout, self.shadow, self._optimizer_state() | kept)
 
+    def frozen_digest(self) -> str:
+        if self._frozen_digest is None:
+            self._frozen_digest = buffers.frozen_digest(self.buffers)
+        return self._frozen_digest
+
     def frozen_file(self) -> bytes:
-        """Return a file with the frozen parameters, which snapshots do not contain. Returns b'' if there are none."""
+        """Return a file with the frozen parameters, or b''. Snapshots contain them only after they have changed."""
         found = buffers.frozen(self.buffers)
         return save(found) if found else b""
 

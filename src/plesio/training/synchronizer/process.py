@@ -280,19 +280,20 @@ class Synchronizer:
         self.subscribers.disconnect(self.versions.loaded(version, code))
 
     async def _send_state(self) -> None:
-        await self.subscribers.send_state(self._offered_state, self.parameter_bytes)
+        frozen = await self._in_thread(self.outer.frozen_digest) if self.versions.waiting else ""
+        await self.subscribers.send_state(self._offered_state, self.parameter_bytes, frozen)
 
-    async def _offered_state(self) -> Any:
-        return await self._in_thread(self._packed_state)
+    async def _offered_state(self, frozen: bool) -> Any:
+        return await self._in_thread(self._packed_state, frozen)
 
-    def _packed_state(self) -> bytes:
-        """Return the newest version as a compressed state file, for a learner that joins.
+    def _packed_state(self, frozen: bool = True) -> bytes:
+        """Return the newest version as a compressed state file, for a learner that joins. `frozen`: see `send_state`.
 
         The compression is lossless. The errors of a lossy codec would stay in the learner's model for ever, because later
         versions contain only changes.
         """
         assert self.outer.layout is not None
-        return compress(self.outer.dense(), self.outer.layout.dtype.itemsize)
+        return compress(self.outer.dense(frozen), self.outer.layout.dtype.itemsize)
 
     async def _close_round(self, order: e.CloseRound) -> None:
         began_s = time.monotonic()

@@ -51,7 +51,7 @@ class Subscriber:
         self.begun = next((o for o in sent if self.id(o[0]) == have.id), None)  # the version that was partly sent
         self.wake = asyncio.Event()
         self.sends_now = False
-        self.region = ""
+        self.region = self.frozen = ""  # see SubscribeVersions
         self.reached: tuple[str, ...] = ()  # see SitesReached
 
     def offer(self, made: m.VersionMade, payload: bytes | StoredVersion | InPieces) -> None:
@@ -77,7 +77,7 @@ class Subscriber:
 
     def id(self, made: m.VersionMade) -> str:
         """Return an id for the bytes of a version, so that an interrupted transfer continues with the same bytes."""
-        return f"{self.source}.{made.kind}.{made.version.lineage}.{made.version.number}"
+        return f"{self.source}.{made.kind}{made.omitted}.{made.version.lineage}.{made.version.number}"
 
     async def pump(self) -> None:
         """Send queued versions, in order, until the channel closes."""
@@ -123,7 +123,7 @@ class Subscribers:
             self.connected[name].channel.abort()
             self.remove(name)
         subscriber = Subscriber(channel, self.versions.incarnation, message.have, self.sends, self._sent.pop(name, ()))
-        self.connected[name], subscriber.region = subscriber, message.region
+        self.connected[name], subscriber.region, subscriber.frozen = subscriber, message.region, message.frozen
         self.left_s.pop(name, None)
         self._pumps[name] = asyncio.create_task(subscriber.pump())
         missed = self.versions.catch_up(name, message.base, parameter_bytes, message.created)
@@ -186,10 +186,13 @@ class Subscribers:
             else:
                 subscriber.queue.clear()
 
-    async def send_state(self, dump: Callable[[], Awaitable[bytes | InPieces]], parameter_bytes: int) -> None:
-        """Send the newest version as a state file to the learners that wait for it. `dump`: returns the file's bytes.
+    async def send_state(
+        self, dump: Callable[[bool], Awaitable[bytes | InPieces]], parameter_bytes: int, frozen: str = ""
+    ) -> None:
+        """Send the newest version as a state file to the learners that wait for it.
 
         If a learner's initial model already equals this version, the learner gets only a header that says so.
+        `dump`: returns the file's bytes, with or without the frozen parameters. `frozen`: the digest of these.
         """
         made = self.versions.whole_state()
         if made is None:
@@ -197,22 +200,24 @@ class Subscribers:
         for name in filter(self.versions.has_created, self._waiting()):
             self.connected[name].offer(msgspec.structs.replace(made, kind="same"), b"")
             self.versions.waiting.discard(name)
-        if not self._waiting():
-            return
-        state = made, await dump()
-        for name in self._waiting():
+        for omitted in (frozen, "") if frozen else ("",):
+            if self._waiting(omitted):
+                self._offer_state(msgspec.structs.replace(made, omitted=omitted), await dump(not omitted), parameter_bytes)
+
+    def _offer_state(self, made: m.VersionMade, payload: bytes | InPieces, parameter_bytes: int) -> None:
+        for name in self._waiting(made.omitted):
             subscriber, since = self.connected[name], None
             begun = subscriber.begun
             if begun is not None and begun[0].kind == "state" and begun[0].version.lineage == made.version.lineage:
                 since = self.versions.since(begun[0].version, parameter_bytes)
             # if the transfer of an older state file was interrupted, finish it, and then send the versions after it
-            for offer in (state,) if begun is None or since is None else (begun, *since):
+            for offer in ((made, payload),) if begun is None or since is None else (begun, *since):
                 subscriber.offer(*offer)
             self.versions.waiting.discard(name)
 
-    def _waiting(self) -> list[str]:
-        """Return the connected learners that wait for a state file."""
-        return sorted(self.versions.waiting & self.connected.keys())
+    def _waiting(self, frozen: str = "") -> list[str]:
+        """Return the connected learners that wait for a state file. `frozen`: only those that have sent this digest."""
+        return sorted(x for x in self.versions.waiting & self.connected.keys() if frozen in ("", self.connected[x].frozen))
 
     def close(self) -> None:
         for pump in self._pumps.values():

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 
 import msgspec
 import torch
@@ -19,6 +20,8 @@ from plesio.errors import CodecError, UserError
 
 PREFIX = "buffer."
 FROZEN = "="
+EDITED = "frozen_edited"  # a download has a tensor of this name if the frozen parameters differ from the first version's
+OMITTED_BYTES = 1 << 20  # a download always contains the frozen parameters if their total size is below this
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their size in bytes
 LIMIT_BYTES = 15 << 20  # the largest total size of the buffers in a message; a message's body has at most 16 MiB
 
@@ -36,6 +39,21 @@ def copy(buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def frozen(buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the frozen parameters among the buffers."""
     return {name: b for name, b in buffers.items() if name.startswith(FROZEN)}
+
+
+def frozen_digest(buffers: Mapping[str, Tensor]) -> str:
+    """Return a digest of the frozen parameters among the buffers; '' if they are smaller than OMITTED_BYTES."""
+    found, code = frozen(buffers), sha256()
+    if sum(x.nbytes for x in found.values()) < OMITTED_BYTES:
+        return ""
+    for name in sorted(found):
+        code.update(_raw(found[name]).cpu().numpy().data)
+    return code.hexdigest()
+
+
+def is_same(one: Tensor, other: Tensor) -> bool:
+    """Return whether two tensors have the same bytes."""
+    return torch.equal(_raw(one), _raw(other.to(one.device)))
 
 
 def changed(buffers: Mapping[str, Tensor], base: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -95,7 +113,7 @@ def write(values: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
     for name, value in values.items():
         # With `detach`, autograd would refuse a graph with a batch norm that the script still needs, as a GAN's loop does.
         target = into[name].detach() if isinstance(into[name], torch.nn.Parameter) else into[name].data
-        if not torch.equal(_raw(target), _raw(value.to(target.device))):
+        if not is_same(target, value):
             target.copy_(value)
 
 

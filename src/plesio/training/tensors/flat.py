@@ -151,7 +151,7 @@ class Layout:
         return Layout(names, shapes, self.dtype, untrained=[name for name in self.untrained if name in names])
 
     def view(self, flat: Tensor, index: int) -> Tensor:
-        """Return one of the `views`."""
+        """Return the view of `flat` for parameter `index`, in that parameter's shape."""
         return flat[self.starts[index] : self.starts[index + 1]].view(self.shapes[index])
 
     def views(self, flat: Tensor) -> list[Tensor]:
