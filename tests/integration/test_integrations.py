@@ -29,6 +29,7 @@ from plesio.errors import UserError
 from plesio.integrations.lightning import PlesioStrategy
 from plesio.integrations.lightning_callbacks import SharedCallbacks
 from plesio.integrations.transformers import RunFlow, attach
+from plesio.training.reports.events import read_events
 from plesio.training.run import Run
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -367,3 +368,9 @@ def test_a_learner_that_was_killed_where_lightnings_equal_parts_begin_trains_its
     strategy.run.script = Mock(learners=2, missed=40, position=Mock(has_own_steps=False))
     strategy._lightning_module, strategy._loaders, strategy._missed_steps = Mock(trainer=trainer), [Mock()] * 2, 40
     assert (strategy._equal_part(), strategy.run.script.position.steps) == (12, 24)
+
+
+def test_the_training_loss_is_not_divided_by_lightnings_accumulation(tmp_path: Path) -> None:
+    train(tmp_path, "accumulating_lightning.py", strategy="sync", learners=1)
+    events = read_events(tmp_path / "runs/run")
+    assert {x["contribution"]["loss"] for x in events if x["type"] == "ContributionAccepted"} == {3.0}

@@ -273,6 +273,8 @@ class PlesioStrategy(SingleDeviceStrategy):
     def pre_backward(self, closure_loss: Any) -> None:
         if not self.lightning_module.automatic_optimization:  # else the run gets the loss from the optimizer's closure
             self.run.log(loss=closure_loss)
+        elif self.run.script is not None:
+            self.run.script.guess.closure_divisor = self.lightning_module.trainer.accumulate_grad_batches
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Tell Lightning's loop whether this is the last batch, and when to validate.

@@ -18,6 +18,7 @@ from plesio.processes.launcher import MODULE
 from plesio.runs import code
 from plesio.runs.run_task import LEAVE_S
 from plesio.runs.storage import CHUNK_BYTES, OWN_SLOT, QUEUE, RECORD, REQUESTS, Record, error_text, write_whole
+from plesio.training.config_checks import check_config
 from plesio.training.core.spec import RunSpec, encode_spec
 
 ANSWER_S = 60.0
@@ -27,10 +28,11 @@ STATES = {"done": "finished", "dead": "failed", "cancelled": "stopped", "ready":
 # Any member can choose the files that `fetch` gets. Other names could be code, or lead plesio to another folder or database.
 FETCHED = re.compile(
     r"[\w.-]+\.safetensors(\.index\.json)?|frozen\.digest|(generation_|inner_)?config(-\d+)?\.json|report\.html|follow-token"
-    r"|(run|pooled|progress|summary|trace|follow|fragments)\.json|(events|metrics|followers|spans|spans\.1)\.jsonl"
+    r"|(run|progress|summary|trace|follow|fragments)\.json|(events|metrics|followers|spans|spans\.1)\.jsonl"
     r"|journal\.db(-wal|-shm)?|logs/[\w.-]+\.log(\.1|\.error)?"
 )
-UNNEEDED = re.compile(r"run\.lock|synchronizer-token|.*\.(tmp|part|\d+|log\.\w+)")  # `fetch` skips these without a warning
+# `fetch` skips these files without a warning.
+UNNEEDED = re.compile(r"pooled\.json|run\.lock|synchronizer-token|.*\.(tmp|part|\d+|log\.\w+)")
 
 
 def start(
@@ -150,11 +152,13 @@ def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], No
 
     `on_file`: called with the name and the size of each file before it is copied.
     The copy always gets the file RECORD, so that `plesio resume` refuses to run its script.
+    That record names no run, so a pool does not take the copy for one of its own runs.
     """
     check_host(client)
     total, files = 0, ask(client, "files", run)
     permissions.make_folder(into)
-    write_whole(into / RECORD, msgspec.json.encode(Record(run=run, learners=0)))
+    if not (into / RECORD).exists():
+        write_whole(into / RECORD, msgspec.json.encode(Record(run="", learners=0)))
     for name, size in files:
         path = (into / name).resolve()
         if not path.parent.is_relative_to(into.resolve()):
@@ -172,5 +176,7 @@ def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], No
         with temporary.open("wb") as file:
             for offset in range(0, max(1, size), CHUNK_BYTES):
                 total += file.write(ask(client, "read_chunk", run, name, offset)[: size - offset])
+        if "config" in name and name.endswith(".json"):
+            check_config(name, temporary.read_bytes())
         temporary.replace(path)
     return total

@@ -57,11 +57,22 @@ def folder_of(run: str) -> Path:
 
 def read(run: str) -> Record:
     """Return the record of a run. Raises UserError if the run does not exist."""
-    path = folder_of(run) / RECORD
-    if not path.is_file():
-        known = ", ".join(sorted(p.parent.name for p in root().glob(f"*/{RECORD}"))) or "none"
-        raise UserError(f"this pool has no run {run!r}; it has: {known}")
-    return msgspec.json.decode(path.read_bytes(), type=Record)
+    if (record := _record_in(folder_of(run))) is None:
+        raise UserError(f"this pool has no run {run!r}; it has: {', '.join(sorted(_names())) or 'none'}")
+    return record
+
+
+def _record_in(folder: Path) -> Record | None:
+    """Return the folder's record; None if the pool has not created this folder, as with a fetched copy."""
+    if not (folder / RECORD).is_file():
+        return None
+    record = msgspec.json.decode((folder / RECORD).read_bytes(), type=Record)
+    return record if record.run == folder.name else None
+
+
+def _names() -> list[str]:
+    paths = sorted(root().glob(f"*/{RECORD}"), key=lambda path: path.stat().st_ctime)
+    return [path.parent.name for path in paths if _record_in(path.parent)]
 
 
 def write(record: Record) -> None:
@@ -135,8 +146,7 @@ async def load_code(digest: str) -> bytes:
 
 async def rows() -> list[dict[str, Any]]:
     """Return what `show` returns, for all runs. The run whose record was written most recently comes last."""
-    names = [p.parent.name for p in sorted(root().glob(f"*/{RECORD}"), key=lambda p: p.stat().st_ctime)]
-    return [await show(run) for run in names]
+    return [await show(run) for run in _names()]
 
 
 async def show(run: str) -> dict[str, Any]:

@@ -24,7 +24,6 @@ from plesio.wire.typed import MessageTables, WireMessage
 
 NAME_LENGTH, VALUES = 64, 32  # limits of `run.log`: characters in a name, and number of names
 STACK_LENGTH = 4000
-DATA_BYTES = 16 << 10  # a link counts as busy if it moves more bytes than this between two checks
 ValueName = Annotated[str, msgspec.Meta(pattern=r"\A[\w ./-]+\Z", max_length=NAME_LENGTH)]
 LoggedNumbers = Annotated[dict[ValueName, float], msgspec.Meta(max_length=VALUES)]
 Digests = Annotated[tuple[str, ...], msgspec.Meta(max_length=64)]

@@ -47,3 +47,25 @@ def test_fetch_writes_only_a_runs_files_and_marks_them_as_a_pools(tmp_path: Path
     monkeypatch.setattr(requests, "ask", lambda _, what, *args: [(x, 1) for x in names] if what == "files" else b"x")
     assert requests.fetch(mock.Mock(), "r", tmp_path, mock.Mock()) == 1
     assert sorted(os.listdir(tmp_path)) == ["pooled.json", "report.html"]
+
+
+def fetch_file(monkeypatch: pytest.MonkeyPatch, into: Path, name: str, data: bytes) -> None:
+    monkeypatch.setattr(requests, "ask", lambda _, what, *args: [(name, len(data))] if what == "files" else data)
+    requests.fetch(mock.Mock(), into.name, into, mock.Mock())
+
+
+@pytest.mark.parametrize("named", [b"private", b"copy"])
+def test_a_fetched_copy_opens_no_folder_to_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: bytes) -> None:
+    monkeypatch.setattr(storage, "root", lambda: tmp_path)  # as with `plesio up --dir .`
+    (tmp_path / "private").mkdir()
+    fetch_file(monkeypatch, tmp_path / "copy", "pooled.json", b'{"run": "%s", "learners": 0}' % named)
+    with pytest.raises(UserError, match="this pool has no run 'copy'; it has: none"):
+        asyncio.run(storage.set_task("copy", ""))
+    assert not os.listdir(tmp_path / "private") and not asyncio.run(storage.rows())
+
+
+def test_fetch_refuses_a_configuration_that_names_a_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fetch_file(monkeypatch, tmp_path, "config.json", harmless := b'{"attn_implementation": "sdpa"}')
+    with pytest.raises(PlesioError, match="may name code on Hugging Face"):
+        fetch_file(monkeypatch, tmp_path, "config.json", b'{"attn_implementation": "stranger/kernel"}')
+    assert (tmp_path / "config.json").read_bytes() == harmless

@@ -220,3 +220,12 @@ def test_snapshots_keep_changed_frozen_parameters_through_several_resumes(restor
         outer = OuterState("none", first)
         outer.load(snapshot)
         snapshot = late.copy_state()()
+
+
+def test_reordered_frozen_parameters_count_as_changed() -> None:
+    train([learner := Learner(0, Everything())], LocalSGD(every=1), rounds=0)
+    weight = learner.replica.buffers["=backbone.weight"]
+    weight.data.copy_(weight.roll(1, 0))
+    assert "buffer.=backbone.weight" in unpack_state(learner.replica.copy_state()())[2]
+    with pytest.raises(UserError, match="changes the frozen parameter 'backbone.weight'"):
+        learner.replica.check_frozen()

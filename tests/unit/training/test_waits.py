@@ -14,7 +14,7 @@ from plesio.training.core.facts import MemberEnded
 from plesio.training.core.state import Member
 from plesio.training.core.transaction import RunState
 from plesio.training.launch import parts_wait
-from plesio.training.launch.last_uploads import LastUploads
+from plesio.training.launch.last_uploads import LastDownloads, LastUploads
 from plesio.training.launch.waits import WaitReporter
 from plesio.training.learner.bulk import BulkTransfer
 from plesio.training.learner.connection import LearnerConnection
@@ -265,7 +265,7 @@ def test_a_learner_whose_last_push_keeps_all_others_idle_is_named() -> None:
     assert "last update from learner-1." in line
 
 
-@pytest.mark.parametrize(("sends_s", "rounds_per_s", "ends_s"), [(0, 0, 10), (40, 0, 50), (10_000, 0, 910), (40, 1, 12)])
+@pytest.mark.parametrize(("sends_s", "rounds_per_s", "ends_s"), [(0, 0, 10), (40, 0, 55), (10_000, 0, 910), (40, 1, 12)])
 def test_a_stop_waits_while_a_learner_uploads_but_not_while_it_trains(sends_s: int, rounds_per_s: int, ends_s: int) -> None:
     uploads = LastUploads()
     statuses = (status(learner(0, up_bytes=(min(t, sends_s) << 20) + t), round=rounds_per_s * t) for t in range(1000))
@@ -284,11 +284,25 @@ def test_a_stop_remembers_the_tokens_that_a_roll_back_has_undone() -> None:
     assert uploads.merged_tokens == 96
 
 
-@pytest.mark.parametrize(("sends_s", "steps_per_s", "ends_s"), [(0, 0, 10), (40, 0, 50), (40, 1, 12)])
+@pytest.mark.parametrize(("sends_s", "steps_per_s", "ends_s"), [(0, 0, 10), (40, 0, 55), (40, 1, 12)])
 def test_a_command_that_leaves_a_run_waits_only_for_its_own_uploads(sends_s: int, steps_per_s: int, ends_s: int) -> None:
     uploads = LastUploads(["learner-0"])
     statuses = (
-        status(learner(0, up_bytes=min(t, sends_s) << 20, steps=steps_per_s * t), learner(1, up_bytes=t << 20), round=t)
+        status(learner(0, up_bytes=min(t, sends_s) * 9000, steps=steps_per_s * t), learner(1, up_bytes=t << 20), round=t)
         for t in range(1000)
     )
     assert next(now_s for now_s, shown in enumerate(statuses) if not uploads.may_wait(shown, now_s, 10)) == ends_s
+
+
+@pytest.mark.parametrize(("stalls_s", "arrives_s", "ends_s"), [(0, 0, 0), (80, 80, 80), (40, 999, 55), (999, 999, 901)])
+def test_the_end_of_a_run_waits_while_a_guest_downloads_the_model(stalls_s: int, arrives_s: int, ends_s: int) -> None:
+    downloads = LastDownloads(["learner-1"], 0)
+    guests = (learner(1, "idle", staleness=int(t < arrives_s), down_bytes=min(t, stalls_s) << 20) for t in range(1000))
+    statuses = (status(learner(0, staleness=1), guest, round=5) for guest in guests)
+    assert next(now_s for now_s, shown in enumerate(statuses) if not downloads.receivers(shown, now_s)) == ends_s
+
+
+def test_the_end_of_a_run_does_not_wait_for_the_versions_of_a_guest_that_trains_on() -> None:
+    downloads = LastDownloads(["learner-1"], 0)
+    found = [downloads.receivers(status(learner(1, staleness=1, down_bytes=t << 20), round=5 + t), t) for t in range(2)]
+    assert found == [["learner-1"], []]

@@ -104,6 +104,8 @@ class Joiner(ProcessGroup):
         while not (self.over.is_set() or self.stop_requested.is_set() or self._run_stops()):
             if self.finished.is_set():
                 await self.wait_for_scripts()
+                if await self.wait_for_downloads(self.running_scripts()):
+                    await self.wait_for_scripts()
                 return
             self._check_contact()
             await asyncio.sleep(CHECK_S)

@@ -35,7 +35,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.failover.coordinators import CoordinatorList
 from plesio.training.groups.messages import RESTART
 from plesio.training.launch import gpus
-from plesio.training.launch.last_uploads import LONGEST_S, LastUploads
+from plesio.training.launch.last_uploads import LONGEST_S, STILL_RECEIVING, LastDownloads, LastUploads
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
 from plesio.training.launch.managed import REGIONAL, ManagedProcess
 from plesio.training.launch.recorded_errors import ShownWarnings, ended_late, error_of
@@ -133,6 +133,10 @@ class ProcessGroup:
     def running_scripts(self) -> list[str]:
         return list(dict.fromkeys(c.member for c in self.learners if not c.done))
 
+    def other_learners(self) -> list[str]:
+        """Return the run's learners that other commands have started."""
+        return [x.name for x in self.status.learners if x.name not in self.children] if self.status else []
+
     async def wait_for_scripts(self) -> None:
         """After the run is finished, wait until the scripts have ended. Kill hung or stopped scripts; see HUNG_S."""
         until_s, hung, watches = time.monotonic() + AFTER_RUN_S, "", [(c, FreezeWatch()) for c in self.learners]
@@ -222,6 +226,15 @@ class ProcessGroup:
             return False
         finally:
             task.cancel()
+
+    async def wait_for_downloads(self, learners: list[str]) -> bool:
+        """Wait while these learners download the last version. Return whether it has waited at all."""
+        downloads, checks = LastDownloads(learners, time.monotonic()), 0
+        while not self.stop_requested.is_set() and (receivers := downloads.receivers(self.status, time.monotonic())):
+            if (checks := checks + 1) == 20:
+                self.say(STILL_RECEIVING.format(", ".join(receivers)))
+            await asyncio.sleep(0.1)
+        return checks > 0
 
     async def close(self) -> None:
         """Kill all processes of this group, and cancel its background tasks."""

@@ -222,6 +222,8 @@ class Supervisor(ProcessGroup):
         """All scripts have ended: finish the run. If other machines still train, ask their learners to leave."""
         await self._wait_for_parts()
         await self._ask_to_finish(CONCLUDE_S)
+        if self._is_unsettled() and await self.wait_for_downloads(self.other_learners()):
+            await self._ask_to_finish(CONCLUDE_S)
         if self._is_unsettled() and self.status is not None and self.status.live:
             await self._announce_stop()
             await self._ask_to_finish(GRACE_S + CONCLUDE_S)
@@ -289,6 +291,10 @@ class Supervisor(ProcessGroup):
                 self.say("stopping; no learner has joined the run yet")
         if self.finished.is_set() and self.plan.local:
             await self.wait_for_scripts()
+        if self.finished.is_set() and self.status and (others := self.other_learners()):
+            if not self.status.finished:
+                await self.wait_for_status()
+            await self.wait_for_downloads(others)
         grace_s = 0.0 if self.stop_requested.is_set() and self.error is None else GRACE_S  # Ctrl-C: do not wait
         await self.stop(self.learners, grace_s)
         if self._of_script is not None and self.status is not None and self.status.learners:

@@ -14,6 +14,7 @@ from plesio.training.tensors import buffers, extra_states
 
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
+SAMPLE = 1024  # about this many values of each frozen parameter are kept, because its checksum ignores their order
 NEGLIGIBLE = 1e-4  # a frozen parameter may change by this part of its norm, as through the rounding errors of a merge
 ROUNDINGS = 8  # with 16 bits, it may change by so many times its dtype's precision, but then the learner warns
 SLIGHTLY_CHANGED = (
@@ -33,6 +34,7 @@ class FrozenParameters:
         self._models, self._kept, self._fragment = models, kept, fragment
         self.sums: dict[str, int] | None = None  # the checksums in the last loaded version; None: no version was loaded
         self._sizes: dict[str, tuple[float, float]] = {}  # likewise, the sums and norms
+        self._samples: dict[str, Tensor] = {}
         self._edited = False  # whether they may differ from those of the run's first version
         self._warned = False  # whether SLIGHTLY_CHANGED was printed
         self._checks = 0  # how often `check` was called
@@ -41,6 +43,7 @@ class FrozenParameters:
         """Record the values of a version that the model has just loaded. `edited`: see `buffers.EDITED`."""
         frozen, before = buffers.frozen(self._kept), self.sums
         self.sums, self._edited = buffers.checksums(frozen), self._edited or edited
+        self._samples = {name: _sample(x) for name, x in frozen.items()}
         if self.sums != before:
             # an embedding with `max_norm` shortens each row that it reads, which does not change the model's results
             limited = {id(x.weight) for m in self._models for x in m.modules() if isinstance(x, EMBEDDINGS) and x.max_norm}
@@ -55,17 +58,28 @@ class FrozenParameters:
         frozen = buffers.frozen(self._kept)
         if self._fragment or self.sums is None:
             return frozen
-        self._edited = self._edited or buffers.checksums(frozen) != self.sums
+        self._edited = self._edited or buffers.checksums(frozen) != self.sums or any(map(self._sample_differs, frozen))
         return frozen if self._edited else {}
+
+    def _sample_differs(self, name: str) -> bool:
+        return not buffers.is_same(self._samples[name], _sample(self._kept[name]))
+
+    def _change_of(self, name: str) -> float:
+        """Estimate a parameter's change as a share of its norm. Rounding errors in the sample do not count."""
+        before, tensor = self._samples[name].float(), self._kept[name]
+        is_reordered = (_sample(tensor).float() - before).norm() > before.norm() / 4 > 0
+        return math.inf if is_reordered else buffers.change_since(tensor, self._sizes[name])
 
     def check(self) -> None:
         """Raise UserError if the script has changed a frozen parameter by more than a rounding error."""
         self._checks += 1
         all_due = self._checks.bit_count() == 1 or self._checks % LARGE_EVERY == 0
         due = {name: x for name in self._sizes if (x := self._kept[name]).numel() < LARGE or all_due}
-        for name in (name for name, now in buffers.checksums(due).items() if now != (self.sums or {})[name]):
+        for name, now in buffers.checksums(due).items():
+            if now == (self.sums or {})[name] and not (all_due and self._sample_differs(name)):
+                continue
             tensor, shown = due[name], name.removeprefix(buffers.FROZEN)
-            change = buffers.change_since(tensor, self._sizes[name]) if tensor.is_floating_point() else math.inf
+            change = self._change_of(name) if tensor.is_floating_point() else math.inf
             if change <= NEGLIGIBLE:
                 continue
             if not (math.isfinite(change) and change <= ROUNDINGS * torch.finfo(tensor.dtype).eps):
@@ -78,3 +92,7 @@ class FrozenParameters:
             if not self._warned:
                 self._warned = True
                 logs.warn(SLIGHTLY_CHANGED.format(shown))
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    return tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLE | 1].to("cpu", copy=True)

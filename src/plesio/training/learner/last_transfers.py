@@ -7,8 +7,8 @@ import time
 
 from plesio.processes import logs
 from plesio.records import Version
+from plesio.training.core.byte_counters import ByteCounters
 from plesio.training.learner.participant import Participant
-from plesio.training.protocol import DATA_BYTES
 
 FINAL_S = 30.0  # a learner stops waiting for the run's final version if no data arrive for this many seconds
 NO_FINAL = (
@@ -19,25 +19,20 @@ NO_FINAL = (
 
 def wait_for_pushes(participant: Participant, quiet_s: float) -> None:
     """Wait until the learner's pushes are merged, or until it has sent no data for `quiet_s` seconds."""
-
-    def is_done() -> bool:
-        return not participant.push_log.in_flight or participant.may_exit or participant.arrivals.run_over
-
     participant.codec_thread.wait()  # the encoding of a large model takes long, too
-    while not is_done():
-        before_bytes = participant.connection.bytes_moved()[0]
-        participant.handle_until(is_done, time.monotonic() + quiet_s)
-        if participant.decide("link is quiet", participant.connection.bytes_moved()[0] <= before_bytes + DATA_BYTES):
+    sent = ByteCounters(quiet_s, time.monotonic())
+    while participant.push_log.in_flight and not (participant.may_exit or participant.arrivals.run_over):
+        if not participant.decide("sends", sent.are_moving({"": participant.connection.bytes_moved()[0]}, time.monotonic())):
             return
+        participant.handle_next(timeout_s=0.5)
 
 
 def wait_for_final(participant: Participant, final: Version) -> None:
     """Wait until the learner has the version `final`. Warn if it does not arrive."""
-    until_s, before_bytes = time.monotonic() + FINAL_S, 0
+    received = ByteCounters(FINAL_S, time.monotonic())
     while (base := participant.push_log.base) is not None and base < final:
-        if (now_bytes := participant.connection.bytes_moved()[1]) > before_bytes + DATA_BYTES:
-            until_s, before_bytes = time.monotonic() + FINAL_S, now_bytes
-        if participant.decide("time is up", time.monotonic() > until_s):
+        is_arriving = received.are_moving({"": participant.connection.bytes_moved()[1]}, time.monotonic())
+        if not participant.decide("receives", is_arriving):
             return logs.warn(NO_FINAL)
         participant.handle_next(timeout_s=0.5)
     if base is None:  # the run has ended before this learner could join

@@ -18,7 +18,8 @@ LATE_VERSIONS = 3  # a change takes up to two versions to reach the run, and a s
 DIFFERENT = (
     "the script has changed {!r} between run.prepare(...) and its first step, and not alike in all learners. So "
     f"{MODELS_DIFFER}, and the training gets worse. Initialize the model before `prepare`. If a layer initializes "
-    "itself from its first batch, as ActNorm does, call the model on a batch before `prepare`"
+    "itself from its first batch, as ActNorm does, call the model on a batch before `prepare`. An embedding with "
+    "`max_norm` also changes its weights; limit their norms after each step instead"
 )
 UNDONE = (
     "the script has changed {!r} between run.prepare(...) and its first step. This learner has joined a run that had "

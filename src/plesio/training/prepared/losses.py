@@ -34,7 +34,12 @@ class GuessedLoss:
         self._originals: list[tuple[Any, Tensor]] = []  # their edges in autograd's graph and values, before `loss /= n`
         self._found: Tensor | None = None
         self._others = False  # whether `backward` has got another tensor since the last `take`
+        self.closure_divisor = 1  # a trainer that accumulates gradients has divided its closure's loss by this number
         _listeners().add(self)
+
+    def of_closure(self, loss: Any) -> Any:
+        """Return the batch's loss, given the result of an optimizer's closure."""
+        return loss if self.closure_divisor == 1 else loss * self.closure_divisor
 
     def offer(self, output: Any) -> None:
         """Remember the scalar tensors in `output` that require a gradient. If it has none, keep the earlier ones."""

@@ -341,7 +341,7 @@ class PreparedScript:
         self._stepped.append(optimizer)
         self.step_reads.stepped.update(() if self.passes else [id(optimizer)])
         if closure_loss is not None:
-            self._loss = closure_loss
+            self._loss = self.guess.of_closure(closure_loss)
         weight, counts = self.samples or self._weight, len(self._stepped) == self._iterations.steps
         counts |= self._hooked.searching == type(optimizer).__name__  # one such step can be a whole phase of the training
         if counts:

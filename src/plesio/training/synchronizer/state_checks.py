@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor
 
 from plesio.errors import CodecError, ValueRefused
+from plesio.training.config_checks import check_config
 from plesio.training.tensors.buffers import FROZEN
 from plesio.training.tensors.models import FILE, config_names
 from plesio.training.tensors.optimizers import SETTINGS, Setting, from_tensor
@@ -41,29 +41,7 @@ def check_files(tensors: Mapping[str, Tensor]) -> None:
             file = name[len(FILE) :][:80]
             raise CodecError(f"the uploaded state contains the file {file!r}, which is not a configuration file")
     for name in allowed:
-        try:
-            json.loads(tensors[name].numpy().tobytes(), object_pairs_hook=_refuse_kernels)
-        except (ValueError, RecursionError):
-            raise CodecError(f"the received {name[len(FILE) :]} is no valid JSON") from None
-
-
-def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
-    for key, value in pairs:
-        if _may_name_code(key, value):
-            raise CodecError(
-                f"the setting {key[:80]!r} of the model's configuration may name code on Hugging Face, which transformers "
-                "would run; remove this setting, or rename it if it is your own"
-            )
-    return tuple(pairs)
-
-
-def _may_name_code(key: str, value: object) -> bool:
-    """Return True for a setting such as "attn_implementation": "owner/name". transformers may strip a key's prefix."""
-    if ("_implementation" in key or re.fullmatch("((de|en)coder.)*backbone", key, re.DOTALL)) and "/" in repr(value):
-        return True  # a backbone has a configuration, too
-    if "attribute_map" in key and re.search("_implementation|attribute_map|__", repr(value)):
-        return True  # this map would give a setting for kernels another name
-    return isinstance(value, list) and bool(re.search("_implementation|attribute_map", repr(value)))  # a list of pairs
+        check_config(name[len(FILE) :], tensors[name].numpy().tobytes())
 
 
 def check_buffers(uploaded: Mapping[str, Tensor], known: Mapping[str, Tensor]) -> None:

@@ -1,0 +1,35 @@
+"""Checks a model's configuration file that has come from the network. Needs no torch."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from plesio.errors import CodecError
+
+
+def check_config(name: str, data: bytes) -> None:
+    """Raise CodecError if the file is no JSON, or if it could make transformers download and run code."""
+    try:
+        json.loads(data, object_pairs_hook=_refuse_kernels)
+    except (ValueError, RecursionError):
+        raise CodecError(f"the received {name} is no valid JSON") from None
+
+
+def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
+    for key, value in pairs:
+        if _may_name_code(key, value):
+            raise CodecError(
+                f"the setting {key[:80]!r} of the model's configuration may name code on Hugging Face, which transformers "
+                "would run; remove this setting, or rename it if it is your own"
+            )
+    return tuple(pairs)
+
+
+def _may_name_code(key: str, value: object) -> bool:
+    """Return True for a setting such as "attn_implementation": "owner/name". transformers may strip a key's prefix."""
+    if ("_implementation" in key or re.fullmatch("((de|en)coder.)*backbone", key, re.DOTALL)) and "/" in repr(value):
+        return True  # a backbone has a configuration, too
+    if "attribute_map" in key and re.search("_implementation|attribute_map|__", repr(value)):
+        return True  # this map would give a setting for kernels another name
+    return isinstance(value, list) and bool(re.search("_implementation|attribute_map", repr(value)))  # a list of pairs
