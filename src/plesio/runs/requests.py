@@ -148,35 +148,60 @@ def stop(client: Client, run: str) -> None:
 
 
 def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], None]) -> int:
-    """Copy a run's folder from the pool to `into`, and return its size in bytes. Raises UserError if the run does not exist.
+    """Copy a run's folder from the pool to `into`, and return its size in bytes.
 
+    Raises UserError if the run does not exist, or if `into` has a run's files. After an error, it deletes the copied files.
     `on_file`: called with the name and the size of each file before it is copied.
     The copy always gets the file RECORD, so that `plesio resume` refuses to run its script.
     That record names no run, so a pool does not take the copy for one of its own runs.
     """
     check_host(client)
-    total, files = 0, ask(client, "files", run)
+    total, copied, files = 0, list[Path](), ask(client, "files", run)
     permissions.make_folder(into)
-    if not (into / RECORD).exists():
+    if found := _run_files(into):
+        raise UserError(f"{found[0]} exists already, so the copy could mix two runs; choose a new folder with --out")
+    try:
         write_whole(into / RECORD, msgspec.json.encode(Record(run="", learners=0)))
-    for name, size in files:
-        path = (into / name).resolve()
-        if not path.parent.is_relative_to(into.resolve()):
-            raise UserError(f"the pool sent {name!r}, which is outside of the run's folder; the copy is incomplete")
-        if not FETCHED.fullmatch(name):
-            if not UNNEEDED.fullmatch(name):
+        for name, size in files:
+            path = (into / name).resolve()
+            if not path.parent.is_relative_to(into.resolve()):
+                raise UserError(f"the pool sent {name!r}, which is outside of the run's folder; nothing is copied")
+            if FETCHED.fullmatch(name):
+                on_file(name, size)
+                total += _copy_file(client, run, name, size, path)
+                copied.append(path)
+            elif not UNNEEDED.fullmatch(name):
                 logs.warn(f"{name!r} is not copied, because a run writes no such file")
-            continue
-        on_file(name, size)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = path.with_name(f"{path.name}.part")
-        temporary.unlink(missing_ok=True)
-        is_secret = code.SECRET_NAME.fullmatch(path.name) or path.name.startswith("journal.db")
-        temporary.touch(0o600 if is_secret else 0o666)
+    except BaseException:
+        for path in [*copied, into / RECORD]:
+            path.unlink(missing_ok=True)
+        raise
+    return total
+
+
+def _run_files(folder: Path) -> list[Path]:
+    paths = sorted([*folder.iterdir(), *folder.glob("logs/*")])
+    return [path for path in paths if path.name == RECORD or FETCHED.fullmatch(path.relative_to(folder).as_posix())]
+
+
+def _copy_file(client: Client, run: str, name: str, size_bytes: int, path: Path) -> int:
+    """Copy one file to `path`, and return its size. Skip a file that the run has deleted, such as an old snapshot."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f"{path.name}.part")
+    temporary.unlink(missing_ok=True)
+    is_secret = code.SECRET_NAME.fullmatch(path.name) or path.name.startswith("journal.db")
+    temporary.touch(0o600 if is_secret else 0o666)
+    try:
         with temporary.open("wb") as file:
-            for offset in range(0, max(1, size), CHUNK_BYTES):
-                total += file.write(ask(client, "read_chunk", run, name, offset)[: size - offset])
+            for offset in range(0, max(1, size_bytes), CHUNK_BYTES):
+                file.write(ask(client, "read_chunk", run, name, offset)[: size_bytes - offset])
         if "config" in name and name.endswith(".json"):
             check_config(name, temporary.read_bytes())
-        temporary.replace(path)
-    return total
+        return temporary.replace(path).stat().st_size
+    except UserError:
+        if name in dict(ask(client, "files", run)):
+            raise
+        logs.warn(f"{name} is not copied, because the run has just deleted it; stop the run to get a complete copy")
+        return 0
+    finally:
+        temporary.unlink(missing_ok=True)

@@ -65,7 +65,24 @@ def test_a_fetched_copy_opens_no_folder_to_members(tmp_path: Path, monkeypatch: 
 
 
 def test_fetch_refuses_a_configuration_that_names_a_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fetch_file(monkeypatch, tmp_path, "config.json", harmless := b'{"attn_implementation": "sdpa"}')
     with pytest.raises(PlesioError, match="may name code on Hugging Face"):
         fetch_file(monkeypatch, tmp_path, "config.json", b'{"attn_implementation": "stranger/kernel"}')
-    assert (tmp_path / "config.json").read_bytes() == harmless
+    assert not os.listdir(tmp_path)
+    fetch_file(monkeypatch, tmp_path, "config.json", b'{"attn_implementation": "sdpa"}')
+
+
+def test_fetch_does_not_mix_the_files_of_two_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "notes.txt").touch()
+    fetch_file(monkeypatch, tmp_path, "model.safetensors", b"first")
+    with pytest.raises(UserError, match="model.safetensors exists already"):
+        fetch_file(monkeypatch, tmp_path, "summary.json", b"second")
+    assert sorted(os.listdir(tmp_path)) == ["model.safetensors", "notes.txt", "pooled.json"]
+
+
+def test_fetch_skips_a_snapshot_that_a_live_run_deletes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = [("snapshot-1-1.safetensors", 1), ("snapshot-1-2.safetensors", 1)]
+    monkeypatch.setattr(requests, "ask", mock.Mock(side_effect=[files, UserError("no such file"), files[1:], b"x"]))
+    assert requests.fetch(mock.Mock(), "r", tmp_path, mock.Mock()) == 1
+    assert sorted(os.listdir(tmp_path)) == ["pooled.json", files[1][0]] and files[0][0] in capsys.readouterr().err

@@ -306,3 +306,11 @@ def test_the_end_of_a_run_does_not_wait_for_the_versions_of_a_guest_that_trains_
     downloads = LastDownloads(["learner-1"], 0)
     found = [downloads.receivers(status(learner(1, staleness=1, down_bytes=t << 20), round=5 + t), t) for t in range(2)]
     assert found == [["learner-1"], []]
+
+
+@pytest.mark.parametrize(("state", "committed", "ends_s"), [("waiting", 4, 55), ("waiting", 5, 10), ("joining", 4, 10)])
+def test_a_stop_waits_while_a_learner_downloads_an_uncommitted_step(state: str, committed: int, ends_s: int) -> None:
+    uploads, versions = LastUploads(), {"version": Version(1, 5), "committed": Version(1, committed)}
+    rows = (learner(0, state, down_bytes=min(t, 40) << 20) for t in range(99))
+    statuses = (msgspec.structs.replace(status(row), **versions) for row in rows)
+    assert next(now_s for now_s, shown in enumerate(statuses) if not uploads.may_wait(shown, now_s, 10)) == ends_s

@@ -91,7 +91,7 @@ def connect(
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
         token, path = read(Path(token_file)), str(Path(token_file).absolute())
         return _open(Address(name.strip("[]"), int(number), token, load(tls) if tls else None, token_file=path))
-    if token_file and folder == FOLDER and running_pool(Path(folder)) is None:
+    if token_file and folder == FOLDER and not _is_local_token(token_file):
         raise UserError("connect() got token_file=, but no address; pass 'HOST:PORT', or omit token_file= for a local pool")
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
@@ -107,6 +107,12 @@ def connect(
         return _client(pool_address, Path(folder), embedded.restart)
     except WireError as error:
         raise WireError(f"{error}; {embedded.last_log_line()}") from error
+
+
+def _is_local_token(token_file: str) -> bool:
+    """Return whether a pool with this token runs in the default folder."""
+    local = running_pool(Path(FOLDER))
+    return local is not None and read(Path(local.token_file)) == read(Path(token_file))
 
 
 def _warn_of_pool_above() -> None:

@@ -88,7 +88,7 @@ class Downloader(threading.Thread):
                 if not self._share_result(wanted) and not _has_command(folder):
                     on_pool = (folder / run_lock.POOLED_FILE).exists()
                     command = f"runs resume {folder.name}" if on_pool else f"resume {self.followed.name}"
-                    self._say(f"the run is not running; `plesio {command}` continues a stopped run")
+                    self._say(f"the run is not running; `plesio {command}` continues it if it was stopped or has failed")
             elif self._over:
                 shared.write(MISSED, b"yes")
             else:

@@ -35,14 +35,14 @@ class LastDownloads:
 class LastUploads:
     """Extends the deadlines of a stop while learners send data.
 
-    In synchronous rounds, only the learners have the newest model.
+    In synchronous rounds, only the learners have the newest model. They must download its last step first.
     `leaving`: the learners that leave while the run may go on; their steps then count instead of its rounds. None: all.
     """
 
     def __init__(self, leaving: Collection[str] | None = None) -> None:
         self._leaving = leaving
         self.merged_tokens = 0  # the highest number so far; a roll-back lowers the one in the status
-        self._sent = ByteCounters(QUIET_S, -QUIET_S)
+        self._sent, self._received = ByteCounters(QUIET_S, -QUIET_S), ByteCounters(QUIET_S, -QUIET_S)
         self._round = 0  # the newest round before the deadline
         self._has_noticed = False
 
@@ -52,14 +52,17 @@ class LastUploads:
             return now_s < until_s
         self.merged_tokens = max(self.merged_tokens, status.merged_tokens)
         rows = [x for x in status.learners if self._leaving is None or x.name in self._leaving]
-        is_sending = self._sent.are_moving({x.name: x.up_bytes for x in rows if x.state != "gone"}, now_s)
+        needs_newest = (self._leaving is None or status.stopping) and status.version != status.committed
+        received = {x.name: x.down_bytes for x in rows if needs_newest and x.state not in ("gone", "joining")}
+        is_moving = self._sent.are_moving({x.name: x.up_bytes for x in rows if x.state != "gone"}, now_s)
+        is_moving |= self._received.are_moving(received, now_s)
         number = status.version.number if status.version is not None else 0
         if self._leaving is not None:
             number = sum(x.steps for x in rows)
         if now_s < until_s:
             self._round = number
             return True
-        return is_sending and number <= self._round + LAST_ROUNDS and now_s < until_s + LONGEST_S
+        return is_moving and number <= self._round + LAST_ROUNDS and now_s < until_s + LONGEST_S
 
     def notice(self, now_s: float, until_s: float) -> str:
         """Return a message for the user, once, when the wait has passed its deadline; otherwise ''."""

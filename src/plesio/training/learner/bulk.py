@@ -53,6 +53,7 @@ class BulkTransfer:
         self._sending = ""  # the id of the message that is being sent now
         self._upload = "", Version(0, 0)  # the id and the version of the newest state file
         self._stored_s = 0.0  # when the synchronizer will probably have stored the state file that was sent last
+        self._upload_end = 0  # the channel's `bytes_sent` after that file
         self.have: PartialMessage | None = None  # how much of an unfinished message the synchronizer has; None: unknown
         self.incoming = Assembler(STATE_BYTES)
         self.wake = asyncio.Event()
@@ -63,7 +64,7 @@ class BulkTransfer:
     def on_connected(self, channel: wire.Channel) -> None:
         """Subscribe to versions. Send nothing else until the synchronizer has answered which messages it already has."""
         self.channel, self.have, self._lost_s = channel, None, math.inf
-        self._connected_s = time.monotonic()
+        self._connected_s, self._upload_end = time.monotonic(), 0
         channel.receive_into(self.incoming.buffer_for)
         channel.send(m.encode(self.subscribe(self.incoming.arrived)))
 
@@ -104,7 +105,8 @@ class BulkTransfer:
 
     def is_uploading(self) -> bool:
         """Return whether a state file is being sent, or has just been sent."""
-        return m.is_upload(self._sending) or time.monotonic() < self._stored_s
+        is_buffered = bool(self._upload_end and (channel := self.channel) and channel.bytes_moved()[0] < self._upload_end)
+        return m.is_upload(self._sending) or is_buffered or time.monotonic() < self._stored_s
 
     def acknowledge(self, ids: list[str]) -> None:
         """Do not send these messages again."""
@@ -185,6 +187,7 @@ class BulkTransfer:
         self.spans.add(Kind.SEND, began_s, took_s := time.monotonic() - began_s, seq)
         if m.is_upload(outgoing.id):
             self._stored_s = began_s + took_s + min(took_s, STORING_S)
+            self._upload_end = channel.bytes_sent if channel is self.channel else 0
 
     async def _measure(self, channel: wire.Channel, began_s: float, before_bytes: int) -> None:
         """Measure the link's speed: a message's bytes, divided by the time until the synchronizer's machine has them.

@@ -14,7 +14,8 @@ from plesio.training.tensors import buffers, extra_states
 
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 LARGE, LARGE_EVERY = 1 << 22, 16  # frozen parameters with LARGE numbers are compared in pushes 1, 2, 4, 8, 16, 32, 48 ...
-SAMPLE = 1024  # about this many values of each frozen parameter are kept, because its checksum ignores their order
+SAMPLE = 1024  # this many values of each frozen parameter are kept, because its checksum ignores their order
+PRIME = 2654435761  # spreads the sample; a regular distance could hit only the diagonal of a matrix
 NEGLIGIBLE = 1e-4  # a frozen parameter may change by this part of its norm, as through the rounding errors of a merge
 ROUNDINGS = 8  # with 16 bits, it may change by so many times its dtype's precision, but then the learner warns
 SLIGHTLY_CHANGED = (
@@ -95,4 +96,5 @@ class FrozenParameters:
 
 
 def _sample(tensor: Tensor) -> Tensor:
-    return tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLE | 1].to("cpu", copy=True)
+    places = torch.arange(min(SAMPLE, tensor.numel()), device=tensor.device) * PRIME % max(1, tensor.numel())
+    return tensor.detach().reshape(-1)[places].cpu()

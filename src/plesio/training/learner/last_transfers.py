@@ -18,11 +18,16 @@ NO_FINAL = (
 
 
 def wait_for_pushes(participant: Participant, quiet_s: float) -> None:
-    """Wait until the learner's pushes are merged, or until it has sent no data for `quiet_s` seconds."""
+    """Wait until the learner's pushes are merged, or until it has sent no data for `quiet_s` seconds.
+
+    In synchronous rounds, received data count, too: the run needs the learner's model after the last step.
+    """
     participant.codec_thread.wait()  # the encoding of a large model takes long, too
-    sent = ByteCounters(quiet_s, time.monotonic())
+    moved = ByteCounters(quiet_s, time.monotonic())
     while participant.push_log.in_flight and not (participant.may_exit or participant.arrivals.run_over):
-        if not participant.decide("sends", sent.are_moving({"": participant.connection.bytes_moved()[0]}, time.monotonic())):
+        sent, received = participant.connection.bytes_moved()
+        counters = {"sent": sent, "received": received if participant.replica.kind == "replicated" else 0}
+        if not participant.decide("sends", moved.are_moving(counters, time.monotonic())):
             return
         participant.handle_next(timeout_s=0.5)
 
@@ -31,7 +36,7 @@ def wait_for_final(participant: Participant, final: Version) -> None:
     """Wait until the learner has the version `final`. Warn if it does not arrive."""
     received = ByteCounters(FINAL_S, time.monotonic())
     while (base := participant.push_log.base) is not None and base < final:
-        is_arriving = received.are_moving({"": participant.connection.bytes_moved()[1]}, time.monotonic())
+        is_arriving = received.are_moving({"received": participant.connection.bytes_moved()[1]}, time.monotonic())
         if not participant.decide("receives", is_arriving):
             return logs.warn(NO_FINAL)
         participant.handle_next(timeout_s=0.5)

@@ -12,6 +12,7 @@ from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.protocol import LOST_CHANGE, MODELS_DIFFER
 from plesio.training.tensors import buffers
+from plesio.training.tensors.models import in_words
 from plesio.training.tensors.optimizers import export_state, load_state
 
 LATE_VERSIONS = 3  # a change takes up to two versions to reach the run, and a step can make one more after a roll-back
@@ -93,7 +94,7 @@ class EarlyEdits:
         names = [x for x in replica.layout.names if now.get(x) != self._sums.get(x)]
         if names and self._late:
             replica.layout.scatter(replica.anchor, replica.parameters)
-            print(f"plesio: {UNDONE.format(names[0])}", file=sys.stderr)
+            print(f"plesio: {UNDONE.format(in_words(names[0]))}", file=sys.stderr)
         elif names and replica.kind == "replicated":
             self._found = self._found or WeightChange.of(self._engine, names, "edits before the first step", 1e-5)
 
@@ -108,7 +109,7 @@ class EarlyEdits:
         """Warn if another learner has made other changes. Call this after each step, because it handles messages."""
         found, self._found = self._found, None
         if found is not None and found.differs(self._engine):
-            logs.warn(DIFFERENT.format(found.name))
+            logs.warn(DIFFERENT.format(in_words(found.name)))
 
 
 class EpochEdits:
@@ -152,7 +153,7 @@ class EpochEdits:
             self._newest = edited[0], base.lineage, base.number
         if changed and self._replica.kind == "local":
             self._warned = True
-            logs.warn(BETWEEN_EPOCHS.format(changed[0]))
+            logs.warn(BETWEEN_EPOCHS.format(in_words(changed[0])))
         elif changed:
             self._found = WeightChange.of(self._engine, changed, f"edits of {self._engine.push_log.base}", 1e-3)
 
@@ -161,12 +162,12 @@ class EpochEdits:
         found, self._found = self._found, None
         if found is not None and found.differs(self._engine):
             self._warned = True
-            logs.warn(NOT_ALIKE.format(found.name))
+            logs.warn(NOT_ALIKE.format(in_words(found.name)))
         if self._newest is not None and (base := self._engine.push_log.base) is not None:
             name, lineage, number = self._newest
             if base.lineage != lineage and base.number <= number + LATE_VERSIONS:
                 self._newest = None
-                logs.warn(ROLLED_BACK.format(name))
+                logs.warn(ROLLED_BACK.format(in_words(name)))
 
 
 def _eps(tensor: torch.Tensor) -> float:

@@ -42,8 +42,8 @@ TABLE = (
     "reads a table at `epoch * len(loader) + i`, read it at `min(run.step, len(table) - 1)` instead"
 )
 IN_REPLAY = (
-    "This learner was replaying a finished epoch, and such an epoch has only about one batch. If the line needs a whole "
-    "epoch, put it under `if not run.replaying:`"
+    "This learner was replaying a finished epoch, and such an epoch has only about one batch, whose step is ignored. If the "
+    "line needs a whole epoch or the optimizer's state, put it under `if not run.replaying:`"
 )
 TOO_FEW = ("ZeroDivisionError", "IndexError", "KeyError", "ValueError", "NameError", "UnboundLocalError")  # see IN_REPLAY
 TOOK_OVER = (
