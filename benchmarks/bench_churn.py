@@ -105,7 +105,7 @@ def with_speeds(folder: Path, seconds: float) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", type=int, default=21)
-    parser.add_argument("--ddp-checkpoint-steps", type=int, default=1, help="1 is best for DDP: saving costs almost nothing")
+    parser.add_argument("--ddp-checkpoint-steps", type=int, default=1, help="1 was better for DDP than 20")
     parser.add_argument("--speeds-s", type=float, default=150.0)
     parser.add_argument("--out", type=Path, default=Path(__file__).parent / "results" / "churn.json")
     args, origin = parser.parse_args(), provenance()

@@ -14,6 +14,7 @@ from plesio.errors import UserError
 from plesio.records import Version
 from plesio.training.core.effects import CloseRound
 from plesio.training.learner.replica import Replica
+from plesio.training.prepared.early_edits import ReplayedEdits
 from plesio.training.strategies.presets import LocalSGD, Sync
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors import buffers
@@ -229,3 +230,17 @@ def test_reordered_frozen_parameters_count_as_changed() -> None:
     assert "buffer.=backbone.weight" in unpack_state(learner.replica.copy_state()())[2]
     with pytest.raises(UserError, match="changes the frozen parameter 'backbone.weight'"):
         learner.replica.check_frozen()
+
+
+@pytest.mark.parametrize("due", [False, True])
+def test_a_replay_does_not_repeat_a_change_of_frozen_parameters_between_epochs(due: bool) -> None:
+    outer = train([first := Learner(0, Everything())], LocalSGD(every=1), rounds=0)
+    halved = first.replica.buffers["=backbone.weight"].data.mul_(0.5)
+    outer.load(first.replica.copy_state()())
+    late: Any = Learner(0, Everything())
+    late.replica.load(*unpack_state(outer.dense())[1:])
+    (edits := ReplayedEdits(late)).after_pass()
+    weight = late.replica.buffers["=backbone.weight"].data.mul_(0.5)
+    edits.undo()
+    edits.settle(due=due)
+    assert torch.equal(weight, halved / 2 if due else halved)

@@ -314,3 +314,10 @@ def test_a_stop_waits_while_a_learner_downloads_an_uncommitted_step(state: str, 
     rows = (learner(0, state, down_bytes=min(t, 40) << 20) for t in range(99))
     statuses = (msgspec.structs.replace(status(row), **versions) for row in rows)
     assert next(now_s for now_s, shown in enumerate(statuses) if not uploads.may_wait(shown, now_s, 10)) == ends_s
+
+
+def test_the_end_of_a_run_waits_through_a_short_outage_but_not_for_a_dead_guest() -> None:
+    downloads = LastDownloads(["learner-0", "learner-1"], 0)
+    for now_s, state in enumerate(("between epochs", "silent", "idle")):
+        rows = learner(0, "silent", staleness=1), learner(1, state, staleness=1)
+        assert downloads.receivers(status(*rows, round=5), now_s) == ["learner-1"]

@@ -19,6 +19,7 @@ class LastDownloads:
 
     def __init__(self, learners: Collection[str], began_s: float) -> None:
         self._learners, self._until_s, self._received = learners, began_s + LONGEST_S, ByteCounters(QUIET_S, began_s)
+        self._heard: set[str] = set()  # if these learners fall silent, their links may be down for only a moment
         self._goal = 0  # the version's number; learners that train on make later versions, which do not count
 
     def receivers(self, status: Status | None, now_s: float) -> list[str]:
@@ -27,7 +28,8 @@ class LastDownloads:
             return []
         if status.finished or not self._goal:
             self._goal = status.version.number
-        active = (x for x in status.learners if x.name in self._learners and x.state in ("training", "waiting", "idle"))
+        self._heard |= {x.name for x in status.learners if x.name in self._learners and x.state != "silent"}
+        active = (x for x in status.learners if x.name in self._heard and x.state not in ("gone", "joining", "done"))
         behind = {x.name: x.down_bytes for x in active if x.staleness and status.version.number - x.staleness < self._goal}
         return list(behind) if self._received.are_moving(behind, now_s) else []
 

@@ -36,14 +36,14 @@ class FrozenParameters:
         self.sums: dict[str, int] | None = None  # the checksums in the last loaded version; None: no version was loaded
         self._sizes: dict[str, tuple[float, float]] = {}  # likewise, the sums and norms
         self._samples: dict[str, Tensor] = {}
-        self._edited = False  # whether they may differ from those of the run's first version
+        self.edited = False  # whether they may differ from those of the run's first version
         self._warned = False  # whether SLIGHTLY_CHANGED was printed
         self._checks = 0  # how often `check` was called
 
     def remember(self, edited: bool = False) -> None:
         """Record the values of a version that the model has just loaded. `edited`: see `buffers.EDITED`."""
         frozen, before = buffers.frozen(self._kept), self.sums
-        self.sums, self._edited = buffers.checksums(frozen), self._edited or edited
+        self.sums, self.edited = buffers.checksums(frozen), self.edited or edited
         self._samples = {name: _sample(x) for name, x in frozen.items()}
         if self.sums != before:
             # an embedding with `max_norm` shortens each row that it reads, which does not change the model's results
@@ -59,8 +59,8 @@ class FrozenParameters:
         frozen = buffers.frozen(self._kept)
         if self._fragment or self.sums is None:
             return frozen
-        self._edited = self._edited or buffers.checksums(frozen) != self.sums or any(map(self._sample_differs, frozen))
-        return frozen if self._edited else {}
+        self.edited = self.edited or buffers.checksums(frozen) != self.sums or any(map(self._sample_differs, frozen))
+        return frozen if self.edited else {}
 
     def _sample_differs(self, name: str) -> bool:
         return not buffers.is_same(self._samples[name], _sample(self._kept[name]))

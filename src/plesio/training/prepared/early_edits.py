@@ -192,6 +192,8 @@ class ReplayedEdits:
 
     def _copy(self) -> dict[str, torch.Tensor]:
         frozen = buffers.frozen(self._replica.buffers)
+        if frozen and self._replica.frozen.edited:  # they can be large, so they are copied only if the run has changed them
+            frozen = {}
         found = self._tensors() | export_state(self._optimizers, self._replica.parameters)
         return {name: x.detach().to("cpu", copy=True) for name, x in found.items() if name not in frozen}
 
