@@ -244,3 +244,13 @@ def test_a_replay_does_not_repeat_a_change_of_frozen_parameters_between_epochs(d
     edits.undo()
     edits.settle(due=due)
     assert torch.equal(weight, halved / 2 if due else halved)
+
+
+@pytest.mark.parametrize("values", [torch.ones(1, 3)[:, 1], torch.ones(0, 3), torch.tensor(1.0)])
+def test_a_tiny_frozen_parameter_counts_as_unchanged(values: torch.Tensor) -> None:
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model.tiny = nn.Parameter(values, requires_grad=False)
+    (replica := Replica([model], [optimizer], None)).keep_state()
+    replica.check_frozen()
+    assert not replica.frozen.for_upload()

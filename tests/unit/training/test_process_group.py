@@ -23,6 +23,7 @@ from plesio.training.core import hangs
 from plesio.training.core.spec import RunSpec
 from plesio.training.launch import faults
 from plesio.training.launch.joiner import Joiner, Joining
+from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.managed import ManagedProcess
 from plesio.training.launch.process_group import HUNG_S, ProcessGroup
 from plesio.training.launch.supervisor import Plan, Supervisor
@@ -370,3 +371,26 @@ def test_a_guest_that_must_leave_says_how_the_run_has_ended(tmp_path: Path, end:
     guest.channel = mock.Mock(wait_closed=mock.AsyncMock(side_effect=guest.finished.set if end == "finished" else None))
     asyncio.run(guest._end())
     assert said[-1].startswith(f"the run is {end}")
+
+
+@pytest.mark.parametrize("finishes", [False, True])
+def test_a_guests_script_may_end_its_work_after_a_finished_run_and_is_never_killed_silently(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, finishes: bool
+) -> None:
+    monkeypatch.setattr(LastUploads, "may_wait", mock.Mock(side_effect=[True, False]))
+    said: list[str] = []
+    joiner = Joiner(Joining(coordinator=("h", 1), token="t", folder=tmp_path, names=("g",), script=""), print, said.append)
+    joiner.status, child = msgspec.structs.replace(STATUS, stopping=True), joiner.children["g"]
+
+    async def stop(_: object, grace_s: float) -> None:
+        if finishes:
+            joiner.finished.set()
+        await asyncio.sleep(grace_s)
+
+    async def end_script() -> None:
+        child.done = True
+
+    monkeypatch.setattr(joiner, "stop", stop)
+    monkeypatch.setattr(joiner, "wait_for_scripts", end_script)
+    asyncio.run(asyncio.wait_for(joiner._end(), 60))
+    assert child.done == finishes and any("g is killed" in line for line in said) != finishes

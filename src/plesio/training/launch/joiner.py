@@ -17,7 +17,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import ProcessSpec
 from plesio.training import protocol as m
 from plesio.training.core.names import TICKET_VARIABLE, owner_of
-from plesio.training.launch.last_uploads import LastUploads
+from plesio.training.launch.last_uploads import LONGEST_S, LastUploads
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.managed import REGIONAL, ManagedProcess
 from plesio.training.launch.process_group import ProcessGroup
@@ -136,7 +136,7 @@ class Joiner(ProcessGroup):
             await self.leave(GRACE_S)
         elif self._run_stops():
             self.say(f"the run is being stopped on {host}; leaving it after sending finished work")
-            await self.leave(GRACE_S)
+            await self._leave_stopping_run()
             if self.channel is not None:  # the run may finish now; with ranks, its snapshot needs this machine's fragments
                 wait_s, senders = (GRACE_S, None) if self.ranks.token else (END_S, ())
                 await self.wait_for(self.channel.wait_closed(), wait_s, LastUploads(senders))
@@ -148,6 +148,18 @@ class Joiner(ProcessGroup):
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self.finished.wait(), END_S)
             self.say(end if self.finished.is_set() else "the scripts on this machine have ended; the run goes on")
+
+    async def _leave_stopping_run(self) -> None:
+        """Like `leave`, but if the run finishes meanwhile, the scripts may complete their work after the training."""
+        senders = LastUploads(self.running_scripts())
+        if await self.wait_for(self.stop(self.learners, GRACE_S + LONGEST_S), GRACE_S, senders):
+            return
+        if self.finished.is_set():
+            self.say("the run is finished; waiting for the end of this machine's scripts; press Ctrl-C to end them now")
+            await self.wait_for_scripts()
+        if names := self.running_scripts():
+            self.say(f"warning: the script of {', '.join(names)} is killed, so it does not complete its work after the loop")
+        await self.stop(self.learners, 0.0)
 
     def _on_failed(self, error: Exception) -> None:
         if isinstance(error, AccessRefused) and str(error) != self._refusal:

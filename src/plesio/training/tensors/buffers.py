@@ -181,7 +181,8 @@ def byte_sums(tensors: Mapping[str, Tensor]) -> dict[str, tuple[float, float]]:
 
 def _raw(tensor: Tensor) -> Tensor:
     """Return the tensor's bytes."""
-    return tensor.detach().resolve_conj().contiguous().reshape(-1).view(torch.uint8)
+    flat = tensor.detach().resolve_conj().contiguous().reshape(-1)
+    return (flat if flat.stride() == (1,) else flat.as_strided(flat.shape, (1,))).view(torch.uint8)  # as with one element
 
 
 def _check_finite(name: str, buffer: Tensor) -> None:
