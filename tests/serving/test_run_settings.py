@@ -18,8 +18,8 @@ from plesio.errors import ModelMismatch, UserError
 from plesio.serving import loading
 from plesio.serving.messages import ReplicaSettings
 from plesio.training.followers.loading import end_tokens, match_configs
-from plesio.training.learner.configs import UploadedConfigs
 from plesio.training.synchronizer.state_checks import check_files
+from plesio.training.tensors.configs import UploadedConfigs
 from plesio.training.tensors.models import config_files
 from tests import background
 from tests.pages import WAIT_S

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from plesio.training.core.byte_counters import ByteCounters
+from plesio.core.byte_counters import ByteCounters
 from plesio.training.protocol import Status
 
 QUIET_S = 15.0  # a transfer has ended, or is stuck, if no data move for this time; a learner itself gives up earlier

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 import time
 
+from plesio.core.byte_counters import ByteCounters
 from plesio.processes import logs
 from plesio.records import Version
-from plesio.training.core.byte_counters import ByteCounters
 from plesio.training.learner.participant import Participant
 
 FINAL_S = 30.0  # a learner stops waiting for the run's final version if no data arrive for this many seconds

@@ -14,14 +14,14 @@ from torch import Tensor
 
 from plesio.errors import UserError
 from plesio.records import WHOLE, Fragment
-from plesio.training.learner.configs import UploadedConfigs
-from plesio.training.learner.frozen import FrozenParameters
 from plesio.training.learner.privacy import warn_of_opacus
 from plesio.training.learner.step_calls import has_stepped
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.strategies.base import Kind
 from plesio.training.tensors import buffers, extra_states, shards
+from plesio.training.tensors.configs import UploadedConfigs
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
+from plesio.training.tensors.frozen import FrozenParameters
 from plesio.training.tensors.models import in_eval_mode, tensors_of
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
