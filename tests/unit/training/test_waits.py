@@ -321,3 +321,8 @@ def test_the_end_of_a_run_waits_through_a_short_outage_but_not_for_a_dead_guest(
     for now_s, state in enumerate(("between epochs", "silent", "idle")):
         rows = learner(0, "silent", staleness=1), learner(1, state, staleness=1)
         assert downloads.receivers(status(*rows, round=5), now_s) == ["learner-1"]
+
+
+def test_an_upload_still_counts_as_moving_on_a_new_connection_whose_counter_begins_at_zero() -> None:
+    uploads = LastUploads()
+    assert all(uploads.may_wait(status(learner(0, up_bytes=t % 50 << 20)), t, 10) for t in range(100))
