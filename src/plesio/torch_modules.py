@@ -58,7 +58,7 @@ def copy_version(new: Any, module: Any) -> None:
 
 
 def has_other_weights(new: Any, module: Any) -> bool:
-    """Return whether a parameter of `new` differs from the one with its name in `module`, by more than 10 % of its norm."""
+    """Compare parameters with the same name. Return whether any difference exceeds 10 % of the norm in `module`."""
     known = dict(module.named_parameters())
     pairs = ((x, known[name]) for name, x in new.named_parameters() if name in known and x.shape == known[name].shape)
     with contextlib.suppress(RuntimeError, TypeError):  # a quantized tensor may lack these operations

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 import plesio
 from chaos.linearizability import NEVER_S, Operation, RegisterModel, is_linearizable
 from plesio.errors import UserError
+from plesio.pool.client import averaging
 from plesio.pool.client.averaging import _mean
 from plesio.training.core import shared
 from plesio.training.core import stimuli as s
@@ -155,6 +156,19 @@ def test_workers_that_hold_10_20_and_30_get_20_also_if_one_dies(tmp_path: Path) 
             client.average("loss", 11, rank=0, parties=3)
         with pytest.raises(TimeoutError, match=r"waits for the ranks \[1\]"):
             client.average("pair", 1.0, rank=0, parties=2, timeout=0.05)
+
+
+def test_an_average_times_out_if_no_slot_stores_its_value(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(averaging, "STORE_S", 0.0)
+    with plesio.connect(workers=1, folder=tmp_path / "pool") as client:
+        busy = client.submit("time:sleep", 10 * WAIT_S)
+        with pytest.raises(TimeoutError):
+            client.average("loss", 1.0, rank=0, parties=1, timeout=0.1)
+        busy.cancel()
+
+
+def test_a_repeated_average_compares_imaginary_parts() -> None:
+    assert not averaging._equal(torch.tensor([1 + 1j]), torch.tensor([1 + 2j]))
 
 
 @pytest.mark.parametrize("convert", [torch.clone, torch.Tensor.numpy], ids=["tensor", "array"])

@@ -300,7 +300,8 @@ def resume(
     spec = launch.read_spec(run_dir, url)
     if place := next((x for x in (run_dir, Path(folder.removeprefix("file://"))) if (x / POOLED_FILE).exists()), None):
         raise UserError(
-            f"{place} is a pool's run, and any member of the pool can choose its script; use `{resume_command(place)}`. "
+            f"{place} is a pool's run. It is not resumed here, because any member of the pool could have chosen its script; "
+            f"use `{resume_command(place)}`. "
             f"To continue a copy on this machine, check `script` and `argv` in its run.json, and delete its {POOLED_FILE}"
         )
     if ranks and spec.ranks == 1:

@@ -52,7 +52,7 @@ def inverse_scales(scales: Tensor) -> Tensor:
 
 
 def saturated(values: Tensor, dtype: torch.dtype) -> Tensor:
-    """Convert float32 values to `dtype`. Where this would give Inf, return the largest finite number with that sign."""
+    """Convert float32 values to `dtype`. Where that would overflow, return the largest finite number with that sign."""
     if dtype in (torch.float32, torch.float64):
         return values.to(dtype)
     most = torch.finfo(dtype).max

@@ -22,6 +22,7 @@ from plesio.training.config_checks import check_config
 from plesio.training.core.spec import RunSpec, encode_spec
 
 ANSWER_S = 60.0
+SLOWEST_BYTES_PER_S = 10_000  # a request may take longer by the time that its data need at this speed
 Row = dict[str, Any]  # the state and progress of a run, as `storage.show` returns them
 ENDED = ("finished", "failed", "stopped")
 STATES = {"done": "finished", "dead": "failed", "cancelled": "stopped", "ready": "waiting", "waiting": "waiting"}
@@ -56,7 +57,7 @@ def start(
         )
     digest, data = code.pack(root, token, say)
     if not ask(client, "has_code", digest):
-        ask(client, "save_code", digest, data)
+        ask(client, "save_code", digest, data, size_bytes=len(data))
     relative = msgspec.structs.replace(spec, script=script)
     record = Record(run=spec.run, learners=spec.learners, priority=priority, requires=requires, digest=digest)
     ask(client, "add", msgspec.to_builtins(record), encode_spec(relative))
@@ -101,10 +102,13 @@ def check_host(client: Client) -> None:
         )
 
 
-def ask(client: Client, function: str, *args: Any) -> Any:
-    """Run a coroutine of storage.py on the pool. Raises UserError if it fails, and WireError if the pool cannot run it."""
+def ask(client: Client, function: str, *args: Any, size_bytes: int = 0) -> Any:
+    """Run a coroutine of storage.py on the pool. Raises UserError if it fails, and WireError if the pool cannot run it.
+
+    `size_bytes`: the size of its arguments and its result, which need time on a slow link.
+    """
     future = client.submit(f"plesio.runs.storage:{function}", *args, queue=REQUESTS, requires=OWN_SLOT, priority=1000)
-    error = future.exception(ANSWER_S)
+    error = future.exception(ANSWER_S + size_bytes / SLOWEST_BYTES_PER_S)
     if isinstance(error, TaskFailed) and error.kind != RAISED:
         raise WireError(f"the pool could not handle the request {function!r}: {error_text(error)}; try again")
     if error is not None:
@@ -194,7 +198,8 @@ def _copy_file(client: Client, run: str, name: str, size_bytes: int, path: Path)
     try:
         with temporary.open("wb") as file:
             for offset in range(0, max(1, size_bytes), CHUNK_BYTES):
-                file.write(ask(client, "read_chunk", run, name, offset)[: size_bytes - offset])
+                count = min(size_bytes - offset, CHUNK_BYTES)
+                file.write(ask(client, "read_chunk", run, name, offset, size_bytes=count)[:count])
         if "config" in name and name.endswith(".json"):
             check_config(name, temporary.read_bytes())
         return temporary.replace(path).stat().st_size

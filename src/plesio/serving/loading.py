@@ -118,7 +118,7 @@ def follow_run(settings: ReplicaSettings, *modules: torch.nn.Module) -> Follower
     try:
         return follow(settings.follow, *modules, token=token, tls=tls, committed=True, timeout_s=None)
     except TlsRefused as error:
-        raise TlsRefused(f"{error}; `plesio serve` takes the files for a followed run with --follow-tls") from None
+        raise TlsRefused(f"{error}; give `plesio serve` the followed run's TLS files with --follow-tls") from None
 
 
 @contextlib.contextmanager

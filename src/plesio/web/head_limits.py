@@ -41,7 +41,7 @@ class LimitedParser(h11.Connection):
         if is_lines and AMBIGUOUS_LINE.search(unread, 0, len(unread) - len(self.trailing_data[0])):
             self._refuse("each line of a request must end with CR LF, and a header must have only one line")
         if isinstance(event, h11.Request) and {b"content-length", b"transfer-encoding"} <= dict(event.headers).keys():
-            self._refuse("a request may have Content-Length or Transfer-Encoding; omit one of them")
+            self._refuse("a request must not have both Content-Length and Transfer-Encoding; omit one of them")
         return event
 
     def _check_unread(self, data: bytes) -> None:

@@ -86,9 +86,9 @@ class CallLink:
             raise WireError(result)
         return result
 
-    def notify(self, note: Any, payload: Buffer) -> None:
-        """Send a note: a request that gets no reply. Notes arrive in order."""
-        self._spawn(self._send(CallFrame(0, note), payload))
+    def notify(self, note: Any, payload: Buffer) -> asyncio.Task[None]:
+        """Send a note: a request that gets no reply. Notes arrive in order. Return the task that sends it."""
+        return self._spawn(self._send(CallFrame(0, note), payload))
 
     def on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
         frame = self.protocol.tables.decode("any", body)
@@ -103,9 +103,10 @@ class CallLink:
             self._stalled_s = min(0.0, self._stalled_s)
             reply.set_result(frame.error[:300] or payload or b"")
 
-    def _spawn(self, work: Any) -> None:
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
         self._tasks.add(task := asyncio.create_task(work))
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _send(self, frame: CallFrame[Any], payload: Buffer = b"") -> None:
         with contextlib.suppress(WireError, OSError):  # `_until_closed` tells the callers

@@ -370,7 +370,7 @@ async def connect(
 def leave_for_successor(
     channel: Channel, host: str, port: int, token: str | Ticket, tls: Tls | None, leader: tuple[str, int] = ("", 0)
 ) -> None:
-    """Close the channel when an address of this list answers with a higher epoch. `leader`: the channel's own address."""
+    """Close the channel when a newer leader answers at `host` and `port`. `leader`: the address of the channel's peer."""
     loop = asyncio.get_running_loop()
     leader_search(host, port, token, channel.role, tls, journal_id=channel.journal_id).watch(
         leader, channel.preference, lambda: channel._closed.is_set() or loop.is_closed(),

@@ -1,6 +1,6 @@
 # prints: meet: ...longer than its timeout of 2 s...
 # prints: helper: ...timed out after 2 s...
-# prints: ...only the task's retry may wait at a barrier
+# prints: ...the calling task has already failed, timed out or been cancelled
 # never: passed alone
 """A thread runs on after its task's failure. It must neither count beside its retry, nor wait in the retry's place."""
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -36,7 +37,7 @@ def test_a_run_that_fails_on_a_full_disk_names_the_machine_and_the_mend(
 
 @pytest.mark.parametrize("name", [".", "../beside"])
 def test_fetch_writes_nothing_beside_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setattr(requests, "ask", lambda _, what, *args: [(name, 1)] if what == "files" else b"x")
+    monkeypatch.setattr(requests, "ask", lambda _, what, *args, **kw: [(name, 1)] if what == "files" else b"x")
     with pytest.raises(UserError, match="outside of the run's folder"):
         requests.fetch(mock.Mock(), "r", tmp_path / "out", mock.Mock())
     assert os.listdir(tmp_path) == ["out"]
@@ -44,13 +45,13 @@ def test_fetch_writes_nothing_beside_its_folder(tmp_path: Path, monkeypatch: pyt
 
 def test_fetch_writes_only_a_runs_files_and_marks_them_as_a_pools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     names = "x/.git/config", ".git", "HEAD", "remote.json", "store", "random.py", "logs/old/run.json", "report.html"
-    monkeypatch.setattr(requests, "ask", lambda _, what, *args: [(x, 1) for x in names] if what == "files" else b"x")
+    monkeypatch.setattr(requests, "ask", lambda _, what, *args, **kw: [(x, 1) for x in names] if what == "files" else b"x")
     assert requests.fetch(mock.Mock(), "r", tmp_path, mock.Mock()) == 1
     assert sorted(os.listdir(tmp_path)) == ["pooled.json", "report.html"]
 
 
 def fetch_file(monkeypatch: pytest.MonkeyPatch, into: Path, name: str, data: bytes) -> None:
-    monkeypatch.setattr(requests, "ask", lambda _, what, *args: [(name, len(data))] if what == "files" else data)
+    monkeypatch.setattr(requests, "ask", lambda _, what, *args, **kw: [(name, len(data))] if what == "files" else data)
     requests.fetch(mock.Mock(), into.name, into, mock.Mock())
 
 
@@ -86,3 +87,17 @@ def test_fetch_skips_a_snapshot_that_a_live_run_deletes(
     monkeypatch.setattr(requests, "ask", mock.Mock(side_effect=[files, UserError("no such file"), files[1:], b"x"]))
     assert requests.fetch(mock.Mock(), "r", tmp_path, mock.Mock()) == 1
     assert sorted(os.listdir(tmp_path)) == ["pooled.json", files[1][0]] and files[0][0] in capsys.readouterr().err
+
+
+def test_fetch_waits_for_a_slow_link(tmp_path: Path) -> None:
+    size_bytes, bytes_per_s = storage.CHUNK_BYTES, 450_000 / 8
+
+    def submit(function: str, *args: Any, **options: Any) -> Any:
+        def exception(timeout_s: float) -> None:
+            if function.endswith("read_chunk") and timeout_s < size_bytes / bytes_per_s:
+                raise TimeoutError
+
+        result = [("model.safetensors", size_bytes)] if function.endswith("files") else bytes(size_bytes)
+        return mock.Mock(exception=exception, result=lambda: result)
+
+    assert requests.fetch(mock.Mock(submit=submit), "r", tmp_path, mock.Mock()) == size_bytes

@@ -25,6 +25,7 @@ from plesio.training.learner.loop import LEAVE_S, LearnerEngine
 from plesio.training.run import join
 from plesio.training.strategies.presets import Decoupled, Sync
 from plesio.training.strategies.schedule import Schedule
+from plesio.training.tensors import frozen
 from plesio.training.tensors.flat import pack_state, unpack_state
 from plesio.training.tensors.optimizers import MeanStep
 from plesio.training.tensors.updates import Values
@@ -68,10 +69,13 @@ class NoConnection:
 class Learner:
     """A learner with version 86 of lineage 1, and one push in flight."""
 
-    def __init__(self, start_rounds: int) -> None:
+    def __init__(self, start_rounds: int, has_frozen: bool = False) -> None:
         self.model = torch.nn.Linear(4, 1, bias=False)
+        self.frozen = {"buffer.=scale": torch.ones(1)} if has_frozen else {}
+        if has_frozen:
+            self.model.scale = torch.nn.Parameter(torch.ones(1), requires_grad=False)
         where = runtime.Settings(("nowhere", 0), "", "a", "i")
-        self.engine = LearnerEngine(where, [self.model], [torch.optim.SGD(self.model.parameters(), lr=0.1)], None)
+        self.engine = LearnerEngine(where, [self.model], [torch.optim.SGD([self.model.weight], lr=0.1)], None)
         schedule = Schedule.of(Decoupled(every=1), Sync(), start_rounds)
         spec = RunSpec(run="r", learners=1, schedule=schedule, uplink="none", downlink="none")
         self.give(e.WelcomeLearner("a", 1, spec, 1))
@@ -85,7 +89,7 @@ class Learner:
         self.engine.participant.codec_thread.wait()
 
     def give_state(self, version: Version, value: float) -> None:
-        data = pack_state(self.engine.participant.layout, torch.full((4,), value), {})
+        data = pack_state(self.engine.participant.layout, torch.full((4,), value), self.frozen)
         self.engine.participant._on_event(m.VersionMade(version, "state", {}), memoryview(data))
         self.engine.participant.codec_thread.wait()
 
@@ -294,3 +298,34 @@ def test_a_learner_waits_while_the_final_version_arrives_and_warns_if_it_does_no
     learner.give(e.EndRun(Version(1, 87), "all"))
     learner.engine.settle()
     assert learner.model.weight[0, 0].item() == weight and len(logs.take_warnings(tmp_path / "log")) == warnings
+
+
+@pytest.mark.parametrize("steps", [1, frozen.REPEAT_STEPS])
+@pytest.mark.parametrize(
+    ("changes", "lineage", "warns"), [("once", 2, 1), ("always", 2, 0), ("never", 2, 0), ("once", 1, 0)]
+)
+def test_a_learner_warns_if_a_roll_back_undoes_a_single_change_of_frozen_parameters(
+    changes: str, lineage: int, warns: int, steps: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(runtime, "LearnerConnection", NoConnection)
+    learner = Learner(1000, has_frozen=True)
+    participant, mean = learner.engine.participant, parse("none").encode(torch.ones(4), None)[0].to_bytes()
+    learner.model.scale.data += changes != "never"
+    learner.give(e.Rejoin("a", 1))
+    learner.give(e.WelcomeLearner("a", 2, participant.arrivals.spec, lineage))  # type: ignore[arg-type]
+    learner.give_state(Version(lineage, 87), 1.0)
+    participant.handle_arrived()
+    assert learner.model.scale.item() == 1
+    for number in range(88, 88 + steps):
+        learner.model.scale.data += changes == "always"
+        step = msgspec.msgpack.encode(MeanStep((({"lr": 0.1},),)))
+        made = m.VersionMade(Version(lineage, number), "gradient", {}, step=step)
+        participant._on_event(made, memoryview(mean))
+        participant.codec_thread.wait()
+        with participant.edits.stepping():
+            participant.handle_arrived()
+    warning = "has changed the frozen parameter 'scale', and then a fault"
+    assert capsys.readouterr().err.count(warning) == warns * (steps > 1)
+    learner.give(e.Goodbye("a", 2))
+    learner.engine.leave()
+    assert capsys.readouterr().err.count(warning) == warns * (steps == 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import pytest
@@ -230,6 +231,25 @@ def test_reordered_frozen_parameters_count_as_changed() -> None:
     assert "buffer.=backbone.weight" in unpack_state(learner.replica.copy_state()())[2]
     with pytest.raises(UserError, match="changes the frozen parameter 'backbone.weight'"):
         learner.replica.check_frozen()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int8])
+@pytest.mark.parametrize("dim", [0, 1])
+def test_a_swap_of_two_lines_in_a_large_frozen_parameter_is_noticed(
+    dim: int, dtype: torch.dtype, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    values = 20 * torch.randn(50_000, 96, generator=torch.Generator().manual_seed(0))
+    model.table = nn.Parameter(values.to(dtype).transpose(0, dim), requires_grad=False)
+    (replica := Replica([model], [optimizer], None)).keep_state()
+    assert not replica.frozen.for_upload()
+    lines = model.table.data.transpose(0, dim)
+    lines[[7, 8]] = lines[[8, 7]]
+    assert replica.frozen.for_upload()
+    with contextlib.nullcontext() if dtype == torch.bfloat16 else pytest.raises(UserError, match="changes the frozen"):
+        replica.check_frozen()
+    assert ("has slightly changed the frozen parameter" in capsys.readouterr().err) == (dtype == torch.bfloat16)
 
 
 @pytest.mark.parametrize("due", [False, True])

@@ -21,7 +21,7 @@ from plesio.runs.supervisor import PoolSupervisor
 from plesio.training import protocol as m
 from plesio.training.core import hangs
 from plesio.training.core.spec import RunSpec
-from plesio.training.launch import faults
+from plesio.training.launch import faults, standby
 from plesio.training.launch.joiner import Joiner, Joining
 from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.managed import ManagedProcess
@@ -394,3 +394,27 @@ def test_a_guests_script_may_end_its_work_after_a_finished_run_and_is_never_kill
     monkeypatch.setattr(joiner, "wait_for_scripts", end_script)
     asyncio.run(asyncio.wait_for(joiner._end(), 60))
     assert child.done == finishes and any("g is killed" in line for line in said) != finishes
+
+
+@pytest.mark.parametrize(("parameters", "sends_s", "commits"), [(1, 0, False), (1, 60, True), (100_000_000, 0, True)])
+def test_a_hand_over_waits_for_a_slow_upload_and_for_a_large_snapshot(
+    parameters: int, sends_s: int, commits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commit needs 60 virtual seconds."""
+    leader, said, clock = standby.FailoverSupervisor.__new__(standby.FailoverSupervisor), [], mock.Mock()
+    ProcessGroup.__init__(leader, Path("unused"), ["synchronizer", "coordinator"], "token", said.append)
+    leader.standbys, leader.blocked, leader.leave, leader.stop = (("other", 1),), (), mock.AsyncMock(), mock.AsyncMock()
+    clock.monotonic.return_value = 0
+
+    def pass_a_second(message: object = None) -> None:
+        clock.monotonic.return_value = now_s = clock.monotonic() + 1
+        row = m.LearnerStatus("learner-1", "waiting", 1, 0.0, 0, 0.0, 0, 0.0, min(now_s, sends_s) << 20, 0, 1)
+        committed = Version(1, int(now_s >= 60))
+        leader.status = msgspec.structs.replace(STATUS, learners=(row,), committed=committed, parameters=parameters)
+
+    pass_a_second()
+    leader.send = pass_a_second
+    monkeypatch.setattr(standby, "time", clock)
+    monkeypatch.setattr(standby, "CHECK_S", 0)
+    asyncio.run(leader._hand_over())
+    assert (leader.status.committed == STATUS.version) == commits == ("is not committed" not in said[-1])

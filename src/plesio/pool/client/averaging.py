@@ -17,6 +17,7 @@ from plesio.pool.core.options import check_timeout
 from plesio.pool.worker import context
 
 SAY_S, LONGEST_PAUSE_S = 10.0, 0.05
+STORE_S = 10.0  # however short the timeout is, a slot gets this time to store a value
 
 
 class StoresValues(Protocol):
@@ -30,16 +31,16 @@ def average(
     if not 0 <= rank < parties or step < 0 or not weight > 0:
         raise UserError(f"average needs a rank from 0 to {parties - 1}, a step of at least 0, and a weight above 0")
     check_timeout(timeout)
-    value = _plain(value)
+    value, store_s = _plain(value), None if timeout is None else max(timeout, STORE_S)
     keys = [f"average/{name}/{parties}/{other}" for other in range(parties)]
     first = client.put((value, weight), key=f"{keys[rank]}/{step}")
-    if (stored := first.result()) is None or not _equal(tuple(stored), (value, weight)):
+    if (stored := first.result(store_s)) is None or not _equal(tuple(stored), (value, weight)):
         raise UserError(f"rank {rank} has given {name!r} another value in step {step} before; use a new name or a new step")
     reached = client.counter(keys[rank])  # one more than the party's highest step
     while (old := reached.get()) <= step and not reached.compare_and_set(old, step + 1):
         pass
     _wait(name, [client.counter(key) for key in keys], step, timeout)
-    found = [future.result() for future in [client.put(None, key=f"{key}/{step}") for key in keys]]
+    found = [future.result(store_s) for future in [client.put(None, key=f"{key}/{step}") for key in keys]]
     if any(pair is None for pair in found):
         raise UserError(f"a party of {name!r} has skipped step {step}, or its value is too old; use a new name")
     return _mean(*zip(*found, strict=True))
@@ -105,5 +106,5 @@ def _equal(one: Any, other: Any) -> bool:
         return False
     if isinstance(one, dict | list | tuple):
         return all(_equal(one[key], other[key]) for key in (one if isinstance(one, dict) else range(len(one))))
-    one, other = (x.double() if hasattr(x, "detach") else x for x in (one, other))
+    one, other = (_wide(x) if hasattr(x, "detach") else x for x in (one, other))
     return bool(np.array_equal(np.asarray(one), np.asarray(other), equal_nan=True))

@@ -295,8 +295,10 @@ class Client(AsyncExecutor):
     ) -> Any:  # fmt: skip
         """Return the weighted mean of all callers' values. Each caller has its own `rank`, from 0 to `parties` - 1.
 
-        `value`: a number, an array, a tensor, or a dict or list of them. `step`: counts the averages of one name in a loop.
-        A task that is run again after a crash gets the same mean. Raises TimeoutError after `timeout` seconds.
+        `value`: a number, an array, a tensor, or a dict or list of them. `step`: raise it each time that you reuse `name`.
+        A task that is run again gets the same mean, but it must pass the same value and weight.
+        Raises TimeoutError if another party is `timeout` seconds late, or if no slot is free to store the values for that
+        time, but at least for 10 s. If the connection breaks, the call can take longer.
         """
         return average(self, name, value, rank, parties, step, weight, timeout)
 

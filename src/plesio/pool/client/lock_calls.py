@@ -39,7 +39,7 @@ CHECK_S = 1.0  # a thread that may hold a lock and waits for a task asks this of
 AGAIN_S = 60.0  # seconds between further notices
 HOLDERS = -2  # the query about a request has this number, minus the request's number
 SILENT = "the pool at {} does not answer, so a call to a lock, counter, event or barrier is waiting; see the pool's output"
-TASK_ENDED = "this code's task has failed, timed out or been cancelled, so only the task's retry may wait at a barrier"
+TASK_ENDED = "cannot wait at the barrier, because the calling task has already failed, timed out or been cancelled"
 ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BUSY: TimeoutError}
 
 _numbers = itertools.count(1)

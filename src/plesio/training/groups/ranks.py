@@ -197,6 +197,11 @@ class Ranks:
                 self._arrived.wait()
             raise self._error
 
+    def newest(self, key: m.Key) -> list[Buffer]:
+        """Return the newest message with this key from each rank that has sent one. Any thread may call this."""
+        with self._arrived:
+            return [self._mail[other, key] for other in self.others if (other, key) in self._mail]
+
     def next_key(self, topic: str) -> m.Key:
         """Return a key that is the same on all ranks, if they make the same calls."""
         self._counts[topic] += 1

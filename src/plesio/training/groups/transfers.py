@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from plesio.core.byte_counters import DATA_BYTES
 from plesio.errors import StoreError, WireError
 from plesio.records import Version
 from plesio.training import protocol
@@ -32,7 +33,8 @@ from plesio.training.tensors.flat import Layout, unpack_state
 from plesio.wire import calls
 from plesio.wire.calls import Buffer, CallLink
 
-RETRY_S = 0.2
+RETRY_S, REPORT_S = 0.2, 0.5
+MOVED: m.Key = ("bytes moved",)
 AHEAD, AHEAD_BYTES = 4, 128 << 20  # limits of the decoded versions that wait for the script; one always may
 
 
@@ -53,6 +55,8 @@ class RankPieces:
         self._connecting = asyncio.Lock()
         self._worker = EventLoopThread("plesio-pieces", ranks.fail)  # an executor would refuse work while Python exits
         self._worker.start()
+        if ranks.rank:
+            ranks.thread.submit(self._report_bytes())
 
     async def _in_thread(self, function: Callable[..., Any], *args: Any) -> Any:
         async def call() -> Any:
@@ -61,9 +65,23 @@ class RankPieces:
         return await asyncio.wrap_future(self._worker.submit(call()))
 
     def bytes_moved(self) -> tuple[int, int]:
-        """Return the bytes (sent, received) on the link to this fragment's synchronizer. Any thread may call this."""
+        """Return the bytes (sent, received) on the link to this fragment's synchronizer. Any thread may call this.
+
+        Rank 0 adds those of the other ranks, because it decides how long the group waits for a slow link.
+        """
         link = self._owner
-        return (0, 0) if link is None else link.channel.bytes_moved()
+        counts = [(0, 0) if link is None else link.channel.bytes_moved()]
+        counts += map(msgspec.msgpack.decode, self.ranks.newest(MOVED))
+        return sum(sent for sent, _ in counts), sum(received for _, received in counts)
+
+    async def _report_bytes(self) -> None:
+        """Tell rank 0 when data have moved. Heartbeats do not count: those of many ranks would look like a transfer."""
+        reported = 0, 0
+        while True:
+            await asyncio.sleep(REPORT_S)
+            if abs(sum(moved := self.bytes_moved()) - sum(reported)) > DATA_BYTES:
+                reported = moved
+                await self.ranks.links[0].notify(m.Deliver(MOVED), msgspec.msgpack.encode(moved))
 
     def add(self, id: str, piece: bytes | SpooledState) -> None:
         if protocol.is_upload(id):
@@ -173,7 +191,7 @@ class GroupConnection(LearnerConnection):
             super().stop()
 
     def bytes_moved(self) -> tuple[int, int]:
-        """Also count the pieces of this rank, but not those of the other ranks."""
+        """Also count the pieces; see `RankPieces.bytes_moved`."""
         headers, pieces = super().bytes_moved(), self.pieces.bytes_moved()
         return headers[0] + pieces[0], headers[1] + pieces[1]
 

@@ -31,6 +31,7 @@ from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, obstacle, read_note
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.launch.joiner import REACH_S
+from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.managed import ManagedProcess
 from plesio.training.launch.process_group import HUNG_S
 from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
@@ -296,14 +297,25 @@ class FailoverSupervisor(Supervisor):
         if self.blocked == self.standbys:
             self.say("warning: no standby can take over yet; do what its output says, or continue with `plesio resume`")
         await self.leave(GRACE_S)
-        before, goal, until_s = self.status, None, time.monotonic() + DRAIN_S
-        while time.monotonic() < until_s and not self.stop_requested.is_set() and not self.finished.is_set():
+        if not await self._commit_newest():
+            self.say("the newest work is not committed; the standby continues from the last snapshot")
+        for name in ("synchronizer", "coordinator"):
+            await self.stop([self.children[name]], GRACE_S / 2)
+        self.reports = self.finished.is_set()  # the standbys of a finished run do not take over
+
+    async def _commit_newest(self) -> bool:
+        """Wait for the commit of the newest version, while the other machines train on. Return whether it is committed."""
+        large_s = self._large_s() if self.error is None else 0.0  # after an error, such as a full disk, it may never come
+        before, goal, until_s, uploads = self.status, None, time.monotonic() + DRAIN_S + large_s, LastUploads()
+        while uploads.may_wait(self.status, time.monotonic(), until_s):
+            if self.stop_requested.is_set() or self.finished.is_set():
+                break
+            if notice := uploads.notice(time.monotonic(), until_s):
+                self.say(notice)
             self.send(s.Drain())
             await asyncio.sleep(CHECK_S)
             if (now := self.status) is not None and now is not before and now.committed is not None:
                 goal = goal or now.version
                 if goal is None or now.committed >= goal:
-                    break
-        for name in ("synchronizer", "coordinator"):
-            await self.stop([self.children[name]], GRACE_S / 2)
-        self.reports = self.finished.is_set()  # the standbys of a finished run do not take over
+                    return True
+        return self.finished.is_set()

@@ -299,7 +299,7 @@ class Supervisor(ProcessGroup):
         await self.stop(self.learners, grace_s)
         if self._of_script is not None and self.status is not None and self.status.learners:
             self.stop_requested.clear()  # the script may have failed after its training, which must not be lost
-            await self._commit_all(time.monotonic() + DRAIN_S + min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S))
+            await self._commit_all(time.monotonic() + DRAIN_S + self._large_s())
         for name in ("synchronizer", "coordinator"):
             await self.stop([self.children[name]], grace_s / 2)
 
@@ -322,9 +322,11 @@ class Supervisor(ProcessGroup):
         self.say(
             "committing finished work, then stopping; `plesio resume` continues the run; press Ctrl-C again to stop at once"
         )
-        large_s = min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S) if self.status is not None else 0.0
-        await self.leave(GRACE_S + large_s / 10, uploads := LastUploads())
-        await self._commit_all(max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + large_s, uploads)
+        await self.leave(GRACE_S + self._large_s() / 10, uploads := LastUploads())
+        await self._commit_all(max(began_s + GRACE_S, time.monotonic()) + DRAIN_S + self._large_s(), uploads)
+
+    def _large_s(self) -> float:
+        return min(LONGEST_DRAIN_S, self.status.parameters / DRAINED_PER_S) if self.status is not None else 0.0
 
     async def _commit_all(self, until_s: float, uploads: LastUploads | None = None) -> None:
         """Wait until all learners have left and all versions are committed. A Ctrl-C ends the wait; also see `may_wait`."""

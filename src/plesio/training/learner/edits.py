@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from plesio.processes import logs
+from plesio.records import Version
 from plesio.training.core.versions import VersionMade
 from plesio.training.learner.drift import DriftCheck
 from plesio.training.learner.optimizer_objects import state_versions
@@ -152,8 +153,9 @@ class WeightEdits:
         self._compare()
         self._sums = None
 
-    def before_load(self) -> None:
-        """Call this before plesio loads a state file, which has all edits."""
+    def before_load(self, version: Version) -> None:
+        """Call this before plesio loads a state file, which has all edits up to its version."""
+        self._replica.frozen.before_load(version.lineage, self._replica.kind == "replicated")
         self.before_version()
         self._owed = self._fresh = False
 
@@ -170,6 +172,7 @@ class WeightEdits:
         lacks = (step.edited or replica.optimizers.edited) and (self._owed or (made.final and not self._in_step))
         self.seen |= step.edited and not replica.layout.places
         self._steps += 1
+        replica.frozen.count_step()
         self._owed, self._fresh = goes_on, self._in_step and goes_on
         if self._edited and not goes_on:
             logs.warn(MERGED.format(in_words(self._edited)))

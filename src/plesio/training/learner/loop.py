@@ -83,6 +83,7 @@ class LearnerEngine:
         participant = self.participant
         participant.leaving = True
         participant.edits.resume()
+        self.replica.frozen.report_undone()
         if not self.arrivals.run_over and self.push_log.base is not None:
             participant.units.end()  # forget unfinished units; `_push_rest` would report them as finished
             if not self._push_rest() and self.replica.kind == "local":

@@ -304,7 +304,7 @@ class Participant:
             self.edits.after_script(lambda: self._upload(made.version))
 
     def _load(self, version: Version, value: Any, action: LoadVersion) -> None:
-        self.edits.before_load()
+        self.edits.before_load(version)
         if action.rolled_back:
             self.codec_thread.wait()  # the thread may still be encoding pushes whose packets are needed here
             self.replica.add_residuals(self.codec_thread.take_residuals())

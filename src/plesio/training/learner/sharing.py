@@ -200,7 +200,10 @@ class EventualTensor:
 
     @property
     def versions(self) -> dict[str, int]:
-        """For each learner that has written, a number that grows with each write. Equal versions mean equal values."""
+        """For each learner that has written, a number that grows with each write.
+
+        Two learners that see the same `versions` also see the same value.
+        """
         with self._client.changed:
             return shared.stamps(self._entries)
 

@@ -28,7 +28,8 @@ UNEVEN = (
 )
 EVER_NEW = (
     "the script seems to make a new optimizer for each step. `run.step` misses some of these steps, and `plesio run` "
-    f"refuses more than {MOST_OPTIMIZERS} new optimizers. Make one, and set `optimizer.param_groups[0]['lr']` instead"
+    f"refuses more than {MOST_OPTIMIZERS} new optimizers. Make the optimizer once, before the loop. To change its "
+    "learning rate, set `optimizer.param_groups[0]['lr']`"
 )
 ALONE = (
     "the script's optimizers do not step equally often. Without `plesio run`, `run.step` counts the steps of the last one "

@@ -14,7 +14,7 @@ from plesio.training.strategies.base import Strategy
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """A part of a run with one strategy. It ends at the first limit reached. Both limits count from the run's start.
+    """A part of a run with one strategy. It ends at `until_rounds` or `until_tokens`, counted from the run's start.
 
     `may_end_early`: whether the coordinator may end the phase before its limits; see training/core/start.py.
     """
