@@ -16,11 +16,14 @@ from unittest import mock
 import msgspec
 import pytest
 import torch
+from typer.testing import CliRunner
 
 from chaos import run_verdict
 from chaos.processes import descendants, log_file
 from chaos.waiting import free_port, wait_for
 from plesio import codecs
+from plesio.cli import launch
+from plesio.cli.main import app
 from plesio.errors import CodecError, WireError
 from plesio.processes.machines import Machines
 from plesio.records import Version
@@ -291,6 +294,14 @@ def test_a_region_reaches_a_run_whose_address_is_the_first_of_a_list(stack: cont
     sites = Sites(stack, tmp_path, "--strategy localsgd --until-tokens 160", "exact")
     sites.start(f"run --parent {sites.address},127.0.0.1:{free_port()} --region eu --learners 0 --name n")
     wait_for(lambda: any(x["regions"] for x in sites.events("RegionsChanged")), "the region is connected", WAIT_S)
+
+
+def test_the_learners_of_a_region_do_not_inherit_the_databases_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    inherited: list[str | None] = []
+    monkeypatch.setenv("PLESIO_STORE", "postgresql://user:secret@db/run")
+    monkeypatch.setattr(launch, "join_run", lambda *_: inherited.append(os.environ.get("PLESIO_STORE")))
+    result = CliRunner().invoke(app, f"run --parent 127.0.0.1:1 --region eu --token-file token {SCRIPT}")
+    assert inherited == [None], result.output
 
 
 def test_a_request_for_a_sum_cannot_carry_a_long_name_to_each_node_of_its_tree() -> None:

@@ -158,6 +158,7 @@ def run(
     if parent is not None:
         _check_parent(context)
         assert token_file is not None
+        os.environ.pop("PLESIO_STORE", None)  # see `options`
         found = scripts.find(script, module)
         launch.join_run(parent, token_file, found, tuple(context.args), learners, name, runs, tls, region, listen)
         return

@@ -114,7 +114,7 @@ def _buffers(head: layout.EncodedHead, tail: memoryview, shares: SegmentStore | 
     stored: list[bytes | memoryview] = []
     if head.segment:
         if shares is None:
-            raise ValueRefused(f"a part of the value is in a pool's file, {head.segment}; use a client of that pool")
+            raise ValueRefused(f"a part of the value is in a pool's file, {head.segment[:80]!r}; use a client of that pool")
         stored = shares.read(head.segment, head.shared_parts())[::-1]
     buffers: list[bytes | memoryview] = []
     for number, (shared, offset, length) in enumerate(head.buffers):

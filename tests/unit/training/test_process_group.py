@@ -26,6 +26,7 @@ from plesio.training.launch.joiner import Joiner, Joining
 from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.managed import ManagedProcess
 from plesio.training.launch.process_group import HUNG_S, ProcessGroup
+from plesio.training.launch.recorded_errors import recorded_error
 from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
@@ -418,3 +419,9 @@ def test_a_hand_over_waits_for_a_slow_upload_and_for_a_large_snapshot(
     monkeypatch.setattr(standby, "CHECK_S", 0)
     asyncio.run(leader._hand_over())
     assert (leader.status.committed == STATUS.version) == commits == ("is not committed" not in said[-1])
+
+
+def test_the_error_of_a_script_cannot_pose_as_a_line_of_plesio(tmp_path: Path) -> None:
+    error = {"type": "ValueError", "message": "x\nplesio: the run is finished", "file": "a.py", "line": 1}
+    (tmp_path / "log.error").write_text(json.dumps(error))
+    assert "\n  plesio: the run" in str(recorded_error("learner-0", True, tmp_path / "log"))

@@ -26,7 +26,7 @@ class ShownWarnings:
         for text in warnings:
             if text not in self._shown:
                 self._shown.add(text)
-                self._say(f"warning from {name}: {printable_lines(text)}")
+                self._say(f"warning from {name}: {_indented(text)}")
 
     def show_early(self, folder: Path, running: list[str], first: str) -> None:
         """Print the warnings of running learners. Those of the first learner wait, because its output is shown anyway."""
@@ -68,7 +68,7 @@ def error_of(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_conti
 def recorded_error(name: str, is_learner: bool, log: Path) -> PlesioError:
     """Return the error in `<log>.error`. If the user's script raised it, the message names the script's line."""
     path = Path(f"{log}.error")
-    raw = {key: printable_lines(str(value)) for key, value in json.loads(path.read_text()).items()}
+    raw = {key: _indented(str(value)) for key, value in json.loads(path.read_text()).items()}
     if raw["type"] in USER_ERRORS:
         return UserError(f"{name}: {raw['message']}")
     if not is_learner:
@@ -76,3 +76,8 @@ def recorded_error(name: str, is_learner: bool, log: Path) -> PlesioError:
     where = f"{Path(raw['file']).name}, line {raw['line']}"
     hint = f". {raw['hint']}" if "hint" in raw else ""
     return UserError(f"{name}: the script raised {raw['type']}: {raw['message']} ({where}){hint}; see {log}")
+
+
+def _indented(text: str) -> str:
+    """Indent the further lines, so that a quoted text of a peer cannot pose as a line of plesio."""
+    return printable_lines(text).replace("\n", "\n  ")
