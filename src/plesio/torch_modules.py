@@ -12,6 +12,7 @@ from types import CodeType
 from typing import Any
 
 Named = dict[str, Any]  # a name such as 'self.model' -> a torch module
+SAMPLE_SIZE = 61  # ParameterWatch keeps this many numbers of each parameter
 
 
 def attributes(model: Any) -> Named:
@@ -64,6 +65,27 @@ def has_other_weights(new: Any, module: Any) -> bool:
     with contextlib.suppress(RuntimeError, TypeError):  # a quantized tensor may lack these operations
         return any(bool((x.float() - y.to(x.device).float()).norm() > 0.1 * y.float().norm()) for x, y in pairs)
     return False
+
+
+class ParameterWatch:
+    """Notices if the user's code overwrites parameters, as `load_state_dict` does. It misses `.data` and `assign=True`."""
+
+    def __init__(self, modules: Sequence[Any]) -> None:
+        self._known: list[tuple[str, Any, int, Any]] = []  # (name, parameter, its count of writes, a sample of it)
+        for path, layer in (pair for module in modules for pair in module.named_modules()):
+            if not getattr(layer, "max_norm", None):  # such an embedding shortens each row that it reads
+                for name, x in layer.named_parameters(path, recurse=False):
+                    if type(x) is sys.modules["torch"].nn.Parameter and not (x.is_inference() or x.is_meta or x.is_sparse):
+                        self._known.append((name, x, x._version, _sample(x)))
+
+    def overwritten(self) -> str:
+        """Return the name of a parameter that has changed by more than 1 %; '' if there is none."""
+        written = ((name, _sample(x), old) for name, x, writes, old in self._known if x._version != writes)
+        return next((name for name, new, old in written if new.shape != old.shape or new.dist(old) > 0.01 * old.norm()), "")
+
+
+def _sample(parameter: Any) -> Any:
+    return parameter.detach().flatten()[:: parameter.numel() // SAMPLE_SIZE + 1].to("cpu", copy=True).float()
 
 
 def _load_state(state: dict[str, Any], module: Any) -> None:

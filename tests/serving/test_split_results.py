@@ -100,6 +100,21 @@ def test_a_new_version_reaches_a_module_that_the_class_has_assigned_after_its_se
     assert engine.versions == ("2",) and torch.equal(later.weight, new.weight)
 
 
+@pytest.mark.parametrize("is_other", [True, False])
+def test_a_class_that_loads_a_checkpoint_into_its_followed_module_is_reported(is_other: bool) -> None:
+    net = torch.nn.Sequential(torch.nn.Embedding(3, 8, max_norm=0.1), torch.nn.Linear(8, 8))
+    later = copy.deepcopy(net)
+    engine = RecordEngine(SimpleNamespace(net=net), [net], "1", ReplicaSettings(model="m", follow="runs/a"))
+    net(torch.arange(3))
+    net[1].load_state_dict((torch.nn.Linear(8, 8) if is_other else later[1]).state_dict())
+    engine.step()
+    assert ("overwritten the run's weights in '1.weight'" in engine.trouble) == bool(engine.trouble) == is_other
+    torch.nn.init.normal_(later[1].weight)
+    engine.update("2", [later])
+    engine.step()
+    assert not engine.trouble
+
+
 @pytest.mark.parametrize("is_rebuilt", [True, False])
 def test_a_class_that_builds_its_followed_module_again_is_reported(is_rebuilt: bool) -> None:
     model = SimpleNamespace(net=(first := torch.nn.Linear(8, 8)))

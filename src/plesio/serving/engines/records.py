@@ -36,6 +36,9 @@ REBUILT = (
     "your class has replaced {} with a module that has other weights than the run's, so answers name a wrong version; "
     "build the module only once, in `setup`"
 )
+OVERWRITTEN = (
+    "your class has overwritten the run's weights in {!r}, so answers name a wrong version; load no checkpoint after `setup`"
+)
 _END = object()
 
 
@@ -82,7 +85,8 @@ class RecordEngine:
         self.model = model
         self.modules = modules
         self._attributes = self._checked = torch_modules.attributes(model)
-        self.trouble = ""  # why answers can come from other weights than those of their version
+        self._watch = torch_modules.ParameterWatch(modules if settings.follow else ())
+        self._rebuilt = self._overwritten = ""  # see `trouble`
         self.version = version
         self.settings = settings
         self._batched = work.BatchedFunction(lambda records: model.batch(records))
@@ -99,6 +103,11 @@ class RecordEngine:
     @property
     def versions(self) -> tuple[str, ...]:
         return (self.version,)
+
+    @property
+    def trouble(self) -> str:
+        """Why answers can come from other weights than those of their version."""
+        return self._rebuilt or (self._overwritten and OVERWRITTEN.format(self._overwritten))
 
     @property
     def busy(self) -> bool:
@@ -166,6 +175,7 @@ class RecordEngine:
                     torch_modules.copy_version(new, target)
             self._checked = {}
             self._on_switch()
+            self._watch, self._overwritten = torch_modules.ParameterWatch(self.modules), ""
         outputs = self._submit_postponed()
         outputs += self._run_batch(records) if (records := self._runnable_records()) else []
         for stream in self._runnable_streams():
@@ -174,6 +184,7 @@ class RecordEngine:
         self._close_cancelled()
         if self.settings.follow:
             self._check_replacements()
+            self._overwritten = self._overwritten or self._watch.overwritten()
         return outputs
 
     def _check_replacements(self) -> None:
@@ -183,7 +194,7 @@ class RecordEngine:
             known = set(map(id, self._attributes.values()))
             new = ((name, x) for name, x in self._checked.items() if name in self._attributes and id(x) not in known)
             wrong = [name for name, x in new if torch_modules.has_other_weights(x, self._attributes[name])]
-            self.trouble = REBUILT.format(wrong[0]) if wrong else ""
+            self._rebuilt = REBUILT.format(wrong[0]) if wrong else ""
 
     def close(self) -> None:
         for id in list(self._streams):
