@@ -71,17 +71,22 @@ class ParameterWatch:
     """Notices if the user's code overwrites parameters, as `load_state_dict` does. It misses `.data` and `assign=True`."""
 
     def __init__(self, modules: Sequence[Any]) -> None:
-        self._known: list[tuple[str, Any, int, Any]] = []  # (name, parameter, its count of writes, a sample of it)
-        for path, layer in (pair for module in modules for pair in module.named_modules()):
-            if not getattr(layer, "max_norm", None):  # such an embedding shortens each row that it reads
-                for name, x in layer.named_parameters(path, recurse=False):
-                    if type(x) is sys.modules["torch"].nn.Parameter and not (x.is_inference() or x.is_meta or x.is_sparse):
-                        self._known.append((name, x, x._version, _sample(x)))
+        layers = (layer for module in modules for layer in module.modules())
+        # an embedding with `max_norm` shortens each row that it reads
+        limited = {id(x) for one in layers if isinstance(vars(one).get("max_norm"), int | float) for x in one.parameters()}
+        named = (pair for module in modules for pair in module.named_parameters())
+        self._known = [(name, x, x._version, _sample(x)) for name, x in named if id(x) not in limited and _is_plain(x)]
 
     def overwritten(self) -> str:
         """Return the name of a parameter that has changed by more than 1 %; '' if there is none."""
         written = ((name, _sample(x), old) for name, x, writes, old in self._known if x._version != writes)
         return next((name for name, new, old in written if new.shape != old.shape or new.dist(old) > 0.01 * old.norm()), "")
+
+
+def _is_plain(x: Any) -> bool:
+    torch = sys.modules["torch"]
+    is_dense = type(x) in (torch.Tensor, torch.nn.Parameter) and x.layout == torch.strided
+    return is_dense and x.is_floating_point() and not (x.is_inference() or x.is_meta)
 
 
 def _sample(parameter: Any) -> Any:

@@ -105,6 +105,20 @@ def test_a_server_warns_of_a_tokenizer_with_another_size(tmp_path: Path, size: i
     assert ("check --tokenizer" in loading.load(ReplicaSettings(model=folder, tokenizer=folder)).warning) == warns
 
 
+@pytest.mark.parametrize(
+    ("count", "size", "end", "warns"),
+    [
+        (49_152, 50_257, 50_256, True),  # SmolLM2's tokenizer for GPT-2
+        (30_522, 50_257, None, True),  # BERT's
+        (50_295, 51_200, [50_256], False),  # Phi-2 pads its vocabulary
+        (259, 384, 50_256, False),  # a small GPT-2 has kept the default end token
+    ],
+)
+def test_a_tokenizer_of_a_similar_size_is_told_from_padding(count: int, size: int, end: Any, warns: bool) -> None:
+    config, settings = SimpleNamespace(vocab_size=size, eos_token_id=end), ReplicaSettings(model="m", tokenizer="t")
+    assert bool(loading._tokenizer_warning(range(count), config, settings)) == warns
+
+
 def test_a_server_says_that_it_guesses_the_pooling_of_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tiny.save(tmp_path, "bert", kind="")
     monkeypatch.setattr(loading, "_folder", lambda _: contextlib.nullcontext(folder))

@@ -113,6 +113,22 @@ def test_a_class_that_loads_a_checkpoint_into_its_followed_module_is_reported(is
     engine.update("2", [later])
     engine.step()
     assert not engine.trouble
+    torch.nn.init.normal_(net[1].weight)
+    engine.step()
+    engine.update("3", [later])
+    engine.step()
+    assert bool(engine.trouble) == is_other  # a class that does it again gets a lasting warning
+
+
+def test_unusual_parameters_cause_no_warning_and_no_error() -> None:
+    net = torch.nn.Sequential(torch.nn.Linear(8, 3), torch.nn.Embedding(3, 8, max_norm=0.1))
+    net[0].weight = net[1].weight
+    net[0].register_buffer("max_norm", torch.ones(2))
+    net.sparse, net.complex = torch.nn.Parameter(torch.eye(2).to_sparse()), torch.nn.Parameter(torch.tensor([1j]))
+    engine = RecordEngine(SimpleNamespace(net=net), [net], "1", ReplicaSettings(model="m", follow="runs/a"))
+    net[1](torch.arange(3))
+    engine.step()
+    assert not engine.trouble
 
 
 @pytest.mark.parametrize("is_rebuilt", [True, False])

@@ -175,10 +175,14 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
 
 
 def _tokenizer_warning(tokenizer: Any, config: Any, settings: ReplicaSettings) -> str:
-    size = getattr(config, "vocab_size", 0)
-    if not (settings.tokenizer and size) or size / 2 <= len(tokenizer) <= size:  # many models pad their vocabulary
+    """Many models pad their vocabulary, but only a little, and their end token is never in the padding."""
+    if not (settings.tokenizer and (size := getattr(config, "vocab_size", 0))):
         return ""
-    return f"warning: the tokenizer has {len(tokenizer)} tokens, but the model has {size}; check --tokenizer"
+    count, ends = len(tokenizer), getattr(config, "eos_token_id", None)
+    lacks_end = any(count <= x < size for x in (ends if isinstance(ends, list) else [ends or 0]))
+    if 0 <= size - count <= min(size / 2, max(1024, size / 10)) and not lacks_end:
+        return ""
+    return f"warning: the tokenizer has {count} tokens, but the model has {size}; check --tokenizer"
 
 
 def _layers_warning(config: Any, unused: list[str], settings: ReplicaSettings) -> str:

@@ -252,6 +252,36 @@ def test_a_swap_of_two_lines_in_a_large_frozen_parameter_is_noticed(
     assert ("has slightly changed the frozen parameter" in capsys.readouterr().err) == (dtype == torch.bfloat16)
 
 
+@pytest.mark.parametrize("values", [torch.arange(1000), torch.full((256, 256), -torch.inf).triu(1)], ids=["int", "mask"])
+def test_a_swap_of_neighbours_in_a_frozen_table_is_noticed(values: torch.Tensor) -> None:
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model.table = nn.Parameter(values.clone(), requires_grad=False)
+    (replica := Replica([model], [optimizer], None)).keep_state()
+    replica.check_frozen()
+    model.table.data[[7, 8]] = values[[8, 7]]
+    with pytest.raises(UserError, match="changes the frozen"):
+        replica.check_frozen()
+
+
+@pytest.mark.parametrize(("change", "warns"), [(0.0, False), (0.05, True)])
+def test_a_roll_back_may_undo_the_rounding_errors_of_a_merge(
+    change: float, warns: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model, generator = nn.Linear(2, 1), torch.Generator().manual_seed(0)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    first, adapter = torch.randn(2, 64, 64, generator=generator).bfloat16()
+    model.table = nn.Parameter(first.clone(), requires_grad=False)
+    (replica := Replica([model], [optimizer], None)).keep_state()
+    model.table.data.add_(adapter / 4).sub_(adapter / 4).add_(change * adapter)
+    assert not torch.equal(model.table, first)
+    replica.frozen.before_load(lineage=2, synchronous=True)
+    model.table.data.copy_(first)
+    replica.keep_state()
+    replica.frozen.report_undone()
+    assert ("a fault has set the run back" in capsys.readouterr().err) == warns
+
+
 @pytest.mark.parametrize("due", [False, True])
 def test_a_replay_does_not_repeat_a_change_of_frozen_parameters_between_epochs(due: bool) -> None:
     outer = train([first := Learner(0, Everything())], LocalSGD(every=1), rounds=0)

@@ -31,19 +31,27 @@ def average(
     if not 0 <= rank < parties or step < 0 or not weight > 0:
         raise UserError(f"average needs a rank from 0 to {parties - 1}, a step of at least 0, and a weight above 0")
     check_timeout(timeout)
-    value, store_s = _plain(value), None if timeout is None else max(timeout, STORE_S)
+    value = _plain(value)
     keys = [f"average/{name}/{parties}/{other}" for other in range(parties)]
     first = client.put((value, weight), key=f"{keys[rank]}/{step}")
-    if (stored := first.result(store_s)) is None or not _equal(tuple(stored), (value, weight)):
+    if (stored := _stored(name, first, timeout)) is None or not _equal(tuple(stored), (value, weight)):
         raise UserError(f"rank {rank} has given {name!r} another value in step {step} before; use a new name or a new step")
     reached = client.counter(keys[rank])  # one more than the party's highest step
     while (old := reached.get()) <= step and not reached.compare_and_set(old, step + 1):
         pass
     _wait(name, [client.counter(key) for key in keys], step, timeout)
-    found = [future.result(store_s) for future in [client.put(None, key=f"{key}/{step}") for key in keys]]
+    found = [_stored(name, future, timeout) for future in [client.put(None, key=f"{key}/{step}") for key in keys]]
     if any(pair is None for pair in found):
         raise UserError(f"a party of {name!r} has skipped step {step}, or its value is too old; use a new name")
     return _mean(*zip(*found, strict=True))
+
+
+def _stored(name: str, future: Future, timeout: float | None) -> Any:
+    try:
+        return future.result(None if timeout is None else max(timeout, STORE_S))
+    except TimeoutError:
+        why = "all slots are busy, or the pool does not answer"
+        raise TimeoutError(f"the average {name!r} waits for a slot that stores its value: {why}; call it again") from None
 
 
 def _wait(name: str, counters: list[Counter], step: int, timeout: float | None) -> None:

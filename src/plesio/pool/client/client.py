@@ -297,8 +297,8 @@ class Client(AsyncExecutor):
 
         `value`: a number, an array, a tensor, or a dict or list of them. `step`: raise it each time that you reuse `name`.
         A task that is run again gets the same mean, but it must pass the same value and weight.
-        Raises TimeoutError if another party is `timeout` seconds late, or if no slot is free to store the values for that
-        time, but at least for 10 s. If the connection breaks, the call can take longer.
+        Raises TimeoutError if another party is `timeout` seconds late. The pool gets the same time to store each value, but
+        at least 10 s. If the connection breaks, the call can take longer.
         """
         return average(self, name, value, rank, parties, step, weight, timeout)
 

@@ -87,6 +87,7 @@ class RecordEngine:
         self._attributes = self._checked = torch_modules.attributes(model)
         self._watch = torch_modules.ParameterWatch(modules if settings.follow else ())
         self._rebuilt = self._overwritten = ""  # see `trouble`
+        self._has_recovered = False  # whether a new version has replaced weights that the class had overwritten
         self.version = version
         self.settings = settings
         self._batched = work.BatchedFunction(lambda records: model.batch(records))
@@ -175,7 +176,9 @@ class RecordEngine:
                     torch_modules.copy_version(new, target)
             self._checked = {}
             self._on_switch()
-            self._watch, self._overwritten = torch_modules.ParameterWatch(self.modules), ""
+            self._watch = torch_modules.ParameterWatch(self.modules)
+            if self._overwritten and not self._has_recovered:  # the second time, the class will do it with each version
+                self._overwritten, self._has_recovered = "", True
         outputs = self._submit_postponed()
         outputs += self._run_batch(records) if (records := self._runnable_records()) else []
         for stream in self._runnable_streams():

@@ -63,7 +63,7 @@ class FrozenParameters:
             # an embedding with `max_norm` shortens each row that it reads, which does not change the model's results
             limited = {id(x.weight) for m in self._models for x in m.modules() if isinstance(x, EMBEDDINGS) and x.max_norm}
             self._sizes = {name: buffers.measure(x) for name, x in frozen.items() if id(x) not in limited}
-        self._undone += [name for name, lines in self._replaced.items() if self._distance(name, lines) > NEGLIGIBLE]
+        self._undone += [name for name, lines in self._replaced.items() if self._is_far(name, lines)]
         self._replaced, self._steps = {}, 0
 
     def count_step(self) -> None:
@@ -95,10 +95,15 @@ class FrozenParameters:
         """Return whether a parameter has changed, even if its checksum has not: that ignores the order of its values."""
         return self._distance(name, _line_sums(self._kept[name])) > NEGLIGIBLE
 
+    def _is_far(self, name: str, lines: Tensor) -> bool:
+        """Return whether the `_distance` exceeds the rounding error of an adapter that was merged and removed."""
+        precision = torch.finfo(self._kept[name].dtype).eps if self._kept[name].is_floating_point() else 0.0
+        return self._distance(name, lines) > max(NEGLIGIBLE, precision)
+
     def _distance(self, name: str, lines: Tensor) -> float:
         """Estimate how far a tensor with these `_line_sums` is from the loaded parameter, as a share of its norm."""
         norm = self._sizes[name][1]
-        if not math.isfinite(norm):  # as for a mask with -inf
+        if not (math.isfinite(norm) and lines.is_floating_point()):  # a mask with -inf, or integers
             return 0.0 if buffers.is_same(lines, self._lines[name]) else math.inf
         return float((lines - self._lines[name]).norm()) / math.sqrt(2) / max(norm, sys.float_info.min)
 
@@ -134,10 +139,11 @@ class FrozenParameters:
 def _line_sums(tensor: Tensor) -> Tensor:
     """Write a tensor's numbers into rows of COLUMNS numbers. Return the sums of all columns, and those of all rows."""
     real = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
-    wide = torch.float64 if real.dtype == torch.float64 else torch.float32
+    wide = (torch.float64 if real.dtype == torch.float64 else torch.float32) if real.is_floating_point() else torch.int64
     columns, rows = real.new_zeros(COLUMNS, dtype=wide), []
-    for piece in real.reshape(-1).split(ROWS * COLUMNS):
-        table = torch.nn.functional.pad(piece.to(wide), (0, -len(piece) % COLUMNS)).view(-1, COLUMNS)
+    for piece in torch.split(real.reshape(-1), ROWS * COLUMNS):
+        finite = piece.to(wide).nan_to_num(nan=1.0, posinf=2.0, neginf=-2.0)
+        table = torch.nn.functional.pad(finite, (0, -len(piece) % COLUMNS)).view(-1, COLUMNS)
         columns += table.sum(0)
         rows.append(table.sum(1))
     return torch.cat([columns, *rows]).cpu()
