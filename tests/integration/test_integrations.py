@@ -138,6 +138,13 @@ def test_lightning_without_a_validation_trains_each_batch_once_in_each_epoch(tmp
 
 
 @pytest.mark.slow
+def test_lightning_trains_the_batches_of_a_learner_that_dies_at_the_end_of_the_last_epoch(tmp_path: Path) -> None:
+    outputs = train(tmp_path, "lightning_epochs.py", "kill", "last", strategy="async")
+    assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([3.0] * 13, abs=0.1)
+    assert outputs[0].count("validates") == 3 and "validates 39 at rate 0.0" in outputs[0]
+
+
+@pytest.mark.slow
 def test_lightning_trains_each_batch_of_its_reloaded_loaders_once_despite_a_kill(tmp_path: Path) -> None:
     train(tmp_path, "lightning_epochs.py", "kill", "reload", strategy="async")
     assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([1.0] * 39, abs=0.1)

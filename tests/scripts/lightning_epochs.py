@@ -1,6 +1,7 @@
 """Train three epochs with Lightning, without a validation. Each sample has a weight, which counts how often it was trained.
 
 With `kill`, the second learner holds a batch until the first one has had its last batch of the epoch. It then dies for good.
+With `last`, that happens in the last epoch. The learning rate falls to 0 after that epoch, and each epoch has a validation.
 With `reload`, each epoch has a new loader, and samples of its own.
 With `two`, there is a second loader, and the second learner waits until the first one has had its share of an epoch.
 """
@@ -18,6 +19,7 @@ from chaos.waiting import wait_for
 from plesio.integrations.lightning import PlesioStrategy
 
 SAMPLES, KILLS, RELOADS = 13, "kill" in sys.argv, int("reload" in sys.argv)
+LAST = "last" in sys.argv
 strategy = PlesioStrategy()
 run = strategy.run
 if run.index == 1 and Path("holds").exists():
@@ -37,23 +39,30 @@ class Model(lightning.LightningModule):
         if "two" in sys.argv:
             batch = batch[0]
             wait_for(lambda: run.index == 0 or Path("ended").exists(), "the first learner's last batch")
-        if KILLS and run.index == 1:
+        kills = KILLS and (self.current_epoch == 2 or not LAST)
+        if kills and run.index == 1:
             Path("holds").touch()
             wait_for(Path("ended").exists, "the first learner's last batch")
             os.kill(os.getpid(), signal.SIGKILL)
-        if KILLS:
+        if kills:
             wait_for(Path("holds").exists, "the second learner's batch")
         return -self.counts[batch].sum()
 
     def on_train_batch_end(self, *_):
-        if self.trainer.is_last_batch:
+        if self.trainer.is_last_batch and (self.current_epoch == 2 or not LAST):
             Path("ended").touch()
 
     def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 1.0)
+        optimizer = torch.optim.SGD(self.parameters(), 1.0)
+        return ([optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.0)]) if LAST else optimizer
+
+
+class ValidatedModel(Model):
+    def validation_step(self, batch, index):
+        print(f"validates {self.counts.sum().item():.0f} at rate {self.trainer.optimizers[0].param_groups[0]['lr']}")
 
 
 lightning.Trainer(
     max_epochs=3, strategy=strategy, logger=False, enable_checkpointing=False, enable_progress_bar=False,
-    reload_dataloaders_every_n_epochs=RELOADS,
-).fit(Model())  # fmt: skip
+    reload_dataloaders_every_n_epochs=RELOADS, num_sanity_val_steps=0,
+).fit(ValidatedModel() if LAST else Model(), val_dataloaders=DataLoader([0]) if LAST else None)  # fmt: skip

@@ -25,7 +25,7 @@ from plesio.integrations.lightning_callbacks import (
     set_batches,
     set_counters,
 )
-from plesio.integrations.lightning_loader import EpochLoader
+from plesio.integrations.lightning_loader import EpochLoader, LastEpoch
 from plesio.processes import logs
 from plesio.training.followers.shared import try_lock
 from plesio.training.prepared.schedules import followers, set_scale
@@ -171,6 +171,7 @@ class PlesioStrategy(SingleDeviceStrategy):
             on_train_batch_start=lambda *_: self._catch_up(trainer),
         )  # fmt: skip
         trainer.callbacks.insert(0, before_others)
+        LastEpoch(trainer, lambda: self._loaders, self._add_batch).attach()
         self._callbacks = SharedCallbacks(self.run, trainer)
         # With `max_steps`, a schedule counts one learner's steps; otherwise it counts all learners' steps.
         scale = self.run.script.learners if trainer.max_steps > 0 else 1

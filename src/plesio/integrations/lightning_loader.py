@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import islice
 from typing import Any
 
 import torch
@@ -32,6 +34,7 @@ class EpochLoader:
         self._is_new = True  # whether `_divided` does not use `_loader` yet
         self._pass: Any = None  # the iterator over the batches of the epoch under way
         self._ended = False  # the last result of `at_end`
+        self._found: list[Any] = []  # the batch that `goes_on` has taken from the pass
         self._again = False  # whether `complete` found a batch that is free again; the next loop begins with it
 
     def __getattr__(self, name: str) -> Any:
@@ -58,7 +61,11 @@ class EpochLoader:
         if batches is not None and isinstance(self._divided, SplitLoader):
             self._divided.warns_of_break = False
         self._pass = iter(self._divided)
-        yield from self._pass
+        with closing(self._pass):
+            for batch in self._pass:
+                yield batch
+                while self._found:
+                    yield self._found.pop()
 
     def reload(self, loader: Any) -> None:
         """Take the batches of the next epochs from this loader."""
@@ -98,13 +105,62 @@ class EpochLoader:
         self._ended = bool(getattr(self._divided, "last", False)) and not self._again
         return self._ended
 
-    def complete(self) -> None:
-        """After the last batch of an epoch, wait until the model contains the batches of all learners."""
-        if not self._ended:
-            return
+    @property
+    def has_ended(self) -> bool:
+        """Whether this learner has had its last batch for now, and has not waited for the other learners yet."""
+        return self._ended
+
+    def goes_on(self) -> bool:
+        """Wait for the other learners' batches. If one of these learners dies, return True; the loop then gets its batch."""
         self._ended = False
         with torch.inference_mode(False):  # in Lightning's inference mode, the model could not change
-            for _ in self._pass:  # waits for the other learners; yields a batch only if one of them has died
-                self._again = True
-                self._pass.close()
-                self._divided.keep_epoch()
+            self._found = list(islice(self._pass, 1))
+        return bool(self._found)
+
+    def complete(self) -> None:
+        """After the last batch of an epoch, wait for the others. Leave a dead learner's batches to the next epoch."""
+        if self._ended and self.goes_on():
+            self._found, self._again = [], True
+            self._pass.close()
+            self._divided.keep_epoch()
+
+
+class LastEpoch:
+    """Continues the last epoch if a learner dies after this one has had its last batch. No later epoch could train the rest.
+
+    Lightning has no hook between `on_train_batch_end` and the validation, so this wraps two methods of its loop.
+    `loaders`: returns the training loaders. `add_batch`: lets the loop take one batch more than it has planned.
+    """
+
+    def __init__(self, trainer: Any, loaders: Callable[[], list[EpochLoader]], add_batch: Callable[[Any], None]) -> None:
+        self._trainer, self._loaders, self._add_batch = trainer, loaders, add_batch
+        self._postponed = False  # whether the schedulers with the interval "epoch" still have to step
+
+    def attach(self) -> None:
+        loop = self._trainer.fit_loop.epoch_loop
+        self._update, loop.update_lr_schedulers = loop.update_lr_schedulers, self._update_schedulers
+        self._end, loop.on_advance_end = loop.on_advance_end, self._after_batch
+
+    def _may_go_on(self) -> bool:
+        trainer, loaders = self._trainer, self._loaders()
+        lasts = (trainer.max_epochs or 0) - 1, *(x.swa_end for x in trainer.callbacks if hasattr(x, "swa_end"))
+        stops = trainer.should_stop or 0 < trainer.max_steps <= trainer.global_step
+        return len(loaders) == 1 and loaders[0].has_ended and trainer.current_epoch in lasts and not stops
+
+    def _update_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
+        """Keep the last epoch's learning rate until that epoch is complete; many schedules end at 0."""
+        if interval == "epoch" and not update_plateau_schedulers and self._may_go_on():
+            self._postponed = True
+        else:
+            self._update(interval, update_plateau_schedulers=update_plateau_schedulers)
+
+    def _after_batch(self, *args: Any) -> None:
+        trainer, postponed, self._postponed = self._trainer, self._postponed, False
+        if self._may_go_on() and self._loaders()[0].goes_on():
+            progress = trainer.fit_loop.epoch_loop.batch_progress
+            progress.is_last_batch = False
+            if progress.current.ready >= trainer.num_training_batches:
+                self._add_batch(trainer.fit_loop)
+        elif postponed:
+            self._update("epoch", update_plateau_schedulers=False)
+        self._end(*args)

@@ -129,7 +129,8 @@ class FrozenParameters:
                     f"the script changes the frozen parameter {shown!r}, but learners only "
                     "synchronize buffers and the parameters of an optimizer. If it is a counter, a statistic or a codebook, "
                     "make it a buffer with `register_buffer`. Only if it belongs to a target network that follows the "
-                    "model, give it to the optimizer, too: an optimizer does not change parameters without gradients"
+                    "model, give it to the optimizer, too: an optimizer does not change parameters without gradients. "
+                    "Both corrections change the model, so start a new run instead of resuming this one"
                 )
             if not self._warned:
                 self._warned = True
