@@ -2,6 +2,7 @@
 
 With `kill`, the second learner holds a batch until the first one has had its last batch of the epoch. It then dies for good.
 With `last`, that happens in the last epoch. The learning rate falls to 0 after that epoch, and each epoch has a validation.
+With `manual`, the script steps the optimizer and the scheduler. With `restart`, the first learner dies in its first batch.
 With `reload`, each epoch has a new loader, and samples of its own.
 With `two`, there is a second loader, and the second learner waits until the first one has had its share of an epoch.
 """
@@ -19,7 +20,7 @@ from chaos.waiting import wait_for
 from plesio.integrations.lightning import PlesioStrategy
 
 SAMPLES, KILLS, RELOADS = 13, "kill" in sys.argv, int("reload" in sys.argv)
-LAST = "last" in sys.argv
+LAST, ACCUMULATED = "last" in sys.argv, 20 if "accumulate" in sys.argv else 1
 strategy = PlesioStrategy()
 run = strategy.run
 if run.index == 1 and Path("holds").exists():
@@ -46,7 +47,7 @@ class Model(lightning.LightningModule):
             os.kill(os.getpid(), signal.SIGKILL)
         if kills:
             wait_for(Path("holds").exists, "the second learner's batch")
-        return -self.counts[batch].sum()
+        return -self.counts[batch].sum() * ACCUMULATED
 
     def on_train_batch_end(self, *_):
         if self.trainer.is_last_batch and (self.current_epoch == 2 or not LAST):
@@ -58,11 +59,31 @@ class Model(lightning.LightningModule):
 
 
 class ValidatedModel(Model):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = "manual" not in sys.argv
+
+    def training_step(self, batch, index):
+        if "restart" in sys.argv and run.index == 0 and not Path("restarted").exists():
+            Path("restarted").touch()
+            wait_for(Path("trains").exists, "the second learner's first step")
+            os.kill(os.getpid(), signal.SIGKILL)
+        if run.index == 1 and self.global_step:
+            Path("trains").touch()
+        loss = super().training_step(batch, index)
+        if self.automatic_optimization:
+            return loss
+        self.optimizers().zero_grad()
+        self.manual_backward(loss)
+        self.optimizers().step()
+        if self.trainer.is_last_batch:
+            self.lr_schedulers().step()
+
     def validation_step(self, batch, index):
         print(f"validates {self.counts.sum().item():.0f} at rate {self.trainer.optimizers[0].param_groups[0]['lr']}")
 
 
 lightning.Trainer(
     max_epochs=3, strategy=strategy, logger=False, enable_checkpointing=False, enable_progress_bar=False,
-    reload_dataloaders_every_n_epochs=RELOADS, num_sanity_val_steps=0,
+    reload_dataloaders_every_n_epochs=RELOADS, num_sanity_val_steps=0, accumulate_grad_batches=ACCUMULATED,
 ).fit(ValidatedModel() if LAST else Model(), val_dataloaders=DataLoader([0]) if LAST else None)  # fmt: skip

@@ -97,15 +97,16 @@ def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
     groups = [(o, x) for o in trainer.optimizers for x in o.param_groups if automatic or "initial_lr" not in x]
     before = [(optimizer, group, group["lr"]) for optimizer, group in groups if "lr" in group]
     positions = [(scheduler, getattr(scheduler, "last_epoch", None)) for scheduler in followers()]
+    update = loop.update_lr_schedulers  # LastEpoch wraps this method, too
 
     def undo(*args: Any, **kwargs: Any) -> None:
-        del loop.update_lr_schedulers
+        loop.update_lr_schedulers = update
         stepped = [x.optimizer for x, position in positions if getattr(x, "last_epoch", None) != position]
         for optimizer, group, rate in before:
             if optimizer not in stepped:
                 group["lr"] = rate
         then()
-        loop.update_lr_schedulers(*args, **kwargs)
+        update(*args, **kwargs)
 
     loop.update_lr_schedulers = undo
 

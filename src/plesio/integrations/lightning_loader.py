@@ -128,24 +128,33 @@ class EpochLoader:
 class LastEpoch:
     """Continues the last epoch if a learner dies after this one has had its last batch. No later epoch could train the rest.
 
-    Lightning has no hook between `on_train_batch_end` and the validation, so this wraps two methods of its loop.
+    Lightning has no hook between `on_train_batch_end` and the validation, so this wraps methods of its loop.
     `loaders`: returns the training loaders. `add_batch`: lets the loop take one batch more than it has planned.
     """
 
     def __init__(self, trainer: Any, loaders: Callable[[], list[EpochLoader]], add_batch: Callable[[Any], None]) -> None:
         self._trainer, self._loaders, self._add_batch = trainer, loaders, add_batch
         self._postponed = False  # whether the schedulers with the interval "epoch" still have to step
+        self._rates: list[tuple[dict[str, Any], float]] = []  # with manual optimization: each group's rate before the batch
 
     def attach(self) -> None:
         loop = self._trainer.fit_loop.epoch_loop
+        self._advance, loop.advance = loop.advance, self._train_batch
         self._update, loop.update_lr_schedulers = loop.update_lr_schedulers, self._update_schedulers
         self._end, loop.on_advance_end = loop.on_advance_end, self._after_batch
 
+    def _train_batch(self, *args: Any) -> None:
+        if not self._trainer.lightning_module.automatic_optimization:  # the script may step its scheduler in the last batch
+            groups = (group for optimizer in self._trainer.optimizers for group in optimizer.param_groups)
+            self._rates = [(group, group["lr"]) for group in groups if isinstance(group.get("lr"), float)]
+        self._advance(*args)
+
     def _may_go_on(self) -> bool:
         trainer, loaders = self._trainer, self._loaders()
-        lasts = (trainer.max_epochs or 0) - 1, *(x.swa_end for x in trainer.callbacks if hasattr(x, "swa_end"))
+        averaged = (x.swa_end + 1 for x in trainer.callbacks if hasattr(x, "swa_end"))  # SWA can add an epoch without steps
+        counts = trainer.max_epochs, trainer.strategy.run.script.epochs, *averaged
         stops = trainer.should_stop or 0 < trainer.max_steps <= trainer.global_step
-        return len(loaders) == 1 and loaders[0].has_ended and trainer.current_epoch in lasts and not stops
+        return len(loaders) == 1 and loaders[0].has_ended and trainer.current_epoch + 1 in counts and not stops
 
     def _update_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
         """Keep the last epoch's learning rate until that epoch is complete; many schedules end at 0."""
@@ -155,12 +164,20 @@ class LastEpoch:
             self._update(interval, update_plateau_schedulers=update_plateau_schedulers)
 
     def _after_batch(self, *args: Any) -> None:
-        trainer, postponed, self._postponed = self._trainer, self._postponed, False
+        postponed, self._postponed = self._postponed, False
         if self._may_go_on() and self._loaders()[0].goes_on():
-            progress = trainer.fit_loop.epoch_loop.batch_progress
-            progress.is_last_batch = False
-            if progress.current.ready >= trainer.num_training_batches:
-                self._add_batch(trainer.fit_loop)
+            self._continue()
         elif postponed:
             self._update("epoch", update_plateau_schedulers=False)
         self._end(*args)
+
+    def _continue(self) -> None:
+        """Undo what Lightning and the script have done because of the last batch."""
+        trainer, progress = self._trainer, self._trainer.fit_loop.epoch_loop.batch_progress
+        progress.is_last_batch = False
+        if progress.current.ready >= trainer.num_training_batches:
+            self._add_batch(trainer.fit_loop)
+        for group, rate in self._rates:
+            group["lr"] = rate
+        for optimizer in trainer.optimizers if trainer.lightning_module.automatic_optimization else ():
+            optimizer.zero_grad()  # with accumulation, Lightning would keep the applied gradients until its group ends
