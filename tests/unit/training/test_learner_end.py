@@ -170,6 +170,19 @@ def test_a_preempted_learner_counts_the_step_that_its_model_contains(learner: Le
     assert [(part.tokens, part.ended) for part in work if part.ended] == [(8, {(0, 7)})]
 
 
+@pytest.mark.parametrize("learner", [0], indirect=True, ids=["deltas"])
+@pytest.mark.parametrize("fault", ["joins again", "has lost its unit"])
+def test_a_preempted_learner_also_ends_if_it_discards_its_step(learner: Learner, fault: str) -> None:
+    engine = learner.engine
+    engine.participant.units.begin((0, 7))
+    if fault == "joins again":
+        learner.give(e.Rejoin("a", 1))
+    engine.participant.units.lost = fault == "has lost its unit"
+    engine.request_exit()
+    with pytest.raises(SystemExit):
+        engine.step(8, None, ends_unit=True)
+
+
 def test_a_learner_that_leaves_before_the_step_of_a_unit_does_not_count_the_unit(learner: Learner) -> None:
     engine = learner.engine
     engine.participant.units.begin((0, 7))

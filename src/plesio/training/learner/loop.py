@@ -279,6 +279,8 @@ class LearnerEngine:
             self._finish()
         elif units.lost or participant.rejoins != rejoins:
             self.replica.discard_steps()
+            if leaving is not None:
+                raise leaving
         else:
             if not weight:
                 ended, begun = units.count_step() if ends_unit else ([], units.working)
