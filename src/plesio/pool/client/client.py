@@ -296,9 +296,7 @@ class Client(AsyncExecutor):
         """Return the weighted mean of all callers' values. Each caller has its own `rank`, from 0 to `parties` - 1.
 
         `value`: a number, an array, a tensor, or a dict or list of them. `step`: raise it each time that you reuse `name`.
-        A task that is run again gets the same mean, but it must pass the same value and weight.
-        Raises TimeoutError if another party is `timeout` seconds late. The pool gets the same time to store each value, but
-        at least 10 s. If the connection breaks, the call can take longer.
+        A repeated task must pass the same value. Raises TimeoutError after `timeout` seconds, or later if the pool is slow.
         """
         return average(self, name, value, rank, parties, step, weight, timeout)
 
