@@ -142,7 +142,9 @@ def test_lightning_without_a_validation_trains_each_batch_once_in_each_epoch(tmp
 def test_lightning_trains_the_batches_of_a_learner_that_dies_at_the_end_of_the_last_epoch(tmp_path: Path, case: str) -> None:
     outputs = train(tmp_path, "lightning_epochs.py", "kill", "last", case, strategy="async")
     assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([3.0] * 13, abs=0.1)
-    assert outputs[0].count("validates") == 3 and "validates 39 at rate 0.0" in outputs[0]
+    assert outputs[0].count("validates") == 3 and "validates 39" in outputs[0]
+    if case != "manual":  # that script steps its scheduler after each last batch, and the fault decides how many there are
+        assert "validates 39 at rate 0.0" in outputs[0]
 
 
 @pytest.mark.slow
