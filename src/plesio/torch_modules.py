@@ -6,6 +6,7 @@ import contextlib
 import copy
 import functools
 import inspect
+import random
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from types import CodeType
@@ -13,6 +14,7 @@ from typing import Any
 
 Named = dict[str, Any]  # a name such as 'self.model' -> a torch module
 SAMPLE_SIZE = 61  # ParameterWatch keeps this many numbers of each parameter
+DRAWN = 2  # it compares this many random parameters in each check
 
 
 def attributes(model: Any) -> Named:
@@ -68,19 +70,31 @@ def has_other_weights(new: Any, module: Any) -> bool:
 
 
 class ParameterWatch:
-    """Notices if the user's code overwrites parameters, as `load_state_dict` does. It misses `.data` and `assign=True`."""
+    """Notices if the user's code overwrites parameters, as `load_state_dict` does, or replaces them.
+
+    torch does not count a write to `.data`. So each check also compares a few random parameters.
+    """
 
     def __init__(self, modules: Sequence[Any]) -> None:
         layers = (layer for module in modules for layer in module.modules())
         # an embedding with `max_norm` shortens each row that it reads
         limited = {id(x) for one in layers if isinstance(vars(one).get("max_norm"), int | float) for x in one.parameters()}
-        named = (pair for module in modules for pair in module.named_parameters())
-        self._known = [(name, x, x._version, _sample(x)) for name, x in named if id(x) not in limited and _is_plain(x)]
+        named = ((module, name, x) for module in modules for name, x in module.named_parameters())
+        self._known = [(*one, x._version, _sample(x)) for one in named if id(x := one[2]) not in limited and _is_plain(x)]
+        self._random = random.Random()
 
     def overwritten(self) -> str:
         """Return the name of a parameter that has changed by more than 1 %; '' if there is none."""
-        written = ((name, _sample(x), old) for name, x, writes, old in self._known if x._version != writes)
-        return next((name for name, new, old in written if new.shape != old.shape or new.dist(old) > 0.01 * old.norm()), "")
+        drawn = self._random.sample(self._known, min(DRAWN, len(self._known)))
+        for module, name, _, _, old in (*(one for one in self._known if one[2]._version != one[3]), *drawn):
+            with contextlib.suppress(AttributeError):  # pruning and parametrizations rename a parameter
+                if _is_plain(now := module.get_parameter(name)) and _differs(_sample(now), old):
+                    return str(name)
+        return ""
+
+
+def _differs(new: Any, old: Any) -> bool:
+    return bool(new.shape != old.shape or new.dist(old) > 0.01 * old.norm())
 
 
 def _is_plain(x: Any) -> bool:

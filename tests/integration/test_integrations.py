@@ -148,6 +148,13 @@ def test_lightning_trains_the_batches_of_a_learner_that_dies_at_the_end_of_the_l
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("case", ["steady", "kill"])
+def test_lightning_warns_if_an_early_stop_leaves_the_batches_of_a_dead_learner(tmp_path: Path, case: str) -> None:
+    train(tmp_path, "lightning_epochs.py", case, "last", "stop", strategy="async")
+    assert ("has left some batches" in (tmp_path / "said").read_text()) == (case == "kill")
+
+
+@pytest.mark.slow
 def test_lightning_trains_each_batch_of_its_reloaded_loaders_once_despite_a_kill(tmp_path: Path) -> None:
     train(tmp_path, "lightning_epochs.py", "kill", "reload", strategy="async")
     assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([1.0] * 39, abs=0.1)

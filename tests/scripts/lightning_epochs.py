@@ -3,6 +3,7 @@
 With `kill`, the second learner holds a batch until the first one has had its last batch of the epoch. It then dies for good.
 With `last`, that happens in the last epoch. The learning rate falls to 0 after that epoch, and each epoch has a validation.
 With `manual`, the script steps the optimizer and the scheduler. With `restart`, the first learner dies in its first batch.
+With `stop`, the script stops the training in the third of four epochs.
 With `reload`, each epoch has a new loader, and samples of its own.
 With `two`, there is a second loader, and the second learner waits until the first one has had its share of an epoch.
 """
@@ -20,7 +21,7 @@ from chaos.waiting import wait_for
 from plesio.integrations.lightning import PlesioStrategy
 
 SAMPLES, KILLS, RELOADS = 13, "kill" in sys.argv, int("reload" in sys.argv)
-LAST, ACCUMULATED = "last" in sys.argv, 20 if "accumulate" in sys.argv else 1
+LAST, STOPS, ACCUMULATED = "last" in sys.argv, "stop" in sys.argv, 20 if "accumulate" in sys.argv else 1
 strategy = PlesioStrategy()
 run = strategy.run
 if run.index == 1 and Path("holds").exists():
@@ -53,6 +54,9 @@ class Model(lightning.LightningModule):
         if self.trainer.is_last_batch and (self.current_epoch == 2 or not LAST):
             Path("ended").touch()
 
+    def on_train_epoch_end(self):
+        self.trainer.should_stop |= STOPS and self.current_epoch == 2
+
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), 1.0)
         return ([optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.0)]) if LAST else optimizer
@@ -84,6 +88,6 @@ class ValidatedModel(Model):
 
 
 lightning.Trainer(
-    max_epochs=3, strategy=strategy, logger=False, enable_checkpointing=False, enable_progress_bar=False,
+    max_epochs=3 + STOPS, strategy=strategy, logger=False, enable_checkpointing=False, enable_progress_bar=False,
     reload_dataloaders_every_n_epochs=RELOADS, num_sanity_val_steps=0, accumulate_grad_batches=ACCUMULATED,
 ).fit(ValidatedModel() if LAST else Model(), val_dataloaders=DataLoader([0]) if LAST else None)  # fmt: skip

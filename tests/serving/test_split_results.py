@@ -120,6 +120,25 @@ def test_a_class_that_loads_a_checkpoint_into_its_followed_module_is_reported(is
     assert bool(engine.trouble) == is_other  # a class that does it again gets a lasting warning
 
 
+@pytest.mark.parametrize("way", ["assign", "data", "copy", "layer"])
+@pytest.mark.parametrize("is_other", [True, False])
+def test_a_class_that_replaces_followed_weights_in_another_way_is_reported(way: str, is_other: bool) -> None:
+    net = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(4)))
+    engine = RecordEngine(SimpleNamespace(net=net), [net], "1", ReplicaSettings(model="m", follow="runs/a"))
+    other = torch.nn.Linear(8, 8) if is_other else copy.deepcopy(net[3]).bfloat16()
+    if way == "assign":
+        net[3].load_state_dict(other.state_dict(), assign=True)
+    elif way == "data":
+        net[3].weight.data = other.weight.data
+    elif way == "copy":
+        net[3].weight.data.copy_(other.weight)
+    else:
+        net[3] = other
+    for _ in range(200):  # each step finds it with a probability of at least 1/4
+        engine.step()
+    assert ("overwritten the run's weights in '3." in engine.trouble) == bool(engine.trouble) == is_other
+
+
 def test_unusual_parameters_cause_no_warning_and_no_error() -> None:
     net = torch.nn.Sequential(torch.nn.Linear(8, 3), torch.nn.Embedding(3, 8, max_norm=0.1))
     net[0].weight = net[1].weight

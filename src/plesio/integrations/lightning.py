@@ -370,7 +370,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         if self._trained or (script := self.run.script) is None:
             return
         self._ignoring.close()
-        self._complete_epoch()
+        for loader in self._loaders:
+            loader.end()
         script.engine.settle()
         script.ends_alone = self.run.step < trainer.max_steps <= trainer.global_step
         self._trained = True

@@ -10,11 +10,17 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from plesio.processes import logs
 from plesio.training.prepared.dealt import DealtLoader
 from plesio.training.prepared.objects import prepare_loaders, replace_loader
 from plesio.training.prepared.order import first_batches, shares_sampler, with_copied_sampler
 from plesio.training.prepared.split import SplitLoader
 from plesio.training.run import Run
+
+UNTRAINED = (
+    "a fault near the end of an epoch has left some batches for the next epoch, but Lightning has stopped the training. "
+    "The last validation and checkpoint lack these batches, and the run's model may lack them, too"
+)
 
 
 class EpochLoader:
@@ -123,6 +129,12 @@ class EpochLoader:
             self._found, self._again = [], True
             self._pass.close()
             self._divided.keep_epoch()
+
+    def end(self) -> None:
+        """Complete the last epoch. Warn if it leaves batches, as when `EarlyStopping` ends it."""
+        self.complete()
+        if self._again and not self._run.finished:
+            logs.warn(UNTRAINED)
 
 
 class LastEpoch:
