@@ -65,7 +65,7 @@ class Learner:
 
     @property
     def version(self) -> int:
-        """How many merged rounds the model contains. With strategy `sync`, a resumed loop must begin at this step."""
+        """How many merged rounds the model contains. With `sync`, a round is a step, so begin a resumed loop there."""
         return self._run.version
 
 

@@ -182,8 +182,8 @@ class ClusterSimulation:
         scenario, tally, now_s = self.scenario, self.tally, self.world.now_s
         if self._began is None or self._began[0] >= now_s:
             raise UserError(
-                f"only {tally.rounds} rounds have closed in {now_s:g} simulated seconds; raise duration_s, or check the "
-                "speeds of the links and the faults"
+                f"only {tally.rounds} rounds have closed in {now_s:g} simulated seconds, too few to measure a speed; "
+                "raise duration_s, or check the faults and the links' speeds"
             )
         steps_per_s = max(0.0, self._steps_done() - self._began[1]) / (now_s - self._began[0])
         for learner in (learner for learner in self.learners.values() if learner.alive):

@@ -69,8 +69,9 @@ def task(
         is_defined = _find(getattr(function, "__module__", ""), name) == function  # not yet, if @ is used
         if is_defined or "__plesio_options__" in getattr(function, "__dict__", {}):
             raise UserError(
-                f"plesio.task would change the options of all tasks of {name}; write @plesio.task(...) once, above the "
-                f"function's definition, and pass other options to submit, as in client.submit({name}, queue='urgent')"
+                f"{name} is already defined, so plesio.task would change the options of all its tasks; write "
+                "@plesio.task(...) once, above the function's definition, and pass other options to submit, as in "
+                f"client.submit({name}, queue='urgent')"
             )
         function.__plesio_options__ = options  # type: ignore[attr-defined]
         function.__plesio_run__ = run  # type: ignore[attr-defined]

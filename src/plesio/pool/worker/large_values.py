@@ -30,9 +30,9 @@ class TransferringSlot(Protocol):
 def shares_of(slot: TransferringSlot) -> SegmentStore:
     """Return the slot's store for large values.
 
-    A firewall can block new connections, and leave the slot's own one open. The pool would then wait for the task for ever.
-    So the slot leaves, and its tasks run elsewhere. Leaving loses the task's result.
-    So the slot first keeps trying for as long as the task has run, and for at least UNREACHABLE_S.
+    Large values need new connections. If a firewall blocks only these, the pool would wait for the task for ever.
+    So the slot retries for as long as the task has run, and for at least UNREACHABLE_S.
+    Then it leaves the pool: the result is lost, and its tasks run elsewhere.
     """
 
     def on_unreachable(since_s: float) -> None:

@@ -68,7 +68,7 @@ class MeasuringLearner(SimLearner):
 
 
 class RunHunt(Cluster):
-    """A run whose strategy, size and faults follow from its seed. In every third one, some units ruin the model."""
+    """A run whose strategy, size and faults follow from its seed. In a third of the runs, some units ruin the model."""
 
     def __init__(self, seed: int) -> None:
         schedule = SCHEDULES[seed % len(SCHEDULES)]

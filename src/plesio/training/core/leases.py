@@ -54,7 +54,7 @@ def on_request(tx: RunTransaction, stimulus: s.AskUnits) -> None:
 
 
 def grant_waiting(tx: RunTransaction) -> None:
-    """Lease units to the learners that wait for units. If none is free, take units back from silent learners."""
+    """Lease units to the learners that wait for units. If none is free, take units back from silent or hung learners."""
     early = tx.volatile.early_requests
     while early and (tx.durable.dataset is not None or not commits.own_learners_decide(tx)):
         on_request(tx, early.pop(next(iter(early))))

@@ -106,8 +106,8 @@ def _skipped(start: str, files: Collection[str]) -> str:
         return ""
     return (
         f". --rewind cannot use {', '.join(newer)}: neither the database nor the folder has the events that say which "
-        "data they contain. The machine that wrote them may have these events; there, give `plesio resume` the run's "
-        "working copy instead of the shared folder"
+        "data they contain. The machine that wrote them may have these events in its working copy of the run. If you have "
+        "not tried that yet, give `plesio resume` that working copy instead of the shared folder"
     )
 
 

@@ -17,8 +17,8 @@ from plesio.training.groups import messages as m
 class LocalRanks(msgspec.Struct, frozen=True):
     """`size`: the ranks of each learner. `chosen`: those on this machine; () for all. `host`: where they listen.
 
-    `token`: that of the fragment synchronizers; without it, this machine starts none. The process of rank 2 of the learner
-    'a' is named 'a.2', that of rank 0 'a', and the synchronizer of their fragments 'synchronizer.2' and 'synchronizer.0'.
+    `token`: the token of the fragment synchronizers. If it is empty, this machine starts no fragment synchronizer.
+    Names of processes: rank 0 of learner 'a' is 'a', and rank 2 is 'a.2'. The fragment of rank 2 has 'synchronizer.2'.
     """
 
     size: int = 1

@@ -33,7 +33,7 @@ def take(optimizers: list[Optimizer]) -> Bookmark | None:
 
 
 def keep(optimizers: list[Optimizer], current: Callable[[], Bookmark | None], loaded: Callable[[Bookmark], None]) -> None:
-    """Add the `current` bookmark to each saved state of these optimizers. Call `loaded` for each one that is loaded."""
+    """Install hooks, so that `state_dict` adds the `current` bookmark, and `load_state_dict` passes it to `loaded`."""
 
     def after_save(_: Optimizer, state: dict[str, Any]) -> None:
         if state["param_groups"] and (bookmark := current()) is not None:

@@ -74,7 +74,7 @@ class TurnLoader(DealtLoader, SplitLoader):
             self._dealing, self._edges = None, self._edges + 1
 
     def _take_turn(self) -> bool:
-        """Let the coordinator deal for this loader, if this pass should be dealt. Return whether it should."""
+        """Return whether the coordinator deals this pass's batches to the learners. If so, set `script.dealt`."""
         script, former = self._script, self._script.dealt
         assert isinstance(former, TurnLoader)
         if script.main is not self and not self._trains_alone():

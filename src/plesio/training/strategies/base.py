@@ -151,8 +151,9 @@ class Strategy(msgspec.Struct, frozen=True, kw_only=True):
         return self.kind != "served" and self.merge != "radial"
 
     def pull(self, learners: int) -> float:
-        """Return the fraction of its difference from the run's model that a learner pushes; 0 unless `sends` is 'params'.
+        """Return which fraction a learner pushes of the difference between its model and the run's model.
 
+        It is 0 unless `sends` is 'params'.
         A push moves the two models towards each other. The fraction is at most 0.5, so that they do not overshoot.
         """
         return min(0.5, self.elasticity / max(1, learners)) if self.sends == "params" else 0.0

@@ -181,7 +181,7 @@ class Layout:
                 torch._foreach_copy_(self._within(tensors, ranges), views)
 
     def copies(self, tensors: Sequence[Tensor], ranges: Sequence[Range], scratch: Tensor, write: bool) -> Iterator[Copy]:
-        """Yield each range with a copy of the parameters' values in it. All copies use the beginning of `scratch`.
+        """Yield each range with a copy of its parameter values. Each copy is in `scratch`, so the next one overwrites it.
 
         `write`: whether the caller's changes of a copy go back into the parameters.
         """

@@ -1,4 +1,4 @@
-"""The routes of the live page: its files, the exchange of a link for a session, the views, and the two actions."""
+"""The routes of the live page: its files, /session (turns a link's token into a session), /view, /retry and /cancel."""
 
 from __future__ import annotations
 
