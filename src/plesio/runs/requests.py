@@ -18,7 +18,7 @@ from plesio.processes.launcher import MODULE
 from plesio.runs import code
 from plesio.runs.run_task import LEAVE_S
 from plesio.runs.storage import CHUNK_BYTES, OWN_SLOT, QUEUE, RECORD, REQUESTS, Record, error_text, write_whole
-from plesio.training.config_checks import check_config
+from plesio.training.config_checks import check_config, check_index
 from plesio.training.core.spec import RunSpec, encode_spec
 
 ANSWER_S = 60.0
@@ -200,7 +200,9 @@ def _copy_file(client: Client, run: str, name: str, size_bytes: int, path: Path)
             for offset in range(0, max(1, size_bytes), CHUNK_BYTES):
                 count = min(size_bytes - offset, CHUNK_BYTES)
                 file.write(ask(client, "read_chunk", run, name, offset, size_bytes=count)[:count])
-        if "config" in name and name.endswith(".json"):
+        if name.endswith(".index.json"):
+            check_index(name, temporary.read_bytes())
+        elif "config" in name and name.endswith(".json"):
             check_config(name, temporary.read_bytes())
         return temporary.replace(path).stat().st_size
     except UserError:

@@ -1,4 +1,4 @@
-"""Checks a model's configuration file that has come from the network. Needs no torch."""
+"""Checks a model's configuration, and the index of its files, if they have come from the network. Needs no torch."""
 
 from __future__ import annotations
 
@@ -7,22 +7,37 @@ import re
 
 from plesio.errors import CodecError
 
+WEIGHTS = "transformers_weights"  # a setting that names the file with the weights
+PART = re.compile(r"[\w.-]+\.safetensors")
+
 
 def check_config(name: str, data: bytes) -> None:
-    """Raise CodecError if the file is no JSON, or if it could make transformers download and run code."""
+    """Raise CodecError if the file is no JSON, or if it could make transformers run code or read another folder."""
     try:
-        json.loads(data, object_pairs_hook=_refuse_kernels)
+        json.loads(data, object_pairs_hook=_refuse_settings)
     except (ValueError, RecursionError):
         raise CodecError(f"the received {name} is no valid JSON") from None
 
 
-def _refuse_kernels(pairs: list[tuple[str, object]]) -> object:
+def check_index(name: str, data: bytes) -> None:
+    """Raise CodecError unless the index of a model in parts names only safetensors files in its own folder."""
+    try:
+        is_plain = all(map(PART.fullmatch, json.loads(data)["weight_map"].values()))
+    except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
+        is_plain = False
+    if not is_plain:
+        raise CodecError(f"the received {name} must name only safetensors files in its own folder; do not trust this run")
+
+
+def _refuse_settings(pairs: list[tuple[str, object]]) -> object:
     for key, value in pairs:
         if _may_name_code(key, value):
             raise CodecError(
                 f"the setting {key[:80]!r} of the model's configuration may name code on Hugging Face, which transformers "
                 "would run; remove this setting, or rename it if it is your own"
             )
+        if WEIGHTS in key or WEIGHTS in repr(value):  # `attribute_map` can give the setting another name
+            raise CodecError(f"the model's configuration has {WEIGHTS}, which can name another folder; remove this setting")
     return tuple(pairs)
 
 

@@ -19,6 +19,7 @@ MAX_UNREAD_BYTES = 1 << 20  # of requests that a client has sent before it got t
 FREE_CHUNKS, CHUNK_BYTES = 1000, 64  # after FREE_CHUNKS, a body's chunks must have CHUNK_BYTES on average
 HEAD_END = re.compile(rb"\n\r?\n")
 AMBIGUOUS_LINE = re.compile(rb"(?<!\r)\n(?<!\A\n)|\A\n\Z|\n[ \t]")  # the first LF may follow a CR that was read earlier
+AMBIGUOUS_EXTENSION = re.compile(rb'^[0-9A-Fa-f]+;[^\r\n"]*("|\r[^\n])', re.MULTILINE)  # a proxy may end it elsewhere
 
 
 class LimitedParser(h11.Connection):
@@ -33,12 +34,15 @@ class LimitedParser(h11.Connection):
             self._check_unread(unread)
             self._credit_bytes = FREE_CHUNKS * CHUNK_BYTES
         event = super().next_event()
+        read_bytes = len(unread) - len(self.trailing_data[0])
+        if AMBIGUOUS_EXTENSION.search(unread, 0, read_bytes - len(getattr(event, "data", b""))):
+            self._refuse("a chunk's extension must not contain a quote or a CR; send the chunks without extensions")
         if isinstance(event, h11.Data):
             self._credit_bytes += len(event.data) - CHUNK_BYTES * event.chunk_start
             if self._credit_bytes < 0:
                 self._refuse("the body has too many small chunks; send it in larger ones, or with Content-Length")
         is_lines = isinstance(event, h11.Request | h11.EndOfMessage)  # the head, or the trailers of a chunked body
-        if is_lines and AMBIGUOUS_LINE.search(unread, 0, len(unread) - len(self.trailing_data[0])):
+        if is_lines and AMBIGUOUS_LINE.search(unread, 0, read_bytes):
             self._refuse("each line of a request must end with CR LF, and a header must have only one line")
         if isinstance(event, h11.Request) and {b"content-length", b"transfer-encoding"} <= dict(event.headers).keys():
             self._refuse("a request must not have both Content-Length and Transfer-Encoding; omit one of them")

@@ -72,6 +72,26 @@ def test_fetch_refuses_a_configuration_that_names_a_kernel(tmp_path: Path, monke
     fetch_file(monkeypatch, tmp_path, "config.json", b'{"attn_implementation": "sdpa"}')
 
 
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [
+        ("model.safetensors.index.json", b'{"weight_map": {"a": "../private/model.safetensors"}}'),
+        ("model.safetensors.index.json", b'{"weight_map": {"a": "/private/model.safetensors"}}'),
+        ("model.safetensors.index.json", b'{"weight_map": {"a": "report.html"}}'),  # torch would unpickle it
+        ("model.safetensors.index.json", b'{"weight_map": ["a"]}'),
+        ("config.json", b'{"transformers_weights": "../private/model.safetensors"}'),
+        ("config.json", b'{"attribute_map": {"a": "transformers_weights"}, "a": "../private/model.safetensors"}'),
+    ],
+)
+def test_fetch_refuses_a_file_that_names_weights_elsewhere(
+    name: str, data: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(PlesioError, match="folder"):
+        fetch_file(monkeypatch, tmp_path, name, data)
+    assert not os.listdir(tmp_path)
+    fetch_file(monkeypatch, tmp_path, name, b'{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
+
+
 def test_fetch_does_not_mix_the_files_of_two_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "notes.txt").touch()
     fetch_file(monkeypatch, tmp_path, "model.safetensors", b"first")

@@ -52,6 +52,23 @@ def test_a_request_with_a_bare_line_feed_or_a_folded_header_is_refused(step: int
             parse(header, end)
 
 
+@pytest.mark.parametrize("step", [1, 2, 3, 1000])
+def test_a_chunk_extension_that_a_proxy_could_end_elsewhere_is_refused(step: int) -> None:
+    def parse(first: bytes = b"", last: bytes = b"") -> None:
+        body = b'3%s\r\n1;"\r\n0%s\r\nA: 1;"b"\r\n\r\n' % (first, last)
+        data, parser = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n" + body, LimitedParser(h11.SERVER)
+        for at in range(0, len(data), step):
+            parser.receive_data(data[at : at + step])
+            while parser.next_event() is not h11.NEED_DATA:
+                pass
+        assert parser.their_state is h11.DONE
+
+    parse(b";a=b", b";c")
+    for extensions in ((b';a="', b""), (b";a\rb", b""), (b"", b';a="'), (b"", b";\r")):
+        with pytest.raises(h11.RemoteProtocolError, match="without extensions"):
+            parse(*extensions)
+
+
 def test_a_body_in_very_many_tiny_chunks_is_refused() -> None:
     def parse(chunk: bytes, count: int) -> None:
         parser = LimitedParser(h11.SERVER)

@@ -120,8 +120,9 @@ def test_the_configuration_names_the_trained_class_and_not_that_of_its_checkpoin
         pass
 
     config = BertConfig(vocab_size=4, hidden_size=2, num_hidden_layers=0, num_attention_heads=1, architectures=["BertModel"])
+    config.transformers_weights = "old.safetensors"
     written = json.loads(config_files([Own(config)])["file.config.json"].numpy().tobytes())
-    assert written["architectures"] == ["BertForSequenceClassification"]
+    assert written["architectures"] == ["BertForSequenceClassification"] and "transformers_weights" not in written
 
 
 @pytest.mark.parametrize("ignored", [False, True])

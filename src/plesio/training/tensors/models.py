@@ -184,6 +184,7 @@ def config_files(models: Iterable[Any]) -> dict[str, Tensor]:
             content = json.loads(to_json())
             if kind == "config":  # as `save_pretrained` does; a model with a new head still names its checkpoint's class
                 content["architectures"] = [_architecture(own_class)]
+                content.pop("transformers_weights", None)  # it names a file of that checkpoint
             found[_file_key(kind, number)] = _as_file(content)
     return found
 
