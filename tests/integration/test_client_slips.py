@@ -91,18 +91,21 @@ def test_a_nack_with_a_wrong_delay_leaves_the_message_unsettled(client: Client) 
     message.wait_settled(WAIT_S)
 
 
-@pytest.mark.parametrize("wait", ["submit", "follow", "get", "put"])
+@pytest.mark.parametrize("wait", ["submit", "follow", "other", "get", "put"])
 def test_a_client_says_that_it_waits_for_a_paused_queue(
     client: Client, folder: Path, wait: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(requirements, "ASK_S", 0.0)
     said, kind = list[str](), "messages" if wait in ("get", "put") else "tasks"
+    expected = f"{kind} wait, because queue 'held' is paused; continue it with `plesio queue resume"
+    if wait in ("follow", "other"):  # the pool does not know whether this client needs the task of another client
+        expected = "queue 'held' is paused; only if this program needs a task in it, continue it with `plesio queue resume"
 
     def has_said(call: Callable[[float], object]) -> bool:
         with contextlib.suppress(TimeoutError):
             call(0.05)
         said.extend(capsys.readouterr().err.splitlines())
-        return any(f"{kind} wait, because queue 'held' is paused; continue it with `plesio queue resume" in x for x in said)
+        return any(expected in x for x in said)
 
     with contextlib.ExitStack() as stack:
         for name in ("held", "unrelated"):
@@ -118,10 +121,12 @@ def test_a_client_says_that_it_waits_for_a_paused_queue(
         elif wait == "put":
             waiter.queue("held").put(2)
             call = waiter.queue("empty").get
-        elif wait == "follow":
+        elif wait in ("follow", "other"):
             with contextlib.closing(plesio.connect(folder=folder)) as other:
                 name = other.submit(abs, -1, queue="held").name
                 other.flush(WAIT_S)
-            call = waiter.follow([name])[0].result
+            if wait == "other":  # a task that is submitted by its name may have any queue
+                waiter.submit("math:gcd", 12, 18).result(WAIT_S)
+            call = waiter.follow([name])[0].result if wait == "follow" else waiter.queue("empty").get
         wait_for(lambda: has_said(call), "the client names the paused queue", WAIT_S)
     assert not any("unrelated" in line for line in said)

@@ -142,6 +142,8 @@ def test_the_client_of_openai_gets_the_texts_of_a_language_model(tmp_path: Path)
             ({"extra_body": {"prompt_cache_key": ""}}, openai.BadRequestError, "prompt_cache_key"),
             ({"extra_body": {"max_new_tokens": 5}}, openai.BadRequestError, "write 'max_tokens'"),
             ({"extra_body": {"temprature": 0}}, openai.BadRequestError, "write 'temperature'"),
+            ({"extra_body": {"prompt": "Hi"}}, openai.BadRequestError, "send it to /v1/completions"),
+            ({"messages": [{"role": "human", "content": "Hi"}]}, openai.BadRequestError, "user or assistant"),
         ):  # fmt: skip
             with pytest.raises(error, match=hint):
                 client.chat.completions.create(**chat | wrong)

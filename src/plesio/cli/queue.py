@@ -38,7 +38,7 @@ def set_(
     name: Name, capacity: Capacity = None, rate_per_s: Rate = None, to: To = None, token_file: TokenFile = None,
     tls: Tls = None, folder: Folder = POOL, as_json: AsJson = False,
 ) -> None:  # fmt: skip
-    """Create a queue, or change its limits. Limits that you do not name stay as they are."""
+    """Set a queue's limits, and create the queue if it is new. Limits that you do not name stay as they are."""
     changes = {"capacity": capacity, "rate_per_s": rate_per_s}
     changes = {key: value for key, value in changes.items() if value is not None}
     if not changes:

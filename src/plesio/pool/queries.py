@@ -238,7 +238,7 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     unmet += [(recipe.requires, text) for recipe, text in explain_blocked(state)]
     if not client:
         return unmet
-    of_queues = *_paused(state), *_overused(state, int(client))
+    of_queues = *_paused(state, int(client)), *_overused(state, int(client))
     standstills = *_standstills(state, int(client)), *_missing_queues(state, int(client))
     return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *standstills]
 
@@ -312,18 +312,18 @@ def _with_unleased(state: PoolState) -> str:
     return next((node for node, tasks in state.volatile.unleased.items() if any(x.requires for x in tasks.values())), "")
 
 
-def _paused(state: PoolState) -> Iterator[tuple[Any, str]]:
+def _paused(state: PoolState, client: int) -> Iterator[tuple[Any, str]]:
     """Yield a key and a message for each paused queue in which tasks or messages are ready."""
     tasks = state.durable.tasks
     for ready in tasks.ready_queues.values():
         if ready.head() is not None and tasks.queues[ready.queue].settings.paused:
-            text = (
-                f"{'tasks' if ready.for_slots else 'messages'} wait, because queue {ready.queue!r} is paused; continue it "
-                f"with `plesio queue resume {shlex.quote(ready.queue)}`, or with client.set_queue(name, paused=False)"
-            )
-            yield paused_key(ready.queue), text
+            mend = f"`plesio queue resume {shlex.quote(ready.queue)}`, or with client.set_queue(name, paused=False)"
+            why = f"{'tasks' if ready.for_slots else 'messages'} wait, because queue {ready.queue!r} is paused"
+            yield paused_key(ready.queue), (text := f"{why}; continue it with {mend}")
             if ready.for_slots:
-                yield paused_key(None), text
+                is_own = any(client_of(task.id) == client for task in ready.peek(MAX_ROWS))
+                doubt = f"queue {ready.queue!r} is paused; only if this program needs a task in it, continue it with {mend}"
+                yield paused_key(None), text if is_own else doubt
 
 
 def _overused(state: PoolState, client: int) -> set[tuple[Any, str]]:

@@ -95,6 +95,7 @@ class EmbeddingBody(OpenAiBody, kw_only=True):
 
 
 Body = TypeVar("Body", bound=OpenAiBody)
+OTHER_ROUTES = {"prompt": "send it to /v1/completions", "messages": "send it to /v1/chat/completions"}
 
 
 def invalid(message: str) -> Refusal:
@@ -119,6 +120,7 @@ def read_body(data: bytes, kind: type[Body], model: str) -> Body:
         if key not in IGNORED and (fields[key] != NEUTRAL.get(key) or counts_tokens):
             similar = difflib.get_close_matches(key[:60].replace("_new_", "_"), kind.__struct_fields__, 1, 0.85)
             mend = f"write {similar[0]!r}" if similar else "omit it"
+            mend = OTHER_ROUTES.get(key, mend) if kind is not EmbeddingBody else mend
             raise invalid(f"plesio does not support the parameter {key[:60]!r}; {mend}")
         del fields[key]
     if kind is EmbeddingBody and isinstance(given := fields.get("input"), list) and given and type(given[0]) in (int, list):
@@ -137,4 +139,5 @@ def _convert(value: Any, kind: Any) -> Any:
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
-        raise invalid(f"the body is not valid: {str(error)[:300]}") from None
+        roles = "; a role must be system, developer, user or assistant" if str(error).endswith(".role`") else ""
+        raise invalid(f"the body is not valid: {str(error)[:300]}{roles}") from None
