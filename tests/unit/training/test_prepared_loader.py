@@ -30,9 +30,9 @@ from plesio.training.learner.first import FirstRole
 from plesio.training.learner.loaded_settings import LoadedSettings
 from plesio.training.learner.units import LeasedUnits
 from plesio.training.prepared.checkpoints import save_whole_files
-from plesio.training.prepared.dealt import BEHIND
 from plesio.training.prepared.evaluation import evaluate
 from plesio.training.prepared.objects import prepare_loaders
+from plesio.training.prepared.restarts import BEHIND
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.tensors.flat import Layout
 

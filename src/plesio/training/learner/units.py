@@ -40,6 +40,11 @@ class LeasedUnits:
         self.open_request: int | None = None
         self._requests = 0
 
+    @property
+    def ahead(self) -> int:
+        """How many units wait. An unanswered request counts as one, because it can bring a dead learner's units."""
+        return len(self.waiting) + (self.open_request is not None and not self.none_free)
+
     def request(self, name: str, generation: int, count: int, dataset: Dataset, until_epoch: int | None) -> s.AskUnits:
         """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""
         self._requests += 1

@@ -22,22 +22,13 @@ from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
 from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_counter, warn_of_rest, watching_the_end
 from plesio.training.prepared.rates import EpochRates
-from plesio.training.prepared.restarts import REPLAY_ADVICE, REPLAY_BEGINS, REPLAY_ENDS
+from plesio.training.prepared.restarts import BEHIND, FIRST_ENDED, REPLAY_ADVICE, REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.script import PreparedScript
 
 MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
 UNUSED = 8  # if the script has not trained on its first UNUSED batches, assume that it only reads the data
 TRIAL = 0.1  # a script may leave one loop after this part of its batches, e.g. to warm up; the next loop gets the rest
 LEAVES = "leaves its loop before the DataLoader ends"
-FIRST_ENDED = (
-    "the script of the first learner has ended, so this learner ends, too. This learner was restarted or joined late, "
-    "so it missed the epochs that may have caused an early stop. The first learner's log has the script's last output"
-)
-BEHIND = (
-    "the other learners have trained a whole epoch while the first learner (`run.first`) paused, because they wait for it "
-    "only for a limited time. Until this learner has caught up, it measures and saves later weights under the numbers of "
-    "earlier epochs, and its `run.step` is too low. Do slow work, such as an upload, in a thread or in another process"
-)
 
 
 class DealtLoader(PreparedLoader):
@@ -66,6 +57,7 @@ class DealtLoader(PreparedLoader):
         self._replays = self._behind = False  # whether it has printed REPLAY_BEGINS but not REPLAY_ENDS; and BEHIND
         self.accumulation, self.rates = Accumulation(script), EpochRates(script, script.resumption.run)
         self._steps_before = 0, 0  # (steps of all learners, steps of this one) when the newest pass began
+        self._pushed_before = 0  # how many units of this pass's epoch were trained before this learner joined
 
     @property
     def _until(self) -> int | None:
@@ -134,15 +126,16 @@ class DealtLoader(PreparedLoader):
             raise SystemExit(0)
 
     def limit_steps(self, steps: int) -> int:
-        """Limit an estimate of all learners' steps to what the batches allow that the coordinator has dealt so far."""
+        """Limit an estimate of all learners' steps to the dealt batches, without those that wait in this learner."""
         script, (merged, own) = self._script, self._steps_before
         if not (self._passing and self._got[0]) or script.equal_parts:
             return steps
-        return min(steps, merged + self._dealt() * (script.own_steps - own) // self._got[0])
+        begun = self._dealt(self._pushed_before + script.engine.participant.units.ahead) - len(self._drawn.batches)
+        return min(steps, merged + begun * (script.own_steps - own) // self._got[0])
 
-    def _dealt(self) -> int:
-        units = self._dataset().units
-        return (self._script.engine.participant.units.dealt - self._epoch * units) * self._epoch_batches // units
+    def _dealt(self, without_units: int = 0) -> int:
+        units, dealt = self._dataset().units, self._script.engine.participant.units.dealt
+        return (dealt - without_units - self._epoch * units) * self._epoch_batches // units
 
     def dealt_batches(self) -> int:
         """Return how many batches of the pass under way all learners have got."""
@@ -236,6 +229,8 @@ class DealtLoader(PreparedLoader):
             self._epoch = max(self._epoch, saved) if saved >= 0 else current_epoch(engine, dataset, self._epoch)
         self.rates.begin(self._epoch)
         unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle
+        pushed = engine.participant.units.pushed - self._epoch * dataset.units
+        self._pushed_before = max(0, pushed) if script.late or script.replaying else 0
         self._epoch_batches, engine.participant.edits.fills = len(self._batches(self._epoch)), True
         if not self._epoch_batches:  # the epoch's units remain for the next pass
             engine.participant.units.put_back([] if unit is None else [unit])

@@ -38,6 +38,15 @@ REPLAY_BEGINS = (
     "        A replayed epoch can overwrite an earlier checkpoint. Do not save or stop early while `run.replaying`"
 )
 REPLAY_ENDS = "the replay is over; this learner trains from here on"
+FIRST_ENDED = (
+    "the script of the first learner has ended, so this learner ends, too. This learner was restarted or joined late, "
+    "so it missed the epochs that may have caused an early stop. The first learner's log has the script's last output"
+)
+BEHIND = (
+    "the other learners have trained a whole epoch while the first learner (`run.first`) paused, because they wait for it "
+    "only for a limited time. Until this learner has caught up, it measures and saves later weights under the numbers of "
+    "earlier epochs, and its `run.step` is too low. Do slow work, such as an upload, in a thread or in another process"
+)
 STALE_COPY = (
     "the script updates a copy of its {} in each step, such as an EMA, and made it before run.prepare(...). plesio "
     "does not restore this copy after a restart or a resume. Unless the script has loaded it from a file, it began again "
