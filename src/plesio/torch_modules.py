@@ -6,6 +6,7 @@ import contextlib
 import copy
 import functools
 import inspect
+import operator
 import random
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -80,27 +81,30 @@ class ParameterWatch:
         # an embedding with `max_norm` shortens each row that it reads
         limited = {id(x) for one in layers if isinstance(vars(one).get("max_norm"), int | float) for x in one.parameters()}
         named = ((module, name, x) for module in modules for name, x in module.named_parameters())
-        self._known = [(*one, x._version, _sample(x)) for one in named if id(x := one[2]) not in limited and _is_plain(x)]
+        watched = (one for one in named if id(x := one[2]) not in limited and _is_plain(x) and not x.is_inference())
+        self._known = [(module, name, x, x._version, _sample(x)) for module, name, x in watched]
         self._random = random.Random()
 
     def overwritten(self) -> str:
         """Return the name of a parameter that has changed by more than 1 %; '' if there is none."""
         drawn = self._random.sample(self._known, min(DRAWN, len(self._known)))
-        for module, name, _, _, old in (*(one for one in self._known if one[2]._version != one[3]), *drawn):
+        for module, name, first, _, old in (*(one for one in self._known if one[2]._version != one[3]), *drawn):
             with contextlib.suppress(AttributeError):  # pruning and parametrizations rename a parameter
-                if _is_plain(now := module.get_parameter(name)) and _differs(_sample(now), old):
+                now = operator.attrgetter(name)(module)  # a result of torch.jit.script has no `get_parameter`
+                if type(now) is type(first) and _is_plain(now) and _differs(_sample(now), old):
                     return str(name)
         return ""
 
 
 def _differs(new: Any, old: Any) -> bool:
-    return bool(new.shape != old.shape or new.dist(old) > 0.01 * old.norm())
+    """Ignore numbers that have become 0, unless all have: a masked layer, as in PixelCNN, does that in `forward`."""
+    return bool(new.shape != old.shape or new.where((new != 0) | ~new.any(), old).dist(old) > 0.01 * old.norm())
 
 
 def _is_plain(x: Any) -> bool:
     torch = sys.modules["torch"]
     is_dense = type(x) in (torch.Tensor, torch.nn.Parameter) and x.layout == torch.strided
-    return is_dense and x.is_floating_point() and not (x.is_inference() or x.is_meta)
+    return is_dense and x.is_floating_point() and not x.is_meta
 
 
 def _sample(parameter: Any) -> Any:

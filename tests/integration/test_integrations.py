@@ -138,7 +138,7 @@ def test_lightning_without_a_validation_trains_each_batch_once_in_each_epoch(tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["plain", "manual", "restart", "accumulate"])
+@pytest.mark.parametrize("case", ["plain", "manual", "restart", "accumulate", "min"])
 def test_lightning_trains_the_batches_of_a_learner_that_dies_at_the_end_of_the_last_epoch(tmp_path: Path, case: str) -> None:
     outputs = train(tmp_path, "lightning_epochs.py", "kill", "last", case, strategy="async")
     assert load_file(tmp_path / "runs/run/model.safetensors")["counts"].tolist() == pytest.approx([3.0] * 13, abs=0.1)

@@ -3,7 +3,7 @@
 With `kill`, the second learner holds a batch until the first one has had its last batch of the epoch. It then dies for good.
 With `last`, that happens in the last epoch. The learning rate falls to 0 after that epoch, and each epoch has a validation.
 With `manual`, the script steps the optimizer and the scheduler. With `restart`, the first learner dies in its first batch.
-With `stop`, the script stops the training in the third of four epochs.
+With `stop`, the script stops the training in the third of four epochs. With `min`, `min_epochs` delays a stop.
 With `reload`, each epoch has a new loader, and samples of its own.
 With `two`, there is a second loader, and the second learner waits until the first one has had its share of an epoch.
 """
@@ -55,7 +55,7 @@ class Model(lightning.LightningModule):
             Path("ended").touch()
 
     def on_train_epoch_end(self):
-        self.trainer.should_stop |= STOPS and self.current_epoch == 2
+        self.trainer.should_stop |= (STOPS and self.current_epoch == 2) or "min" in sys.argv
 
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), 1.0)
@@ -90,4 +90,5 @@ class ValidatedModel(Model):
 lightning.Trainer(
     max_epochs=3 + STOPS, strategy=strategy, logger=False, enable_checkpointing=False, enable_progress_bar=False,
     reload_dataloaders_every_n_epochs=RELOADS, num_sanity_val_steps=0, accumulate_grad_batches=ACCUMULATED,
+    min_epochs=3 if "min" in sys.argv else None,
 ).fit(ValidatedModel() if LAST else Model(), val_dataloaders=DataLoader([0]) if LAST else None)  # fmt: skip

@@ -139,6 +139,20 @@ def test_a_class_that_replaces_followed_weights_in_another_way_is_reported(way: 
     assert ("overwritten the run's weights in '3." in engine.trouble) == bool(engine.trouble) == is_other
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("is_scripted", [True, False])
+def test_a_mask_in_a_followed_module_causes_no_warning(is_scripted: bool) -> None:
+    net = torch.nn.Sequential(layer := torch.nn.Linear(6, 6, bias=False))
+    net = torch.jit.script(net) if is_scripted else net
+    engine = RecordEngine(SimpleNamespace(net=net), [net], "1", ReplicaSettings(model="m", follow="runs/a"))
+    layer.weight.data *= torch.ones(6, 6).tril()
+    engine.step()
+    assert not engine.trouble
+    layer.weight.data.zero_()
+    engine.step()
+    assert "overwritten" in engine.trouble
+
+
 def test_unusual_parameters_cause_no_warning_and_no_error() -> None:
     net = torch.nn.Sequential(torch.nn.Linear(8, 3), torch.nn.Embedding(3, 8, max_norm=0.1))
     net[0].weight = net[1].weight

@@ -165,7 +165,7 @@ class LastEpoch:
         trainer, loaders = self._trainer, self._loaders()
         averaged = (x.swa_end + 1 for x in trainer.callbacks if hasattr(x, "swa_end"))  # SWA can add an epoch without steps
         counts = trainer.max_epochs, trainer.strategy.run.script.epochs, *averaged
-        stops = trainer.should_stop or 0 < trainer.max_steps <= trainer.global_step
+        stops = (trainer.should_stop and trainer.fit_loop._can_stop_early) or 0 < trainer.max_steps <= trainer.global_step
         return len(loaders) == 1 and loaders[0].has_ended and trainer.current_epoch + 1 in counts and not stops
 
     def _update_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:

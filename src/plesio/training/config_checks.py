@@ -8,11 +8,12 @@ import re
 from plesio.errors import CodecError
 
 WEIGHTS = "transformers_weights"  # a setting that names the file with the weights
+RISKY = "_implementation|attribute_map|trust_remote_code|backbone_kwargs|semantic_model_config"
 PART = re.compile(r"[\w.-]+\.safetensors")
 
 
 def check_config(name: str, data: bytes) -> None:
-    """Raise CodecError if the file is no JSON, or if it could make transformers run code or read another folder."""
+    """Raise CodecError if the file is no JSON, or uses a known way to make transformers run code or read another folder."""
     try:
         json.loads(data, object_pairs_hook=_refuse_settings)
     except (ValueError, RecursionError):
@@ -45,6 +46,16 @@ def _may_name_code(key: str, value: object) -> bool:
     """Return True for a setting such as "attn_implementation": "owner/name". transformers may strip a key's prefix."""
     if ("_implementation" in key or re.fullmatch("((de|en)coder.)*backbone", key, re.DOTALL)) and "/" in repr(value):
         return True  # a backbone has a configuration, too
-    if "attribute_map" in key and re.search("_implementation|attribute_map|__", repr(value)):
-        return True  # this map would give a setting for kernels another name
-    return isinstance(value, list) and bool(re.search("_implementation|attribute_map", repr(value)))  # a list of pairs
+    if "trust_remote_code" in key and value:
+        return True
+    if "backbone_kwargs" in key and value is not None:  # transformers passes these to `from_pretrained`
+        return not isinstance(value, tuple) or any(name != "out_features" and _has_text(x) for name, x in value)
+    if "semantic_model_config" in key and re.search(r"_name_or_path', (?!'')", repr(value)):
+        return True  # transformers loads the configuration at that path
+    if "attribute_map" in key and re.search(f"{RISKY}|backbone|__", repr(value)):
+        return True  # this map would give such a setting another name
+    return isinstance(value, list) and bool(re.search(RISKY, repr(value)))  # a list of pairs
+
+
+def _has_text(value: object) -> bool:
+    return isinstance(value, str) or (isinstance(value, list | tuple) and any(map(_has_text, value)))

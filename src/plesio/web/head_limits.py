@@ -6,9 +6,11 @@ Each header costs about 100 bytes of objects, so the number of headers needs a l
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 import h11
+from h11._receivebuffer import ReceiveBuffer
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from plesio.web.idle_connections import IdleTimeout
@@ -19,7 +21,30 @@ MAX_UNREAD_BYTES = 1 << 20  # of requests that a client has sent before it got t
 FREE_CHUNKS, CHUNK_BYTES = 1000, 64  # after FREE_CHUNKS, a body's chunks must have CHUNK_BYTES on average
 HEAD_END = re.compile(rb"\n\r?\n")
 AMBIGUOUS_LINE = re.compile(rb"(?<!\r)\n(?<!\A\n)|\A\n\Z|\n[ \t]")  # the first LF may follow a CR that was read earlier
-AMBIGUOUS_EXTENSION = re.compile(rb'^[0-9A-Fa-f]+;[^\r\n"]*("|\r[^\n])', re.MULTILINE)  # a proxy may end it elsewhere
+MAX_SPACES = MAX_CHUNK_LINE_BYTES = 256
+AMBIGUOUS_EXTENSION = re.compile(rb'"|\r[^\n]')  # a proxy could end the chunk's first line elsewhere
+
+
+class CheckedBuffer(ReceiveBuffer):
+    """Checks lines before h11 parses them. Its regular expressions need quadratic time for a long row of spaces."""
+
+    def __init__(self, refuse: Callable[[str], None]) -> None:
+        super().__init__()
+        self._refuse = refuse
+
+    def maybe_extract_next_line(self) -> bytearray | None:
+        line = super().maybe_extract_next_line()
+        if line and (len(line) > MAX_CHUNK_LINE_BYTES or AMBIGUOUS_EXTENSION.search(line)):
+            self._refuse("a chunk's extension is too long, or has a quote or a CR; send the chunks without extensions")
+        return line
+
+    def maybe_extract_lines(self) -> list[bytearray] | None:
+        lines = super().maybe_extract_lines()  # of a head, or of the trailers of a chunked body
+        if lines and len(lines) > MAX_HEADERS + 1:
+            self._refuse(LARGE_HEAD)
+        if lines and any(b" " * (MAX_SPACES + 1) in line.replace(b"\t", b" ") for line in lines):
+            self._refuse(f"a header has more than {MAX_SPACES} spaces in a row; remove them")
+        return lines
 
 
 class LimitedParser(h11.Connection):
@@ -28,21 +53,22 @@ class LimitedParser(h11.Connection):
     reason = ""
     _credit_bytes = 0
 
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._receive_buffer = CheckedBuffer(self._refuse)
+
     def next_event(self) -> Any:
         unread = self.trailing_data[0]
         if self.their_state is h11.IDLE:
             self._check_unread(unread)
             self._credit_bytes = FREE_CHUNKS * CHUNK_BYTES
         event = super().next_event()
-        read_bytes = len(unread) - len(self.trailing_data[0])
-        if AMBIGUOUS_EXTENSION.search(unread, 0, read_bytes - len(getattr(event, "data", b""))):
-            self._refuse("a chunk's extension must not contain a quote or a CR; send the chunks without extensions")
         if isinstance(event, h11.Data):
             self._credit_bytes += len(event.data) - CHUNK_BYTES * event.chunk_start
             if self._credit_bytes < 0:
                 self._refuse("the body has too many small chunks; send it in larger ones, or with Content-Length")
         is_lines = isinstance(event, h11.Request | h11.EndOfMessage)  # the head, or the trailers of a chunked body
-        if is_lines and AMBIGUOUS_LINE.search(unread, 0, read_bytes):
+        if is_lines and AMBIGUOUS_LINE.search(unread, 0, len(unread) - len(self.trailing_data[0])):
             self._refuse("each line of a request must end with CR LF, and a header must have only one line")
         if isinstance(event, h11.Request) and {b"content-length", b"transfer-encoding"} <= dict(event.headers).keys():
             self._refuse("a request must not have both Content-Length and Transfer-Encoding; omit one of them")

@@ -69,6 +69,24 @@ def test_a_chunk_extension_that_a_proxy_could_end_elsewhere_is_refused(step: int
             parse(*extensions)
 
 
+@pytest.mark.parametrize(
+    ("rest", "reason"),
+    [
+        (b"A:" + b" \t" * 1000 + b"\0\r\n\r\n", "spaces in a row"),
+        (b"\r\n0\r\nA:" + b" " * 2000 + b"\0\r\n\r\n", "spaces in a row"),
+        (b"\r\n0\r\nA:\r\n" + b" \r\n" * 2000 + b" \0\r\n\r\n", "100 headers"),
+        (b"\r\n1;" + b" " * 2000 + b"\nx\r\n", "too long"),
+    ],
+    ids=["header", "trailer", "folded", "extension"],
+)
+def test_a_long_row_of_spaces_is_refused_before_it_is_parsed(rest: bytes, reason: str) -> None:
+    parser = LimitedParser(h11.SERVER)
+    parser.receive_data(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n" + rest)
+    with pytest.raises(h11.RemoteProtocolError, match=reason):
+        for _ in range(3):
+            parser.next_event()
+
+
 def test_a_body_in_very_many_tiny_chunks_is_refused() -> None:
     def parse(chunk: bytes, count: int) -> None:
         parser = LimitedParser(h11.SERVER)

@@ -90,6 +90,11 @@ def test_an_upload_names_no_file_but_a_configuration(name: str, tmp_path: Path) 
         b'{"backbone": "a/b"}',
         b'{"encoder_backbone": "a/b"}',
         b'{"decoder_attribute_map": {"y": "_attn_implementation_internal"}, "decoder_y": "a/b"}',
+        b'{"vision_config": {"backbone": ".", "backbone_kwargs": {"trust_remote_code": true}}}',
+        b'{"backbone": "runs", "backbone_kwargs": {"subfolder": "private"}}',
+        b'{"trust_remote_code": true, "keypoint_detector_config": {"_name_or_path": "a/b"}}',
+        b'{"semantic_model_config": {"_name_or_path": "a/b"}}',
+        b'{"attribute_map": {"x": "backbone_kwargs"}}',
         b"[",
     ],
 )
@@ -98,6 +103,8 @@ def test_an_uploaded_configuration_names_no_kernel_on_hugging_face(text: bytes) 
         OuterState("none").check_state(state_file({"file.config.json": torch.tensor(list(text), dtype=torch.uint8)}))
 
     check(b'{"_name_or_path": "a/b", "attn_implementation": "sdpa", "limit": Infinity, "attribute_map": {"x": "y"}}')
+    check(b'{"backbone_kwargs": {"out_indices": [1], "out_features": ["a"], "in_chans": 3}, "trust_remote_code": false}')
+    check(b'{"backbone_kwargs": null, "semantic_model_config": {"_name_or_path": ""}}')
     with pytest.raises(CodecError, match="no valid JSON" if text == b"[" else "the setting '.*' .* may name code"):
         check(text)
 
