@@ -89,7 +89,7 @@ class PoolHost:
             name = f"host-{self.candidate.name.partition(' ')[0].replace(':', '-')}"
             node = msgspec.structs.replace(node, host=leader_host(settings.folder), name=name, pool="", own=False)
         self.node = WorkerNode(node, self.tls, self._ended, self._close_listeners, self.say, self._check)
-        children = {"the coordinator": self.coordinator, "the HTTP process": self.web, "the leader's tracker": self.tracker}
+        children = {"the coordinator": self.coordinator, "the HTTP process": self.web, "the database monitor": self.tracker}
         self._watches = [(name, child, FreezeWatch()) for name, child in children.items() if child is not None]
         self._checked_s = 0.0
         self._journal = JournalWatch(Path(settings.folder))

@@ -166,6 +166,16 @@ def test_the_steps_of_a_learner_that_trains_alone_are_not_counted_for_the_others
     assert last == SAMPLES // BATCH
 
 
+@pytest.mark.parametrize("untrained", [True, False])
+def test_a_learner_that_has_joined_again_keeps_no_unit_of_its_old_lease(untrained: bool) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True))
+    batches, units = iter(learner.loaders[0]), learner.script.engine.participant.units
+    next(batches)
+    units.reset()
+    learner.script.put_back([], untrained=untrained)
+    assert not units.waiting
+
+
 def test_a_first_learner_that_has_missed_epochs_says_so_and_counts_its_steps(capsys: pytest.CaptureFixture[str]) -> None:
     first, other = learners(lambda: [DataLoader(numbers(), BATCH, shuffle=True)])
     list(trained(first))

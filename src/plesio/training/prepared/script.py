@@ -278,8 +278,8 @@ class PreparedScript:
         """
         leased = self.engine.participant.units
         if untrained:
-            units, leased.working = [*leased.working, *units], []
-        elif leased.working and self.activity == self._activity_before and not holds:
+            units, leased.working = units if leased.lost else [*leased.working, *units], []
+        elif leased.working and not leased.lost and self.activity == self._activity_before and not holds:
             units = [leased.working.pop(), *units]
         leased.put_back(units)
 

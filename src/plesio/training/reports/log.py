@@ -138,7 +138,7 @@ def _rolled_back(event: Event) -> str:
     units = f"{_units(event['returned'])} returned, {_units(event['reheld'])} still with their learners"
     if event.get("planned"):
         return f"the run continues in lineage {event['lineage']}; {_units(event['returned'])} returned"
-    return f"the synchronizer was lost: rolled back to {_version(event['to'])}, new lineage {event['lineage']}; {units}"
+    return f"the newest versions were lost: rolled back to {_version(event['to'])}, new lineage {event['lineage']}; {units}"
 
 
 def _evaluated(event: Event) -> str:
