@@ -166,6 +166,17 @@ def test_the_steps_of_a_learner_that_trains_alone_are_not_counted_for_the_others
     assert last == SAMPLES // BATCH
 
 
+def test_the_learner_that_asks_for_units_first_counts_the_steps_of_the_others_before_a_merge() -> None:
+    learner = Learner(dealer := Dealer(), 0, DataLoader(numbers(400), BATCH, shuffle=True))
+    engine = learner.script.engine
+    engine.participant.units.put_back([dealer.take(0, 100) for _ in range(20)])  # it does not hear of later leases
+    for _ in itertools.islice(learner.loaders[0], 5):
+        engine.push_log.unsent.steps += 1
+        learner.train()
+        last = learner.script.steps
+    assert last == 5 * LEARNERS
+
+
 @pytest.mark.parametrize("untrained", [True, False])
 def test_a_learner_that_has_joined_again_keeps_no_unit_of_its_old_lease(untrained: bool) -> None:
     learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True))

@@ -126,11 +126,13 @@ class DealtLoader(PreparedLoader):
             raise SystemExit(0)
 
     def limit_steps(self, steps: int) -> int:
-        """Limit an estimate of all learners' steps to the dealt batches, without those that wait in this learner."""
+        """Limit an estimate of all learners' steps to the dealt batches. It ends an epoch only if none waits here."""
         script, (merged, own) = self._script, self._steps_before
         if not (self._passing and self._got[0]) or script.equal_parts:
             return steps
-        begun = self._dealt(self._pushed_before + script.engine.participant.units.ahead) - len(self._drawn.batches)
+        begun = self._dealt(self._pushed_before)
+        if self._dealt() >= self._epoch_batches:  # until then, the count can lack the other learners' newest units
+            begun = self._dealt(self._pushed_before + script.engine.participant.units.ahead) - len(self._drawn.batches)
         return min(steps, merged + begun * (script.own_steps - own) // self._got[0])
 
     def _dealt(self, without_units: int = 0) -> int:
