@@ -72,6 +72,7 @@ def test_a_run_trains_on_the_pool_beside_other_tasks_and_can_be_fetched(pool: Po
     assert row["state"] == "finished" and row["tokens"] == 512 and row["live"] == 0
     units = units_of(pool, "second")
     assert units["applied"] == 64 and units["lost"] == units["duplicated"] == 0
+    (pool.code / "runs/second/logs").mkdir(parents=True)  # a failed try leaves these folders
     fetched = pool.ask("runs", "fetch", "second")
     copy = pool.code / fetched["folder"]
     assert {"model.safetensors", "summary.json", "report.html"} <= {path.name for path in copy.iterdir()}

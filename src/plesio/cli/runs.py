@@ -74,7 +74,7 @@ def fetch(
     from plesio.runs import requests
 
     into = out or Path("runs") / name
-    if out is None and into.exists():
+    if out is None and any(path.is_file() for path in into.rglob("*")):
         raise UserError(f"{into} exists already; choose another folder with --out")
     with writing_to(into, "choose another folder with --out"):
         size = requests.fetch(client, name, into, lambda file, size: say(f"{file}: {size} bytes"))
