@@ -39,7 +39,8 @@ def is_columns(values: Any, count: int) -> bool:
 def items_of(stream: Iterable[Any]) -> Iterable[Any]:
     """Return what a method `stream` has returned, if it consists of items. Raises TypeError."""
     if stream is None or _is_one_value(stream):
-        raise TypeError(f"stream(record) returned a {type(stream).__name__}; write `yield` for each item")
+        returned = "None" if stream is None else f"a {type(stream).__name__}"
+        raise TypeError(f"stream(record) returned {returned}; write `yield` for each item")
     return stream
 
 

@@ -79,7 +79,7 @@ def training(
     mbps: Annotated[str, typer.Option(help=MBPS_HELP)] = "20",
     round_trip_ms: Annotated[float, typer.Option(help="Time of a round trip between two machines.", min=0)] = 0.0,
     learners: Annotated[int, typer.Option(help="How many machines train, each with one learner.", min=2, max=26)] = 2,
-    rounds: Annotated[int, typer.Option(help="How often to train with each strategy. Medians are shown.", min=1)] = 1,
+    rounds: Annotated[int, typer.Option(help="How many times each strategy trains. Medians are shown.", min=1)] = 1,
     task: Annotated[str, typer.Option(help="text (a GPT with AdamW) or images (a classifier with SGD).")] = "text",
     until_loss: Annotated[Optional[float], typer.Option(help=LOSS_HELP)] = None,
     limit_s: Annotated[float, typer.Option(help="Stop a training after this many seconds.", min=1)] = 600.0,

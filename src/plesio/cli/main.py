@@ -117,7 +117,7 @@ def run(
     codec: Annotated[Optional[str], typer.Option(help=CODEC_HELP)] = None,
     every: Annotated[Optional[str], typer.Option(help=EVERY_HELP, metavar="N|auto")] = None,
     start_rounds: Annotated[Optional[int], typer.Option(help=START_HELP, min=0)] = None,
-    until_tokens: Annotated[Optional[int], typer.Option(help="Stop after this many committed tokens.", min=1)] = None,
+    until_tokens: Annotated[Optional[int], typer.Option(help="Stop when this many tokens are merged.", min=1)] = None,
     epochs: Annotated[
         Optional[int], typer.Option(help="Finish after this many passes over the data, or when all scripts end.", min=1)
     ] = None,

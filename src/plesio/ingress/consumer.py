@@ -229,7 +229,7 @@ class AmqpConsumer:
             self._channel.basic_publish("", message.queue, message.body, properties, mandatory)
 
     def _is_required(self, queue: str) -> bool:
-        """Must messages reach this queue? A publisher's own queue may be gone or full, and must not stop the others."""
+        """Return whether this is the route's queue for replies or failures. Other queues may be gone or full."""
         return queue in (self.route.replies, self.route.failed)
 
     def _on_confirm(self, frame: Any) -> None:

@@ -146,7 +146,7 @@ class RunsOnDisk:
         """Return False for a run's --dir. Its files are copies, which arrive late and are replaced after a take-over."""
         if is_shared(str(folder)) and folder not in self._shared:
             self._shared.add(folder)
-            self.say(f"{folder} is a run's --dir, and has no metrics; name the run's HOST:PORT, or its working copy")
+            self.say(f"{folder} is a run's --dir, and has no metrics; pass the run's HOST:PORT, or its folder runs/NAME")
         return folder not in self._shared
 
     def _find(self) -> Iterator[tuple[Path, int]]:

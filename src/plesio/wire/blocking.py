@@ -260,7 +260,7 @@ def leader_search(
     host: str, port: int, token: str | Ticket, role: str, tls: Tls | None, answer_s: float = AUTH_DEADLINE_S,
     journal_id: str = "",
 ) -> LeaderSearch | LeaderFile:  # fmt: skip
-    """Return a search for the leader in a list of addresses. The arguments are those of `connect`."""
+    """Return an object that finds the leader among addresses, or in the file `@/PATH`. See `connect` for the arguments."""
 
     def probe(address: HostPort) -> float:
         with contextlib.closing(connect(*address, token, role, tls, answer_s, PROBE, journal_id)) as channel:

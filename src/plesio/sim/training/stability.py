@@ -27,7 +27,7 @@ class StabilityReference:
         self._due = False  # whether the run must react before its next round
 
     def check(self, fact: Fact, state: DurableRun) -> None:
-        """`state`: the run's state after this fact."""
+        """Raise AssertionError if this fact breaks the invariant. `state`: the run's state after this fact."""
         was_due, self._due = self._due, False
         if isinstance(fact, f.Evaluated) and fact.version.lineage == state.lineage:
             self._measured.append(fact)

@@ -49,7 +49,7 @@ def read_snapshot(data: bytes) -> tuple[Layout, Tensor, dict[str, Tensor]]:
 
 
 class WeightsImage:
-    """The parts of an image in writable memory. `flat`, (n,), is a view of that memory."""
+    """Gives access to an image in writable memory. `flat` is the vector of parameters; changing it changes that memory."""
 
     def __init__(self, memory: memoryview) -> None:
         frozen, layout_bytes, rest_bytes = _HEAD.unpack_from(memory)

@@ -103,7 +103,7 @@ class MergedFragment:
                 self._upload = self._take(request.name, SpooledState)
                 self.outer.check_state(data := self._upload.view())
                 if TensorFile(data).view("plesio.layout") != request.layout.encode():
-                    raise CodecError("the uploaded state is not the fragment that the run expects")
+                    raise CodecError("the uploaded state has other parameters than the run expects in this fragment")
             case m.BeginSnapshot():
                 if request.loads:
                     self.outer.load(self._upload.view())

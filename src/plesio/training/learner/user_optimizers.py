@@ -107,7 +107,7 @@ class UserOptimizers:
             self._outer[id(found)] = optimizer
 
     def adopt(self, optimizer: Optimizer) -> bool:
-        """Synchronize the steps of an optimizer made after run.prepare(...). Return false if it trains other models."""
+        """Synchronize an optimizer made after run.prepare(...). Return False unless it is new and trains only our models."""
         parameters, known = {id(p) for group in optimizer.param_groups for p in group["params"]}, len(self.steppers)
         parameters -= self._inert
         if not parameters or not parameters <= self._trained or id(optimizer) in self._outer:

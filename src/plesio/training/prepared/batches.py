@@ -114,7 +114,7 @@ def _rows(sample: Any, dimensions: int) -> int:
 
 
 def tokens_in(batch: Any) -> int:
-    """Return how many tokens a batch of texts has, and 0 for other data. Texts are 2-D tensors of integers."""
+    """Return how many tokens a batch of texts has, and 0 for other data. Texts are 2-D tensors of int64 or int32."""
     for tensor in _tensors(batch):
         if tensor.dim() == 2 and tensor.dtype in (torch.int64, torch.int32):
             return tensor.numel()
