@@ -234,11 +234,12 @@ def test_a_planted_module_is_not_sent_to_a_pool(public: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o1777, 0o755])
 def test_numba_reads_no_settings_from_a_public_folder(mode: int, public: Path) -> None:
+    """numba uses `cache_dir` when it compiles, and `chrome_trace` while it is imported."""
     public.chmod(mode)
-    (public / ".numba_config.yaml").write_text(f"cache_dir: {public / 'pickles'}")
+    (public / ".numba_config.yaml").write_text(f"cache_dir: {public / 'pickles'}\nchrome_trace: {public / 'trace'}")
     program = "from plesio.codecs.kernels import compiled_loops; compiled_loops('blocks')"
     subprocess.run([sys.executable, "-P", "-c", program], cwd=public, check=True, timeout=120)
-    assert (public / "pickles").exists() == (mode == 0o755)
+    assert (public / "pickles").exists() == (public / "trace").exists() == (mode == 0o755)
 
 
 @as_root

@@ -5,7 +5,7 @@ tensors, and if numba or Triton is missing.
 
 - compiling: how loops are compiled, and the rules for writing them. threads: runs a loop on several threads.
 - blocks: the loops of quantisers. chance: stochastic rounding. topk: top-k. sums: adds several int8 packets at once.
-- gpu: the Triton kernels.
+- gpu: the Triton kernels. settings_file: protects numba from another user's settings.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ import sys
 from typing import Any
 
 from torch import Tensor
+
+from plesio import permissions
+from plesio.codecs.kernels import settings_file
 
 FEW = 1 << 12  # fewer values than this are processed by torch, because a compiled loop saves too little time
 
@@ -33,6 +36,8 @@ def compiled_loops_for(name: str, values: Tensor) -> Any:
 @functools.cache
 def _can_compile() -> bool:
     try:
+        if permissions.is_public("."):
+            settings_file.ignore()
         from plesio.codecs.kernels import compiling  # noqa: F401
     except ImportError as error:
         print(f"plesio: codecs run slower without numba: {error}; run `pip install numba`", file=sys.stderr)

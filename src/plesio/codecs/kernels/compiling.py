@@ -26,7 +26,6 @@ from numba.core import cgutils
 from numba.core.caching import FunctionCache
 from numba.extending import intrinsic
 
-from plesio import permissions
 from plesio.codecs import noise, scales
 
 # Bits of float32 numbers. ABS: a mask that removes the sign. INF: infinity. TINY: the smallest normal number.
@@ -40,10 +39,6 @@ TESTED = (0, 68)  # the newest version of numba that LoopCache was tested with
 VERSION = tuple(int(part) for part in numba.__version__.split(".")[:2])
 _FILES = [os.stat(path) for path in (__file__, scales.__file__, noise.__file__)]
 SHARED = [(file.st_mtime_ns, file.st_size) for file in _FILES]
-
-if permissions.is_public("."):  # another user could plant .numba_config.yaml, and so choose the pickles that numba loads
-    numba.config._config_fname = ""
-    numba.config.reload_config()
 
 
 class LoopCache(FunctionCache):
