@@ -75,7 +75,7 @@ def test_a_restarted_learner_does_not_initialize_the_runs_model_again(tmp_path: 
     assert train_from_start(tmp_path, strategy, 1, "dies")[0] == pytest.approx(100 + 12)
 
 
-@pytest.mark.parametrize("case", ["alike", "different"])
+@pytest.mark.parametrize("case", ["alike", "different", "noise"])
 def test_learners_that_initialize_their_models_differently_after_prepare_are_warned(tmp_path: Path, case: str) -> None:
     _, said = train_from_start(tmp_path, "sync", 2, case)
     assert ("Initialize the model before `prepare`" in said) == (case == "different")

@@ -78,6 +78,7 @@ class EarlyEdits:
         self._engine, self._edits = engine, engine.participant.edits
         self._late = engine.participant.came_late
         self._sums: dict[str, float] = {}  # the checksums after plesio's last change; empty after the first step
+        self._measures: dict[str, tuple[float, float]] = {}  # see `buffers.measure`; empty in a late learner
         self._found: WeightChange | None = None
         if not engine.replica.layout.places:  # the ranks of a learner could disagree
             self._mark()
@@ -88,6 +89,14 @@ class EarlyEdits:
         self._sums = self._edits.checksums()
         if self._late and replica.kind != "local":  # with local steps, `anchor` has these values already
             replica.layout.gather(replica.parameters, replica.anchor)
+        elif not self._late:
+            self._measures = dict(zip(replica.layout.names, map(buffers.measure, replica.parameters), strict=True))
+
+    def _exceeds_rounding(self, name: str) -> bool:
+        """Return False for the rounding errors that an undone change leaves, as after a finite difference."""
+        replica, before = self._engine.replica, self._measures[name]
+        now = buffers.measure(replica.parameters[replica.layout.names.index(name)])
+        return not math.dist(now, before) <= 1e-5 * max(1.0, before[1])
 
     def _check(self) -> None:
         replica, now = self._engine.replica, self._edits.checksums()
@@ -95,7 +104,7 @@ class EarlyEdits:
         if names and self._late:
             replica.layout.scatter(replica.anchor, replica.parameters)
             print(f"plesio: {UNDONE.format(in_words(names[0]))}", file=sys.stderr)
-        elif names and replica.kind == "replicated":
+        elif replica.kind == "replicated" and (names := [x for x in names if self._exceeds_rounding(x)]):
             self._found = self._found or WeightChange.of(self._engine, names, "edits before the first step", 1e-5)
 
     def end(self) -> None:
