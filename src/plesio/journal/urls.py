@@ -45,7 +45,7 @@ def check_url(url: str) -> None:
         raise UserError("the URL of --store is ambiguous; in names and passwords, write %40 for @ and %2F for /")
     shown = redact(url).partition("://")[2]
     has_bad_port = not all(re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", server) for server in shown.split("/")[0].split(","))
-    if has_bad_port or "password=" in shown or re.search(r"[?&]password=.*@", url):  # messages would show the password
+    if has_bad_port or "password=" in shown.lower() or re.search(r"(?i)[?&]password=.*@", url):  # messages would show it
         raise UserError("the URL of --store is malformed; write postgresql://USER:PASSWORD@HOST:5432/DATABASE?OPTION=VALUE")
     extras.require("--store", "postgres", "psycopg")
 

@@ -19,8 +19,11 @@ def without_driver(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     "rest",
-    ["u:SECRET/db", "u:SECRET:db:5432/db", "u:SECRET%40db:5432/db", "db?password=a@SECRET", "u@db/db&password=SECRET"],
-)
+    [
+        "u:SECRET/db", "u:SECRET:db:5432/db", "u:SECRET%40db:5432/db", "db?password=a@SECRET", "u@db/db&password=SECRET",
+        "u@db/db&PASSWORD=SECRET", "u@db/db;Password=SECRET", "db?Password=a@SECRET",
+    ],
+)  # fmt: skip
 def test_a_mistyped_url_is_refused_without_its_password(rest: str) -> None:
     with pytest.raises(UserError, match="malformed") as refusal:
         check_url(f"postgresql://{rest}")
