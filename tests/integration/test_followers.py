@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
+import shutil
 import signal
 import threading
 import time
@@ -285,6 +286,28 @@ def test_a_forked_process_is_told_that_its_follower_gets_no_new_versions(start: 
         finally:
             os._exit(1)
     assert os.waitpid(pid, 0)[1] == 0 and not weights.trouble
+
+
+@pytest.mark.parametrize("deleted", ["*/*/newest.lock", "*/*/newest", "*/*/frozen-?*", "*/*/*", "*"])
+def test_followers_go_on_after_a_cleaner_has_deleted_their_files(
+    deleted: str, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(shared.VARIABLE, str(tmp_path / "followers"))
+    source, *models = (nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4)) for _ in range(4))
+    run = start(source)
+    all_weights = [run.follow(model) for model in models[:2]]
+    for path in list((tmp_path / "followers").glob(deleted)):
+        shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)
+    assert not all_weights[1].update()
+    wait_for(all_weights[1]._shared.wanted, "the followers ask for their stream again")
+    all_weights.append(run.follow(models[2]))
+    all_weights.pop().close()
+    for _ in range(2):
+        number = run.step()
+        for weights in all_weights:
+            reach(weights, number)
+    assert torch.equal(flat(models[0]), flat(models[1])) and torch.equal(models[2][0].weight, source[0].weight)
+    wait_for(lambda: not all_weights[0].trouble and len(run.server.channels) == 1, "one follower downloads")
 
 
 def test_a_folder_that_others_can_read_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

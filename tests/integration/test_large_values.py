@@ -238,3 +238,26 @@ def test_a_task_leaves_a_worker_that_can_open_no_new_connection(tmp_path: Path, 
         wait_for(lambda: not client.ask("workers"), "the blocked slot has left", WAIT_S)
         pool.start_node("healthy")
         assert future.result(WAIT_S) == len(DATA)
+
+
+def test_a_coroutine_is_told_that_its_upload_blocks_the_event_loop(
+    pool: PoolProcesses, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: list[str] = []
+    with contextlib.closing(Relay(to := ("127.0.0.1", pool.port))) as relay:
+
+        def end_outage(text: str = "") -> None:
+            said.append(text)
+            relay.to = to
+
+        async def main() -> Any:
+            async with open_client(Address("127.0.0.1", int(relay.address.rpartition(":")[2]), pool.token)) as client:
+                await client.submit(SAME, 1)
+                relay.to = "127.0.0.1", 1
+                return await client.submit("builtins:len", DATA)
+
+        monkeypatch.setattr("plesio.pool.client.notices.say", end_outage)
+        monkeypatch.setattr("plesio.pool.transfers.remote._say", lambda _: end_outage())
+        monkeypatch.setattr("plesio.pool.client.notices.BLOCKED_S", 0.2)
+        assert asyncio.run(asyncio.wait_for(main(), WAIT_S)) == len(DATA)
+    assert any("Client.submit" in text and "asyncio.to_thread" in text for text in said), said

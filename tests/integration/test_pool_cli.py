@@ -394,6 +394,10 @@ def test_queues_are_paused_limited_drained_and_removed(client: Client, typed: Ty
     assert client.gather(futures, WAIT_S) == [0, 1, 2, 3, 4]
     typed("queue", "rm", "slow")
     assert "slow" not in typed("queue", "ls")
+    client.topic("news").subscribe("mail")
+    client.flush()
+    assert "unsubscribe('mail')" in typed("queue", "rm", "news/mail")
+    client.topic("news").unsubscribe("mail")
 
 
 def test_a_wrong_token_prints_one_line(here: Path, up: Command, typed: Typed, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 import time
 from typing import TYPE_CHECKING, Annotated, Any, Optional
@@ -24,7 +25,7 @@ app = typer.Typer(
 app.command(name="ls")(tasks.queues)
 
 VALUE_HELP = "Messages, as JSON or plain words. Default: read one from each line of stdin."
-POLL_S = 0.1
+POLL_S, SAY_S = 0.1, 3.0
 MANY = 1000  # how many messages `get --count 0` requests at a time
 Name = Annotated[str, typer.Argument(help="Name of the queue.")]
 Capacity = Annotated[
@@ -76,8 +77,11 @@ def drain(
     as_json: AsJson = False,
 ) -> None:
     """Wait until a queue has no waiting and no running tasks. Clients can still submit more tasks."""
-    until_s = time.monotonic() + timeout_s
+    until_s, say_s = time.monotonic() + timeout_s, time.monotonic() + SAY_S
     while (row := _row(client, name))["waiting"] or row["running"]:
+        if time.monotonic() >= say_s:
+            say_s = math.inf
+            say(f"waiting until workers or receivers empty {name!r}: {row['waiting']} entries wait, {row['running']} run")
         if row["paused"] and not row["running"]:
             raise UserError(
                 f"queue {name!r} is paused with {row['waiting']} tasks in it; continue it with "
@@ -104,10 +108,16 @@ def rm(
     held = row["waiting"] + row["running"]
     if held and not force:
         raise UserError(
-            f"queue {name!r} holds {held} tasks; wait for them with `plesio queue drain {name}`, or cancel them with --force"
+            f"queue {name!r} holds {held} tasks or messages; cancel them with --force, or wait until workers or receivers "
+            f"have finished them, with `plesio queue drain {name}`"
         )
     client.remove_queue(name)
-    show_record({"removed": name, "cancelled": held}, as_json)
+    record = {"removed": name, "cancelled": held}
+    topic, _, subscription = name.rpartition("/")
+    if topic and subscription in client.ask("subscriptions", topic):
+        mend = f"client.topic({topic!r}).unsubscribe({subscription!r})"
+        record["note"] = f"the subscription remains, so the topic's next message creates the queue again; end it with {mend}"
+    show_record(record, as_json)
 
 
 @app.command()

@@ -60,7 +60,7 @@ class PoolConnection:
 
     def _begin_session(self) -> None:
         self._session = secrets.token_hex(16)
-        self.large = ClientValues(self.address, self.address.tls, self._shares, self._on_fetched)
+        self.large = ClientValues(self.address, self.address.tls, self._shares, self._on_fetched, note_blocking)
         self.consumer = MessageConsumer(self, self._session)
         self.submitter = TaskSubmitter(self, self._session, self.large, self.consumer, self._resubmit)
         self.locks.begin_session(self._session)

@@ -328,6 +328,7 @@ class MessageQueue:
     def remove(self, timeout: float | None = ANSWER_S) -> None:
         """Remove the queue. This deletes its messages, and cancels all tasks that were submitted to it.
 
+        A later put creates the queue again, without its settings. So does a topic's next message for a subscription.
         Waits until the pool has stored this, except in a callback. Raises TimeoutError after `timeout` seconds.
         """
         check_timeout(timeout)

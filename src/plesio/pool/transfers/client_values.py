@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -24,12 +25,14 @@ class ClientValues:
     """Owned by the client's connection. `local`: the pool's segments if the pool runs on this machine.
 
     `on_fetched`: gets a result whose segment has arrived, and must decode it before it returns.
+    `on_wait`: called in a thread that waits for a transfer, with the seconds that it has waited.
     """
 
     def __init__(
-        self, pool: PoolPort, tls: Tls | None, local: SegmentStore | None, on_fetched: Callable[[SendResults], None]
-    ) -> None:
-        self._remote = _FetchedShares(pool, tls, lambda: self._closed)
+        self, pool: PoolPort, tls: Tls | None, local: SegmentStore | None, on_fetched: Callable[[SendResults], None],
+        on_wait: Callable[[float], None],
+    ) -> None:  # fmt: skip
+        self._remote = _FetchedShares(pool, tls, lambda: self._closed, on_wait)
         self.same_host = local is not None
         self.shares: SegmentStore = local or self._remote
         self.received: set[int] = set()  # ids of tasks whose large results have arrived, and which the pool still keeps
@@ -102,9 +105,18 @@ class ClientValues:
 class _FetchedShares(RemoteShares):
     """Lets a thread download a segment first, so that it can later decode the value without waiting."""
 
-    def __init__(self, pool: PoolPort, tls: Tls | None, ending: Callable[[], bool]) -> None:
-        super().__init__(pool, "client", tls, ending)
+    def __init__(
+        self, pool: PoolPort, tls: Tls | None, ending: Callable[[], bool], on_wait: Callable[[float], None]
+    ) -> None:
+        super().__init__(pool, "client", tls, ending, lambda since_s: on_wait(time.monotonic() - since_s))
+        self._on_wait = on_wait
         self._own = threading.local()  # one attribute per segment: its buffers, or the error of its download
+
+    def put(self, buffers: Sequence[memoryview]) -> str:
+        began_s = time.monotonic()
+        name = super().put(buffers)
+        self._on_wait(time.monotonic() - began_s)
+        return name
 
     def fetch(self, data: bytes) -> bool:
         """Download a large value's file, and keep it for this thread's next `read`. Return whether it has arrived."""

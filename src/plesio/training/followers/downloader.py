@@ -52,6 +52,7 @@ class Downloader(threading.Thread):
         self._incoming = Assembler(STATE_BYTES)
         self._images: dict[m.Stream, tuple[m.WeightsLabel, memoryview]] = {}  # the newest weights of this connection
         self._published_s = 0.0
+        self._stored: set[str] = set()  # the files of the shared folder that must exist
         self._accepted = False  # whether the run has accepted this thread, or the downloader before it
         self._probed = False  # whether this thread has asked if the address is a pool's
         self._over = False  # whether the synchronizer has said that the run is finished
@@ -60,6 +61,7 @@ class Downloader(threading.Thread):
     def run(self) -> None:
         try:
             while not self.stopping.is_set() and self.error is None:
+                self.shared.restore_locks()
                 if self.shared.lead():
                     wanted = self.shared.wanted()
                     asyncio.run(run_until(asyncio.Event(), self._watch(wanted), self._download(wanted)))
@@ -72,14 +74,41 @@ class Downloader(threading.Thread):
             self.shared.release(DOWNLOADER)
 
     async def _watch(self, wanted: list[m.Stream]) -> None:
-        """Return when this thread must stop downloading, or must ask for other streams."""
-        while not (self.stopping.is_set() or self.error) and self.shared.leads() and self.shared.wanted() == wanted:
+        """Return when this thread must stop downloading, must ask for other streams, or must replace deleted files."""
+        shared = self.shared
+        while not (self.stopping.is_set() or self.error) and shared.leads() and shared.wanted() == wanted:
             await asyncio.sleep(CHECK_S)
+            shared.restore_locks()
+            if not all((shared.folder / name).exists() for name in self._stored):
+                return
+
+    def _frozen_files(self) -> set[str]:
+        """Return the names of the files with frozen parameters that the streams need, and that of the newest one."""
+        digests = {self.shared.head(FROZEN).decode()}
+        for stream in m.STREAMS:
+            with contextlib.suppress(FileNotFoundError):
+                digests.add(images.WeightsImage(self.shared.read(stream)[1]).frozen)
+        return {FROZEN + digest for digest in digests if digest}
+
+    def _tidy(self, wanted: list[m.Stream]) -> None:
+        """Delete outdated weights, which a later follower must not find, and weights whose frozen parameters are gone."""
+        folder = self.shared.folder
+        for path in (*folder.glob("*.tmp"), *(folder / stream for stream in m.STREAMS if stream not in wanted)):
+            path.unlink(missing_ok=True)
+        self._stored = self._frozen_files()
+        if not all((folder / name).exists() for name in self._stored):
+            self._stored = set()
+            for name in (*wanted, FROZEN):
+                (folder / name).unlink(missing_ok=True)
+        self._stored |= {stream for stream in wanted if self.shared.head(stream)}
+
+    def _publish(self, stream: m.Stream, label: m.WeightsLabel, image: bytes | memoryview) -> None:
+        self.shared.publish(stream, label, image)
+        self._stored.add(stream)
 
     async def _download(self, wanted: list[m.Stream]) -> None:
         shared, folder, pauses = self.shared, self.followed.folder, ReconnectPauses()
-        for path in (*shared.folder.glob("*.tmp"), *(shared.folder / s for s in m.STREAMS if s not in wanted)):
-            path.unlink(missing_ok=True)  # a later follower must not find outdated weights
+        self._tidy(wanted)
         while not shared.head(MISSED) and not self._share_result(wanted):
             if self.followed.identity() not in ("", self.identity):
                 raise UserError(f"{folder} {REPLACED}")
@@ -102,7 +131,8 @@ class Downloader(threading.Thread):
         final = [stream for stream in wanted if (label := self.shared.label(stream)) and label.final]
         for stream in wanted:
             if final and stream not in final:
-                self.shared.publish(stream, *self.shared.read(final[0]))
+                with contextlib.suppress(FileNotFoundError):  # `_watch` notices that
+                    self._publish(stream, *self.shared.read(final[0]))
         return bool(final)
 
     def _say(self, trouble: str) -> None:
@@ -170,6 +200,8 @@ class Downloader(threading.Thread):
                 self._apply(message, whole[1])
         except WireError:
             raise
+        except FileNotFoundError as error:
+            raise WireError("a cleaner has deleted the weights of this machine") from error
         except Exception as error:  # asyncio would only log the error
             known = isinstance(error, PlesioError)
             self.error = error if known else PlesioError(f"cannot use the weights of {self.followed.name}: {error!r}")
@@ -189,7 +221,7 @@ class Downloader(threading.Thread):
                 images.apply_difference(image, payload)
         self._images[message.stream] = message.label, image
         if not message.more or time.monotonic() - self._published_s > PUBLISH_S:
-            self.shared.publish(message.stream, message.label, image)
+            self._publish(message.stream, message.label, image)
             self._published_s = time.monotonic()
 
     def _keep_frozen(self, data: bytes | memoryview) -> None:
@@ -197,13 +229,11 @@ class Downloader(threading.Thread):
         digest = snapshots.digest(data)
         self.shared.write(FROZEN + digest, data)
         self.shared.write(FROZEN, digest.encode())
-        needed = {"", digest}
-        for stream in m.STREAMS:
-            with contextlib.suppress(FileNotFoundError):
-                needed.add(images.WeightsImage(self.shared.read(stream)[1]).frozen)
-        for path in self.shared.folder.glob(FROZEN + "*"):
-            if path.name.removeprefix(FROZEN) not in needed and self.shared.leads():
-                path.unlink()
+        needed = self._frozen_files() | {FROZEN + digest}
+        self._stored = needed | self._stored.intersection(m.STREAMS)
+        for path in self.shared.folder.glob(FROZEN + "?*"):
+            if path.name not in needed and self.shared.leads():
+                path.unlink(missing_ok=True)
 
     def _read_folder(self, folder: Path, wanted: list[m.Stream]) -> None:
         """Publish the result of a finished run, or the committed version of a stopped one."""
@@ -223,4 +253,4 @@ class Downloader(threading.Thread):
                     advice = "load model.safetensors instead" if run.finished else "`plesio resume` uses an earlier one"
                     raise StoreError(f"{folder / source.snapshot} is damaged or missing; {advice}")
                 self._keep_frozen(found.frozen)
-                self.shared.publish(stream, found.label, found.image)
+                self._publish(stream, found.label, found.image)

@@ -60,6 +60,7 @@ class Follower:
         self._committed = committed
         self._timeout_s = timeout_s
         self._label = m.WeightsLabel("", Version(0, 0))
+        self._begun: set[m.Stream] = set()  # the streams of which a version has arrived
         self._tensors: dict[str, Tensor] = {}  # without models: the current version's tensors and files
         self.end_tokens: set[int] = set()  # the tokens that end a text of the run's first model
         self.unused_models: list[str] = []  # the file names of the run's further models, which this follower does not load
@@ -117,11 +118,15 @@ class Follower:
         self._gate.check_outside()
         stream = self._stream(committed)
         with self._updating:
+            before = self._label
             while self._label != self._arrived(stream):
-                with contextlib.suppress(FileNotFoundError):  # the downloader has just replaced the frozen parameters
+                with contextlib.suppress(FileNotFoundError):  # the frozen parameters were just replaced, or deleted
                     self._load(*self._shared.read(stream))
-                    return True
-        return False
+                    break
+                self._check()
+                time.sleep(0.01)
+            self._begun.add(stream)
+            return self._label != before
 
     def wait(self, timeout_s: float | None = None, committed: bool | None = None) -> bool:
         """Wait until `update` has a new version. Return False after `timeout_s` seconds, or if the run is finished."""
@@ -209,6 +214,8 @@ class Follower:
 
     def _arrived(self, stream: m.Stream) -> m.WeightsLabel:
         """Return the label of a stream's weights. If the machine has none yet, wait for them."""
+        if stream in self._begun:  # if a cleaner has deleted them, the downloader gets them again
+            return self._shared.label(stream) or self._label
 
         def is_decided() -> bool:
             self._check()

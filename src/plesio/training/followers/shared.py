@@ -2,7 +2,7 @@
 
 One follower downloads each version, and renames it over the stream's old file. So a reader always maps a whole version.
 File locks mark the followers that use the folder, want a stream, or download.
-The system releases a dead process's locks.
+The system releases a dead process's locks. A cleaner can delete any of the files, as systemd does when the user logs out.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ def try_lock(path: Path, mode: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> BinaryIO 
     return file
 
 
-def _is_held(path: Path) -> bool:
-    file = try_lock(path)
+def _is_held(file: BinaryIO | None) -> bool:
+    """Return whether another file holds a lock, given the result of `try_lock`."""
     if file is not None:
         file.close()
     return file is None
@@ -68,10 +68,13 @@ def private_root() -> Path:
     """Return this user's folder for all followed runs. Raises UserError if another user could read or change it."""
     roomy = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).total >= MEMORY_BYTES
     parent = Path(os.environ.get(VARIABLE) or (MEMORY if roomy else tempfile.gettempdir()))
-    root = parent.absolute() / f"plesio-follow-{os.getuid()}"
-    permissions.check_way(parent)
+    return _make_private(parent.absolute() / f"plesio-follow-{os.getuid()}")
+
+
+def _make_private(root: Path) -> Path:
+    permissions.check_way(root.parent)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    permissions.check_way(parent)  # another user may have been faster
+    permissions.check_way(root.parent)  # another user may have been faster
     found = root.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
         raise UserError(
@@ -86,21 +89,36 @@ class SharedWeights:
 
     def __init__(self, root: Path, identity: str) -> None:
         self.folder = root / sha256(identity.encode()).hexdigest()[:32]
-        self._held: dict[str, BinaryIO | None] = {}
+        self._held: dict[str, BinaryIO | None] = {}  # by file name
 
     @contextlib.contextmanager
     def _swept(self) -> Iterator[None]:
         """Delete the folders that no follower uses. No other follower comes or goes during the `with` block."""
         with try_lock(self.folder.parent / "root.lock", fcntl.LOCK_EX) or contextlib.nullcontext():
             for folder in self.folder.parent.iterdir():
-                if folder.is_dir() and not _is_held(folder / USERS):
+                if folder.is_dir() and not _is_held(try_lock(folder / USERS)):
                     shutil.rmtree(folder, ignore_errors=True)
             yield
 
+    def _lock(self, name: str, mode: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> BinaryIO | None:
+        """Like `try_lock`, for a file in the folder. Creates the folder if it is missing."""
+        for _ in range(100):
+            with contextlib.suppress(FileNotFoundError):
+                _make_private(self.folder.parent)
+                self.folder.mkdir(exist_ok=True)
+                return try_lock(self.folder / name, mode)
+        raise OutputFailed(f"cannot create {self.folder}; set {VARIABLE} to another folder")
+
     def open(self) -> None:
         with self._swept():
-            self.folder.mkdir(exist_ok=True)
-            self._held[USERS] = try_lock(self.folder / USERS, fcntl.LOCK_SH)
+            self._held[USERS] = self._lock(USERS, fcntl.LOCK_SH)
+
+    def restore_locks(self) -> None:
+        """Take this follower's shared locks again if their files were deleted."""
+        for name, file in list(self._held.items()):
+            if name != DOWNLOADER and file is not None and not os.fstat(file.fileno()).st_nlink:
+                self._held[name] = self._lock(name, fcntl.LOCK_SH)
+                file.close()
 
     def close(self) -> None:
         for name in list(self._held):
@@ -114,16 +132,16 @@ class SharedWeights:
 
     def want(self, stream: Stream) -> None:
         """Ask the downloader for this stream, until `close`."""
-        if stream not in self._held:
-            self._held[stream] = try_lock(self.folder / f"{stream}.lock", fcntl.LOCK_SH)
+        if (name := f"{stream}.lock") not in self._held:
+            self._held[name] = self._lock(name, fcntl.LOCK_SH)
 
     def wanted(self) -> list[Stream]:
-        return [stream for stream in STREAMS if _is_held(self.folder / f"{stream}.lock")]
+        return [stream for stream in STREAMS if _is_held(self._lock(f"{stream}.lock"))]
 
     def lead(self) -> bool:
         """Try to become the downloader. The lock of a suspended downloader is deleted, so that a later call succeeds."""
         path = self.folder / DOWNLOADER
-        self._held[DOWNLOADER] = try_lock(path)
+        self._held[DOWNLOADER] = self._lock(DOWNLOADER)
         if self.leads():
             return True
         with contextlib.suppress(FileNotFoundError):
@@ -140,12 +158,16 @@ class SharedWeights:
 
     def write(self, name: str, *parts: bytes | memoryview) -> None:
         """Replace a file atomically, unless another follower has become the downloader. Raises OutputFailed."""
+        if not self.leads():  # after a cleaner, the folder can even be another user's
+            return
         temporary = self.folder / f"{os.getpid()}-{id(self)}.tmp"
         try:
             with temporary.open("wb") as file:
                 file.writelines(parts)
             if self.leads():
                 temporary.replace(self.folder / name)
+        except FileNotFoundError:  # a cleaner was here, so the downloader must begin again
+            (self.folder / DOWNLOADER).unlink(missing_ok=True)
         except OSError as error:
             advice = f"free some space, or set {VARIABLE} to another folder"
             raise OutputFailed(f"cannot write weights to {self.folder}: {error.strerror}; {advice}") from error
@@ -171,5 +193,7 @@ class SharedWeights:
     def read(self, stream: Stream) -> tuple[WeightsLabel, memoryview]:
         """Return a stream's label and image. No other process sees changes of the memory. Raises FileNotFoundError."""
         with (self.folder / stream).open("rb", buffering=0) as file:
+            if os.fstat(file.fileno()).st_uid != os.getuid():
+                raise UserError(f"another user has replaced {self.folder}; set {VARIABLE} to another folder")
             memory = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
         return msgspec.json.decode(memory[:LABEL_BYTES], type=WeightsLabel), memory[LABEL_BYTES:]
