@@ -310,6 +310,27 @@ def test_followers_go_on_after_a_cleaner_has_deleted_their_files(
     wait_for(lambda: not all_weights[0].trouble and len(run.server.channels) == 1, "one follower downloads")
 
 
+def test_after_a_cleaner_a_committed_update_still_replaces_a_newer_version(start: Start) -> None:
+    run, model = start(zeros()), zeros()
+    weights = run.follow(model, committed=True)
+    reach(weights, run.step(), committed=False)
+    (weights._shared.folder / "committed").unlink()
+    assert weights.update() and values(model) == [0]
+
+
+def test_a_follower_ends_if_a_cleaner_has_deleted_the_result_that_another_one_got(start: Start) -> None:
+    run = start(zeros())
+    quick, slow = run.follow(zeros()), run.follow(zeros())
+    run.step()
+    run.finish()
+    wait_for(lambda: not quick.update() and quick.finished, "the result arrives")
+    wait_for(lambda: slow._downloader.over, "the other follower sees the result")
+    run.stop()
+    quick.close()
+    (slow._shared.folder / "newest").unlink()
+    assert not slow.wait(60) and slow.finished and "copy model.safetensors" in slow.trouble
+
+
 def test_a_folder_that_others_can_read_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(shared.VARIABLE, str(tmp_path))
     shared.private_root().chmod(0o755)

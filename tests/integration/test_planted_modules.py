@@ -242,6 +242,15 @@ def test_numba_reads_no_settings_from_a_public_folder(mode: int, public: Path) -
     assert (public / "pickles").exists() == (public / "trace").exists() == (mode == 0o755)
 
 
+def test_numba_reads_no_settings_after_a_change_into_a_public_folder(public: Path, tmp_path: Path) -> None:
+    (public / ".numba_config.yaml").write_text("invalid: [")
+    program = (
+        f"import os; from plesio.codecs.kernels import compiled_loops; compiled_loops('sums'); os.chdir({str(public)!r}); "
+        "compiled_loops('topk'); import numba; numba.config.reload_config()"  # numba does that before it compiles a loop
+    )
+    subprocess.run([sys.executable, "-P", "-c", program], cwd=tmp_path, check=True, timeout=120)
+
+
 @as_root
 @pytest.mark.parametrize("name", ["gpt2", "own_module:packages", "trainer:7000"])
 def test_a_model_planted_between_two_checks_is_refused(name: str, public: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,17 +32,17 @@ class ScriptOutput:
         size = self.log.stat().st_size
         if size < self.position:  # the log was full, and was started again
             self.position = 0
-        has_failed = Path(f"{self.log}.error").exists()
-        if not has_failed:  # otherwise, the skipped part could contain the beginning of the traceback
+        error = Path(f"{self.log}.error")
+        if not error.exists():  # otherwise, the skipped part could contain the beginning of the traceback
             self.position = max(self.position, size - MAX_BYTES)
         with self.log.open("rb") as file:
             file.seek(self.position)
-            text = file.read(min(size - self.position, MAX_BYTES))
-        if has_failed:
+            text = file.read()
+        if error.exists():
             text = text.partition(TRACEBACK)[0]
         text = text[: text.rfind(b"\n") + 1]
         self.position += len(text)
-        lines = text.decode(errors="replace").replace("\r\n", "\n").split("\n")[:-1]
+        lines = text[-MAX_BYTES:].decode(errors="replace").replace("\r\n", "\n").split("\n")[:-1]
         return [line.rpartition("\r")[2] for line in lines]
 
 

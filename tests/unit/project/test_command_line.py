@@ -71,8 +71,9 @@ def test_each_learner_gets_one_gpu_in_turn() -> None:
 def test_a_very_long_traceback_is_not_printed_either(tmp_path: Path) -> None:
     output = ScriptOutput(log := tmp_path / "learner-0.log")
     Path(f"{log}.error").touch()
-    log.write_text(f"epoch 1\nTraceback (most recent call last):\nTypeError: {'x' * 2**21}\n\x1b[31mfrom a guest\n")
-    assert [*output.new_lines(), *output.new_lines()] == ["epoch 1"]
+    long = "x" * 2**21
+    log.write_text(f"{long}\nepoch 1\nTraceback (most recent call last):\nTypeError: {long}\n\x1b[31mfrom a guest\n")
+    assert output.new_lines()[1:] == ["epoch 1"] and not output.new_lines()
 
 
 def test_the_output_of_a_script_is_printed_without_progress_bars_and_its_last_traceback(tmp_path: Path) -> None:

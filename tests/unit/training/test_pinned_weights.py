@@ -7,9 +7,6 @@ import contextlib
 import threading
 from collections.abc import Callable
 
-import pytest
-
-from plesio.errors import UserError
 from plesio.training.followers.loading import STILL_PINNED, Pin, StepGate
 
 WAIT_S = 60
@@ -93,14 +90,3 @@ def test_an_update_names_plain_with_blocks_of_coroutines_that_keep_it_out() -> N
         await until(lambda: weights.version == 1 and not weights.gate.trouble)
 
     asyncio.run(main())
-
-
-def test_a_pinned_coroutine_cannot_await_an_update_in_a_thread() -> None:
-    weights, stack = Weights(), contextlib.ExitStack()
-
-    async def main() -> None:
-        async with weights.pinned(), asyncio.timeout(WAIT_S):
-            await asyncio.to_thread(stack.enter_context, weights.gate.update(0.0, print))
-
-    with pytest.raises(UserError, match="call it before or after that block"):
-        asyncio.run(main())

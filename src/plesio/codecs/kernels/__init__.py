@@ -25,6 +25,8 @@ FEW = 1 << 12  # fewer values than this are processed by torch, because a compil
 
 def compiled_loops(name: str) -> Any:
     """Return the module of compiled loops with that name. If numba is missing, print a warning once, and return None."""
+    if permissions.is_public("."):  # in each call, because numba reads the file again before it compiles
+        settings_file.ignore()
     return importlib.import_module(f"{__name__}.{name}") if _can_compile() else None
 
 
@@ -36,8 +38,6 @@ def compiled_loops_for(name: str, values: Tensor) -> Any:
 @functools.cache
 def _can_compile() -> bool:
     try:
-        if permissions.is_public("."):
-            settings_file.ignore()
         from plesio.codecs.kernels import compiling  # noqa: F401
     except ImportError as error:
         print(f"plesio: codecs run slower without numba: {error}; run `pip install numba`", file=sys.stderr)

@@ -5,6 +5,8 @@ In a public folder, another user could plant that file. It can name pickles to l
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -29,10 +31,12 @@ class _Finder:
         return spec
 
 
+@functools.cache
 def ignore() -> None:
     """Import numba without the file. If the user's code has imported numba before, undo as many settings as possible."""
     sys.meta_path.insert(0, _Finder())
-    import numba
+    with contextlib.suppress(ImportError):
+        import numba
 
-    numba.config._config_fname = ""
-    numba.config.reload_config()  # type: ignore[no-untyped-call]
+        numba.config._config_fname = ""
+        numba.config.reload_config()  # type: ignore[no-untyped-call]

@@ -55,7 +55,7 @@ class Downloader(threading.Thread):
         self._stored: set[str] = set()  # the files of the shared folder that must exist
         self._accepted = False  # whether the run has accepted this thread, or the downloader before it
         self._probed = False  # whether this thread has asked if the address is a pool's
-        self._over = False  # whether the synchronizer has said that the run is finished
+        self.over = False  # whether the synchronizer, or another downloader, has said that the run is finished
         self._files = RunFolder(followed.folder or Path())
 
     def run(self) -> None:
@@ -67,11 +67,18 @@ class Downloader(threading.Thread):
                     asyncio.run(run_until(asyncio.Event(), self._watch(wanted), self._download(wanted)))
                     self._images.clear()
                 else:
+                    self._notice_end()
                     self.stopping.wait(CHECK_S)
                 self.shared.release(DOWNLOADER)
         except Exception as error:  # the edge of this thread; the user's thread raises the error
             self.error = error
             self.shared.release(DOWNLOADER)
+
+    def _notice_end(self) -> None:
+        """Remember the run's end. If a cleaner deletes the result later, the run's address cannot tell that any more."""
+        if self.followed.folder is None and not self.over:
+            labels = map(self.shared.label, m.STREAMS)
+            self.over = bool(self.shared.head(MISSED)) or any(label and label.final for label in labels)
 
     async def _watch(self, wanted: list[m.Stream]) -> None:
         """Return when this thread must stop downloading, must ask for other streams, or must replace deleted files."""
@@ -112,17 +119,20 @@ class Downloader(threading.Thread):
         while not shared.head(MISSED) and not self._share_result(wanted):
             if self.followed.identity() not in ("", self.identity):
                 raise UserError(f"{folder} {REPLACED}")
-            if folder is not None and (self._over or not _has_command(folder)):
+            if folder is not None and (self.over or not _has_command(folder)):
                 self._read_folder(folder, wanted)
                 if not self._share_result(wanted) and not _has_command(folder):
                     on_pool = (folder / run_lock.POOLED_FILE).exists()
                     command = f"runs resume {folder.name}" if on_pool else f"resume {self.followed.name}"
                     self._say(f"the run is not running; `plesio {command}` continues it if it was stopped or has failed")
-            elif self._over:
+            elif self.over:
                 shared.write(MISSED, b"yes")
             else:
                 await self._receive(wanted, pauses)
             await asyncio.sleep(pauses.next_s())
+        self._notice_end()
+        if shared.head(MISSED):
+            self._stored.add(MISSED)
         self._say("")
         await asyncio.Event().wait()
 
@@ -158,7 +168,7 @@ class Downloader(threading.Thread):
                 channel.abort()
             if self._images:
                 pauses.reset()
-            if not self._over:
+            if not self.over:
                 self._say("the run has closed the connection")
         except (OSError, WireError, AccessRefused) as error:
             if self.followed.folder is None and isinstance(error, AccessRefused):  # a folder's address can be outdated
@@ -189,7 +199,7 @@ class Downloader(threading.Thread):
 
     def _on_frame(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
         part = m.decode("down", body)
-        self._over = self._over or isinstance(part, m.RunOver)
+        self.over = self.over or isinstance(part, m.RunOver)
         if not isinstance(part, MessagePart) or (whole := self._incoming.add(part, payload)) is None:
             return
         message = m.decode("down", whole[0])

@@ -60,7 +60,7 @@ class Follower:
         self._committed = committed
         self._timeout_s = timeout_s
         self._label = m.WeightsLabel("", Version(0, 0))
-        self._begun: set[m.Stream] = set()  # the streams of which a version has arrived
+        self._source: m.Stream | None = None  # the stream of the last update
         self._tensors: dict[str, Tensor] = {}  # without models: the current version's tensors and files
         self.end_tokens: set[int] = set()  # the tokens that end a text of the run's first model
         self.unused_models: list[str] = []  # the file names of the run's further models, which this follower does not load
@@ -125,7 +125,7 @@ class Follower:
                     break
                 self._check()
                 time.sleep(0.01)
-            self._begun.add(stream)
+            self._source = stream
             return self._label != before
 
     def wait(self, timeout_s: float | None = None, committed: bool | None = None) -> bool:
@@ -205,7 +205,7 @@ class Follower:
             raise UserError(FORKED)
         if not self._close.alive:
             raise UserError("this follower is closed; call plesio.follow again")
-        if self._downloader.error is not None:
+        if self._downloader.error is not None and not self._label.final:
             raise self._downloader.error
 
     def _has_news(self, stream: m.Stream) -> bool:
@@ -214,7 +214,7 @@ class Follower:
 
     def _arrived(self, stream: m.Stream) -> m.WeightsLabel:
         """Return the label of a stream's weights. If the machine has none yet, wait for them."""
-        if stream in self._begun:  # if a cleaner has deleted them, the downloader gets them again
+        if stream == self._source:  # if a cleaner has deleted them, the downloader gets them again
             return self._shared.label(stream) or self._label
 
         def is_decided() -> bool:

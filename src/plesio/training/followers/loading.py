@@ -43,10 +43,10 @@ ONLY_A_COPY = (
     "plesio cannot load the run's {}, because the model's `state_dict()` returns only a copy of it. Build the model with "
     "the run's value, or keep that in a buffer. An extra state needs `set_extra_state`, and must not consist of bytes"
 )
-INSIDE = "update() was called inside `with weights.pinned()`; call it before or after that block"
 STILL_PINNED = (
     "a new version waits until no `with weights.pinned()` block is under way. If such a block contains an `await`, the "
-    "blocks of several coroutines can overlap without end; write `async with weights.pinned()` there"
+    "blocks of several coroutines can overlap without end; write `async with weights.pinned()` there. If a block "
+    "waits for `update`, both wait for ever; call `update` before or after the block"
 )
 
 
@@ -226,7 +226,7 @@ class StepGate:
     def check_outside(self) -> None:
         with self._left:
             if threading.get_ident() in self._steps.values():
-                raise UserError(INSIDE)
+                raise UserError("update() was called inside `with weights.pinned()`; call it before or after that block")
 
     @contextlib.contextmanager
     def update(self, say_s: float, say: Callable[[str], None]) -> Iterator[None]:
@@ -235,8 +235,6 @@ class StepGate:
             with self._left:
                 self._closed = True
                 if not self._left.wait_for(lambda: not self._steps, say_s):
-                    if any(step in self._steps for step in self._outer.get(())):  # as after asyncio.to_thread
-                        raise UserError(INSIDE)
                     self.trouble = STILL_PINNED
                     say(STILL_PINNED)
                     self._left.wait_for(lambda: not self._steps)
