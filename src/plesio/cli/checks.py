@@ -133,7 +133,8 @@ def port_reachable(what: str, host: str, port: int, error: BaseException | None)
     if isinstance(error, ConnectionRefusedError) or code == errno.ECONNREFUSED:
         mend = (
             "no process listens there. Is the run still going? Was it started with --listen 0.0.0.0:PORT, not 127.0.0.1? Is "
-            "the port right? (The coordinator listens on PORT, the synchronizer on PORT + 1.)"
+            "the port right? (The coordinator listens on PORT, the synchronizer on PORT + 1.) A standby listens only "
+            "after it has taken over; check the leader's address instead."
         )
         return Check(name, "failed", f"{where} refuses connections", mend)
     if isinstance(error, TimeoutError) or code in (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH):

@@ -162,3 +162,8 @@ def test_a_standby_needs_free_inodes_if_its_disk_counts_them(
 ) -> None:
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9, 9, 9, total, free, free, 0, 255)))
     assert ("inodes" in obstacle(tmp_path, 1, None)) == is_refused
+
+
+def test_a_deleted_lease_file_is_explained(tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError, match="deleted or moved while the run used it; if a standby takes over"):
+        LeaseFile(tmp_path).is_held()

@@ -29,7 +29,7 @@ from plesio.training.core.names import TICKET_VARIABLE
 from plesio.training.failover.checks import HEAD_S, IDLE_S, check_reach, room_to_lead, watch_folder
 from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, obstacle, read_note
-from plesio.training.failover.lease_file import LeaseFile
+from plesio.training.failover.lease_file import IF_DELETED, LeaseFile
 from plesio.training.launch.joiner import REACH_S
 from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.managed import ManagedProcess
@@ -94,8 +94,7 @@ class FailoverSupervisor(Supervisor):
             await self.store.close()
 
     def _deleted(self) -> UserError:
-        advice = "if a standby takes over, start this machine again with `plesio run --standby`, or else resume with --store"
-        return UserError(f"{self.run_dir} or a file in it was deleted or moved while the run used it; {advice}")
+        return UserError(f"{self.run_dir} or a file in it was deleted or moved while the run used it; {IF_DELETED}")
 
     def on_signal(self, signum: int) -> None:
         self._stops_run |= signum == signal.SIGINT
