@@ -28,7 +28,7 @@ def test_a_call_counts_against_the_limit_until_it_is_abandoned() -> None:
 
 
 def test_the_decorator_refuses_to_change_a_function_that_is_already_defined() -> None:
-    with pytest.raises(UserError, match=r"all tasks of send; .* client.submit\(send, queue="):
+    with pytest.raises(UserError, match=r"send is already defined, .* all its tasks; .* client.submit\(send, queue="):
         plesio.task(queue="bulk", retries=5)(send)
     assert recipe_of(send, {}).retries == 0
 

@@ -29,7 +29,8 @@ class Script:
         self.model = torch.nn.Embedding.from_pretrained(torch.zeros(BATCHES, 1), freeze=False)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
         self.engine: Any = Engine(dealer, base)
-        self.engine.replica.parameters = list(self.model.parameters())
+        replica = self.engine.replica
+        replica.layout.names, replica.parameters = zip(*self.model.named_parameters(), strict=True)
         self.script = PreparedScript(self.engine, [self.model], [self.optimizer], index, True)
         (self.loader,) = prepare_loaders([DataLoader(numbers(BATCHES), 1, shuffle=True)], self.script)
 

@@ -81,7 +81,7 @@ class Engine:
         optimizers.searching, optimizers.loaded, optimizers.applied = "", LoadedSettings(), []
         self.replica = SimpleNamespace(
             optimizers=optimizers, kind="local", drop_gradients=lambda: None, reset_buffers=lambda: None, parameters=[],
-            buffers={}, base_buffers={}, layout=SimpleNamespace(places=(), names=()),
+            buffers={}, base_buffers={}, layout=SimpleNamespace(places=(), names=(), untrained=()),
         )  # fmt: skip
 
     def next_unit(self, dataset: Any, steps: int, epoch: int, *, wait: bool = True) -> tuple[int, int] | None:
@@ -121,7 +121,7 @@ class Learner:
         self.model = torch.nn.Linear(1, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         engine = Engine(dealer, base)
-        engine.replica.parameters = list(self.model.parameters())
+        engine.replica.layout.names, engine.replica.parameters = zip(*self.model.named_parameters(), strict=True)
         self.script = PreparedScript(engine, [self.model], [self.optimizer], index, True)  # type: ignore[arg-type]
         self.loaders = prepare_loaders(loaders, self.script)
 

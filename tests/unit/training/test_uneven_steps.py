@@ -31,7 +31,7 @@ def parts() -> tuple[torch.nn.Module, list[Any]]:
 
 def script_for(model: torch.nn.Module, optimizers: list[Any]) -> PreparedScript:
     engine = Engine(Dealer(), 0)
-    engine.replica.parameters = list(model.parameters())
+    engine.replica.layout.names, engine.replica.parameters = zip(*model.named_parameters(), strict=True)
     return PreparedScript(engine, [model], optimizers, 0, False)  # type: ignore[arg-type]
 
 
