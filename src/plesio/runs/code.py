@@ -37,7 +37,7 @@ SECRET_NAME = re.compile(r"(.*-)?token|page-key|api-key|store")  # `store` has t
 TOKEN_BYTES = 1 << 14  # no token is longer
 # The first line of a key in PEM format, and the beginning of its content. The key may be indented, in a string, or in XML.
 PRIVATE_KEY = re.compile(
-    rb"PRIVATE KEY-----(?:\\[rn]|b['\"]|&#\w{1,4};|<br ?/?>|\W){1,80}"
+    rb"PRIVATE KEY-----(?:\\[rn]|b['\"]|&#\w{1,4};|<br ?/?>|\W){1,200}"
     rb"(?:Proc-Type:|(?:(?:\\?[A-Za-z0-9+/]|&#\w{2,4};)(?:\r?\n)?){40})"
     rb"|PRIVATE KEY-----[\s\S]{1,200}?(?:(?:M|b3Bl)[A-Za-z0-9+/]{60}|DEK-Info: [\w-]+,\w{16})"  # after code or markup
 )

@@ -172,8 +172,8 @@ def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], No
                 raise UserError(f"the pool sent {name!r}, which is outside of the run's folder; nothing is copied")
             if FETCHED.fullmatch(name):
                 on_file(name, size)
+                copied.append(path)  # first, so that Ctrl-C leaves no run.json without RECORD
                 total += _copy_file(client, run, name, size, path)
-                copied.append(path)
             elif not UNNEEDED.fullmatch(name):
                 logs.warn(f"{name!r} is not copied, because a run writes no such file")
     except BaseException:

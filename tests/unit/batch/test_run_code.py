@@ -142,6 +142,7 @@ def test_the_pools_token_and_private_keys_are_left_out_under_any_name(source: Pa
         "utf16": key.encode("utf-16-le").decode(), "key.xml": key.replace("\n", "&#13;\n"),
         "old": "".join([begin, "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n", *lines]),
     }  # fmt: skip
+    secrets["deep.yaml"] = textwrap.indent(secrets["old"], " " * 90)
     mentions = f'BEGIN = "{begin.strip()}"\nEND = "{lines[-1].strip()}"\nDIGEST = "{"a" * 64}"\n'
     for name, text in (secrets | {"keys.py": mentions, "empty.py": ""}).items():
         (source / name).write_text(text)

@@ -121,3 +121,19 @@ def test_fetch_waits_for_a_slow_link(tmp_path: Path) -> None:
         return mock.Mock(exception=exception, result=lambda: result)
 
     assert requests.fetch(mock.Mock(submit=submit), "r", tmp_path, mock.Mock()) == size_bytes
+
+
+@pytest.mark.parametrize("file", ["run.json", "pooled.json"])
+def test_an_interrupted_request_leaves_no_script_without_the_pools_mark(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str
+) -> None:
+    def interrupted(path: Path, data: bytes, write: Any = Path.write_bytes) -> None:
+        write(path, data)
+        if path.name.startswith(file):
+            raise TimeoutError  # a member can choose the task's timeout
+
+    monkeypatch.setattr(storage, "root", lambda: tmp_path)
+    monkeypatch.setattr(Path, "write_bytes", interrupted)
+    with pytest.raises(TimeoutError):
+        asyncio.run(storage.add({"run": "r", "learners": 1}, b"{}"))
+    assert (tmp_path / "r/pooled.json").exists() or not (tmp_path / "r/run.json").exists()

@@ -118,6 +118,13 @@ def test_a_dataset_without_units_is_refused(dataset: Dataset) -> None:
     assert len(it.refused()) == 1 and it.state.durable.dataset is None
 
 
+@pytest.mark.parametrize("dataset", [Dataset(2**64 - 1, 1, 2**64 - 1), Dataset(8, 1, 2**63 - 1), Dataset(2**63, 1, 0)])
+def test_a_dataset_with_more_units_than_a_message_can_count_is_refused(dataset: Dataset) -> None:
+    it = Driver()
+    it.give(s.AskUnits("a", 1, 1, 1, dataset))
+    assert len(it.refused()) == 1 and it.state.durable.dataset is None
+
+
 def test_learners_whose_samples_differ_are_named_once() -> None:
     it = Driver()
     for request, check in enumerate((5, 5, 0, 6, 6), 1):

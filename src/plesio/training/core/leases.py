@@ -26,6 +26,10 @@ def on_request(tx: RunTransaction, stimulus: s.AskUnits) -> None:
     if dataset.n_samples < 1 or dataset.unit_size < 1 or dataset.epochs < 0:
         tx.refuse_join(member.name, member.incarnation, f"it asks for units of an invalid dataset: {dataset}")
         return
+    if dataset.units * max(dataset.epochs, 1) >= 2**63:  # the protocol's numbers have 64 bits
+        reason = f"plesio cannot count {dataset.epochs} epochs of {dataset.units} units; choose fewer epochs or larger units"
+        tx.refuse_join(member.name, member.incarnation, reason)
+        return
     if durable.dataset is None and commits.own_learners_decide(tx) and not member.name.startswith("learner-"):
         tx.volatile.early_requests[member.name] = stimulus
         return
