@@ -73,7 +73,7 @@ def open_source(name: str, format: str = "") -> Source:
     default follows from the files' names.
     """
     if name == "-":
-        raise UserError("plesio reads these records by number, which stdin does not allow; write the data to a file first")
+        raise UserError("plesio must read the records in any order, which stdin does not allow; write them to a file first")
     found = find(name, format)
     records.check_installed(found.form)
     table: RecordTable

@@ -90,7 +90,7 @@ def slowest_normal_s(mean_s: float, deviation_s: float, workers: int) -> float:
     """Return an upper bound for the expected time of the slowest worker, if times are normally distributed.
 
     The bound is the mean plus sqrt(2 ln(workers)) deviations.
-    For 8 workers, it is 2.04 deviations above the mean. The exact value is 1.42 deviations above the mean.
+    For 8 workers, the bound is 2.04 deviations above the mean, while the expected time is only 1.42 above it.
     """
     return mean_s + deviation_s * math.sqrt(2 * math.log(workers))
 

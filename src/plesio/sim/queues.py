@@ -38,7 +38,7 @@ class SimQueue:
         self._match()
 
     def mean_length(self) -> float:
-        """Return how many messages have waited on average, from time 0 until now."""
+        """Return the queue's length, averaged over the time from 0 until now."""
         self._integrate()
         return self._area_s / self.world.now_s if self.world.now_s else 0.0
 

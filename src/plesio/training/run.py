@@ -161,11 +161,11 @@ class Run(StateKeeper):
 
     @property
     def step(self) -> int:
-        """The number of all learners' optimizer steps, divided by `learners`. Within an epoch, it is an estimate.
+        """The number of all learners' optimizer steps, divided by `learners`. It is an estimate, and learners can differ.
 
         Use it instead of your own counter: then the loop of a restarted learner continues at the run's current step.
-        A fast learner repeats some numbers, and a slow one skips some. But no learner skips a multiple of 5,
-        so a script can evaluate and save there. Several optimizers that step in turn take one step together.
+        A fast learner repeats some numbers, and a slow one skips some. If the script reads it in every step, no learner
+        skips a multiple of 5, so evaluate and save there. Several optimizers that step in turn take one step together.
         """
         return self.script.step if self.script is not None else self._steps_alone.read() if self._steps_alone else 0
 

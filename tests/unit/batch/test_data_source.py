@@ -110,5 +110,5 @@ def test_unusable_records_and_inputs_are_refused_with_the_reason(tmp_path: Path)
         source[1]
     with pytest.raises(UserError, match="does not exist"):
         open_source(str(tmp_path / "none.jsonl"))
-    with pytest.raises(UserError, match="by number, which stdin does not allow"):
+    with pytest.raises(UserError, match="in any order, which stdin does not allow"):
         open_source("-")

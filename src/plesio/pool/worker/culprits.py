@@ -35,7 +35,10 @@ def set_task(id: int, deadline_s: float) -> None:
 
 
 def marked(function: Any) -> Callable[..., Any]:
-    """Return a copy of a function, which has no closure, whose frame shows the current task."""
+    """Return a copy of a function whose frame shows the current task. Without a task, return the function itself.
+
+    The function must have no closure.
+    """
     return FunctionType(function.__code__.replace(co_name=_mark.get()), function.__globals__) if _mark.get() else function
 
 

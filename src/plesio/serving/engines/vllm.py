@@ -11,7 +11,10 @@ from plesio.serving.messages import ReplicaSettings
 
 
 class VllmBatch:
-    """A `TokenBatch`. vLLM has one version at a time. It gets token ids, so that a stream can change its replica."""
+    """A `TokenBatch` that uses vLLM, which holds one version of the weights at a time.
+
+    Prompts are passed as token ids, so that another replica can continue a half-finished answer.
+    """
 
     def __init__(self, folder: str, settings: ReplicaSettings) -> None:
         try:

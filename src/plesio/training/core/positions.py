@@ -36,7 +36,7 @@ class PushedPositions(msgspec.Struct):
 
 
 class StreamPart(msgspec.Struct):
-    """One part of a stream, and how far its successive holders have read it. A part of DurableRun."""
+    """One learner's share of a stream, and how far it has been read. Another learner can take it over and continue."""
 
     holder: str = ""  # the learner that has the part, or had it last
     committed: DataPosition | None = None

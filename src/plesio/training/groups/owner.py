@@ -136,7 +136,7 @@ class MergedFragment:
                 if known == code and isinstance(piece, kind):
                     del pieces[index]
                     return piece
-        raise WireError("a piece has not reached its fragment synchronizer")
+        raise WireError("a fragment's synchronizer was asked for an upload that has not reached it")
 
     def _check(self, request: m.CheckPiece) -> str:
         self.held = {push: self.held[push] for push in request.held if push in self.held}
