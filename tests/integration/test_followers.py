@@ -444,6 +444,8 @@ def test_a_missing_run_or_token_is_explained(start: Start, tmp_path: Path) -> No
             plesio.follow(wrong, timeout_s=0)
     with pytest.raises(UserError, match="requires a token"):
         plesio.follow("trainer:7700")
+    with pytest.raises(UserError, match="write token_file= instead"):
+        plesio.follow("trainer:7700", token=__file__, timeout_s=0)
     with pytest.raises(UserError, match="no weights of 127.0.0.1:1 arrived"):
         plesio.follow("127.0.0.1:1", token=TOKEN, timeout_s=0.1)
     with pytest.raises(TokenRefused, match="follow-token"):

@@ -143,6 +143,17 @@ def test_a_restarted_replica_that_hangs_in_its_load_is_replaced_and_gets_more_ti
         assert replica.state == "restarting"
 
 
+@pytest.mark.parametrize("run", ["runs/first", "trainer:7700"])
+def test_a_waiting_replica_says_that_its_worker_needs_the_runs_folder(run: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "SAY_S", 0.0)
+    say = Mock(side_effect=EOFError)
+    served = service.ModelService(ReplicaSettings(model="m", follow=run), 1, Mock(is_local=False), say)
+    (replica := served.replicas["replica-0"]).state = "loading"
+    with pytest.raises(EOFError):
+        asyncio.run(served._explain_start(replica))
+    assert ("it looks for that folder on its worker" in say.call_args.args[0]) == (run == "runs/first")
+
+
 @pytest.mark.parametrize("reason", [STARTS, NO_SLOT])
 def test_a_replica_that_never_connects_is_replaced_unless_it_lacks_a_slot(
     reason: str, monkeypatch: pytest.MonkeyPatch

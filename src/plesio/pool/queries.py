@@ -262,7 +262,7 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
         if not (held or ready.requires) and client_of(head.id) == client:
             yield "no worker", "tasks wait, because the pool has no worker; start one with `plesio worker --join HOST:PORT`"
         elif held and endless and ready.for_slots and client_of(head.id) == client and not head.recipe.yields_s:
-            mend = "see `plesio tasks workers`, and add a slot with `plesio worker`"
+            mend = "see `plesio tasks workers`, and add a slot with `plesio worker`, with the tags that the tasks require"
             yield "no slot", f"tasks wait, because long-running tasks (such as replicas or learners) have all slots; {mend}"
         elif client_of(head.id) == client and (avoided := avoided_nodes(state.volatile, head, state.volatile.ticked_s)):
             why = f"{head.recipe.fn} keeps failing on {min(avoided)}; `plesio tasks ls` shows the errors"

@@ -40,7 +40,7 @@ HOLD_S = 15.0  # an ended replica's task keeps its slot for this long; more than
 STARTS = "imports torch"
 NO_SLOT = (
     "waits for a free slot of the pool, and running tasks keep theirs; if these tasks wait for this model, "
-    "add a slot with `plesio worker`"
+    "add a slot with `plesio worker`, and give it the tags of --require"
 )
 
 
@@ -49,6 +49,7 @@ class ReplicaPlacement(Protocol):
 
     host: str
     token: str
+    is_local: bool  # whether the replicas run on the router's machine, in its folder
 
     async def run(self, index: int, name: str, port: int) -> str:
         """Run one replica until it ends, and describe its end. After a cancellation, it ends by the next call."""
@@ -64,6 +65,8 @@ class ReplicaPlacement(Protocol):
 
 class LocalReplicas:
     """Replicas on this machine, which share its cores and GPUs. `modules`: imported once, so that restarts are fast."""
+
+    is_local = True
 
     def __init__(self, logs: Path, threads: int, modules: Sequence[str], tls: str = "") -> None:
         self.host, self.token = "127.0.0.1", secrets.token_hex(16)
@@ -102,6 +105,8 @@ class PoolReplicas:
 
     A replica's task is cancelled only when the pool has its replacement. Otherwise the backlog would get the slot between.
     """
+
+    is_local = False
 
     def __init__(
         self, client: Client, address: tuple[str, int], pool_token: str, requires: dict[str, float], priority: int

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import hmac
+import os
 import socket
 from pathlib import Path
 
@@ -73,6 +74,8 @@ class FollowedRun:
             raise UserError(f"{name} cannot be followed; name the run's folder, or its address as HOST:PORT")
         if is_shared(name):
             raise UserError("a run cannot be followed at its --dir; name its HOST:PORT, or its working copy on its machine")
+        if os.path.isfile(token):
+            raise UserError("token= expects the token itself, but got the path of a file; write token_file= instead")
         if not remote:
             permissions.check_way(Path(name))  # later checks do not see the links on this way
         self.name = name
