@@ -6,7 +6,7 @@ say what must happen:
 # run: plesio run --learners 2 FILE    a shell command; default: python FILE. FREE_PORT stands for a port
 # exit: 1                              the command's exit code; default: 0
 # prints: the sum is ...               a whole line of stdout or stderr; `...` stands for any text. Repeat it for later lines
-# never: Traceback                     a text that must not be in the output
+# never: Traceback                     a text that must not be in the output, except where a `prints` line has it
 
 No process of a program may stay behind.
 """
@@ -93,4 +93,4 @@ def test_a_program_prints_what_its_header_says(program: Path, tmp_path: Path) ->
     for expected in header["prints"]:
         pattern = ".*".join(map(re.escape, expected.split("...")))
         assert any(re.fullmatch(pattern, line.strip()) for line in lines), f"missing or out of order: {expected}"
-    assert [text for text in header["never"] if text in output] == []
+    assert [text for text in header["never"] if output.count(text) > " ".join(header["prints"]).count(text)] == []

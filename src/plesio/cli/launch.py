@@ -42,7 +42,7 @@ from plesio.training.remote.working_copy import IN_STORE, WorkingCopy
 from plesio.training.reports import tensorboard
 from plesio.training.reports.events import is_finished
 from plesio.training.reports.files import replace
-from plesio.training.reports.log import data_warnings, plural
+from plesio.training.reports.log import UNSAVED, data_warnings, plural
 from plesio.training.reports.summary import prediction_text
 from plesio.training.strategies.codec_advice import codec_fields
 from plesio.training.strategies.text import Every, unused_every
@@ -249,7 +249,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         with table, tensorboard.following(run_dir) if options.tensorboard else contextlib.nullcontext():
             asyncio.run(_supervise(supervisor, copy, store))
     finally:
-        unsaved = [*output.warnings[-1:], *supervisor.lasting_warnings(), *supervisor.stream_warnings()]
+        unsaved = [*supervisor.lasting_warnings(), *supervisor.stream_warnings()]
         summary = _write_report(run_dir, *unsaved) if supervisor.reports else {}
     if copy is not None:
         remote.finish(copy)
@@ -373,7 +373,7 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) 
     if odd := ", ".join(f"{summary['units'][key]} {what}" for key, what in UNUSUAL.items() if summary["units"][key]):
         lines.append(f"{summary['units']['applied']} units of data were merged; {odd}")
     of_data = data_warnings(summary["identical_learners"], summary["learners_with_other_samples"])
-    lines += [f"warning: {text}" for text in (*of_data, *summary["incidents"][-1:])]
+    lines += [f"warning: {x}" for x in (*of_data, *summary["incidents"][-1:], *[UNSAVED] * summary["first_learner_died"])]
     if summary["best_version"] is not None or (summary.get("train_loss") or 0) > (summary.get("train_loss_start") or 0):
         lines += [f"warning: {text}" for text in summary["setbacks"][-1:]]
     place = options.url or run_dir

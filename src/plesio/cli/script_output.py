@@ -9,10 +9,6 @@ from plesio.training.protocol import FIRST_DIED, TAKES_OVER
 TRACEBACK = b"Traceback (most recent call last):"
 MAX_BYTES = 1 << 20  # if a script writes more than this between two updates, only the end is printed
 CLAIM_READS = 20  # if no status confirms within so many reads that a learner is the first one, it has lost the role again
-MOVED = (
-    "`run.first` moved from {0} to {1}; if {0} died while it saved a file, this file is missing or incomplete, so check the "
-    "script's files"
-)
 
 
 class ScriptOutput:
@@ -49,7 +45,7 @@ class ScriptOutput:
 class FirstLearnerOutput:
     """Reads the output of the learner for which `run.first` is true. `logs`: those of all learners, the first one's first.
 
-    `warnings`: a text for each death of a first learner. `first`: the first learner's name in the run's newest status.
+    `first`: the first learner's name in the run's newest status.
     """
 
     def __init__(self, logs: list[Path]) -> None:
@@ -57,7 +53,7 @@ class FirstLearnerOutput:
         self._shown = self._outputs[0]
         self._claims: dict[ScriptOutput, tuple[int, list[str]]] = {}  # (`_reads` when it took the role, its lines since)
         self._reads = 0
-        self.warnings: list[str] = []
+        self._any_died = False  # whether a first learner has died
         self.first = ""
 
     def new_lines(self) -> list[str]:
@@ -72,16 +68,16 @@ class FirstLearnerOutput:
         if len(found) < len(lines):
             self._claims[self._shown] = self._reads, []
         for output in [x for x in self._outputs if x is not self._shown]:
-            former, name, moves, died = self._shown.log.stem, output.log.stem, False, False
+            name, moves, died = output.log.stem, False, False
             for line in output.new_lines():
                 if line.endswith(TAKES_OVER):
                     self._claims[output], moves, died = (self._reads, []), True, died or FIRST_DIED in line
                 elif output in self._claims:
                     self._claims[output][1].append(line)
-            if died or (moves and self.warnings) or (output in self._claims and name == self.first):
+            if died or (moves and self._any_died) or (output in self._claims and name == self.first):
                 found += [f"plesio: {name} {TAKES_OVER}; its output follows:", *self._claims.pop(output)[1]]
                 self._shown = output
                 if died:
-                    self.warnings.append(MOVED.format(former, name))
+                    self._any_died = True
                     self._claims.clear()  # the status may still name the dead learner
         return found

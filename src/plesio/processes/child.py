@@ -29,7 +29,7 @@ import msgspec
 
 from plesio import permissions
 from plesio.processes import logs
-from plesio.processes.launcher import MODULE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec, succeeded
+from plesio.processes.launcher import MODULE, PID_VARIABLE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec, succeeded
 
 _PR_SET_PDEATHSIG = 1
 DYING_S = 10.0  # how long a killed process may take to end
@@ -96,7 +96,8 @@ def run(job: ProcessJob) -> None:
     If the script raises because a signal has killed a DataLoader's worker, end as a killed process instead.
     Does not call `os._exit`, so that the interpreter joins threads, runs atexit functions and flushes files as usual.
     """
-    script = job.spec.script
+    if script := job.spec.script:
+        os.environ[PID_VARIABLE] = str(os.getpid())
     if seed := os.environ.get(SEED_VARIABLE):
         random.seed(int(seed))
         importlib.import_module("numpy").random.seed(int(seed))

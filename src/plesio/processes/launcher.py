@@ -13,8 +13,11 @@ from typing import Protocol
 
 import msgspec
 
+from plesio.errors import UserError
+
 MODULE = "-m "  # a script with this prefix is a module, as for `python -m`
 SEED_VARIABLE = "PLESIO_SEED"  # environment variable: a number that seeds the random numbers of Python and numpy
+PID_VARIABLE = "PLESIO_SCRIPT_PID"  # environment variable: the process in which the launcher has started a script
 SOCKETS_VARIABLE = "PLESIO_SOCKETS"  # environment variable that lists a process's sockets: "name=fd,name=fd"
 # systemd and Slurm send SIGTERM to all processes of a command. plesio's own processes must outlast the users' code, so they
 # ignore SIGTERM, and their parent stops them with this signal.
@@ -84,6 +87,16 @@ class Launcher(Protocol):
 
     async def close(self) -> None:
         """Kill all running processes, and return when they have ended. Idempotent."""
+
+
+def check_supervised() -> None:
+    """Raise UserError in a process that a script has started. The launcher could not stop it, and would miss its death."""
+    if os.environ.get(PID_VARIABLE, str(os.getpid())) != str(os.getpid()):
+        raise UserError(
+            "the script trains in a process that it has started itself, as with torch.multiprocessing.spawn, but plesio "
+            "can stop and restart only the script's own process; call the training function directly, and start more "
+            "processes with --learners or --ranks"
+        )
 
 
 def inherited_socket(name: str) -> socket.socket:

@@ -1,6 +1,7 @@
 # run: plesio run --learners 1 --name r FILE
 # prints: the schedule is at step 512
 # prints: 4096 tokens in...
+# prints: warning: the first learner (`run.first`) died during the run; ...
 # never: warning
 import os
 import signal

@@ -74,11 +74,9 @@ def test_the_terminal_follows_the_role_but_not_while_a_resumed_run_gathers(
             log.write(f"before\n{capsys.readouterr().err}result of {name}\n")
         return output.new_lines()
 
-    assert shown(1, died=False) == [] == output.warnings
+    assert shown(1, died=False) == []
     assert shown(1, died=True)[1:] == ["result of learner-1"]
     assert shown(0, died=False)[1:] == ["result of learner-0"]
-    [warning] = output.warnings
-    assert "from learner-0 to learner-1" in warning
 
 
 def test_the_terminal_shows_the_learner_that_is_first_after_a_resume(tmp_path: Path) -> None:
@@ -87,7 +85,7 @@ def test_the_terminal_shows_the_learner_that_is_first_after_a_resume(tmp_path: P
     logs[1].write_text(f"plesio: learner-1 {TAKES_OVER}\nresult\n")
     assert output.new_lines() == []
     output.first = "learner-1"
-    assert output.new_lines()[1:] == ["result"] and not output.warnings
+    assert output.new_lines()[1:] == ["result"]
 
 
 def test_a_learner_that_restarts_after_the_first_script_has_ended_claims_no_role(capsys: pytest.CaptureFixture[str]) -> None:

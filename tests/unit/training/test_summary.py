@@ -33,7 +33,7 @@ def test_a_run_whose_script_took_no_step_does_not_look_like_a_success(tmp_path: 
         "finished": "all scripts ended", "rounds": 8, "tokens": 0, "learners": [{"steps": 0}, {"steps": 0}], "faults": 0,
         "units": {"applied": 4, "reissued": 0, "partial": 0, "lost": 0, "duplicated": 0},
         "effective_participants": {"mean": 2.0}, "recovery_s": [], "wall_s": 6.0, "best_version": None, "incidents": [],
-        "identical_learners": [], "learners_with_other_samples": [],
+        "identical_learners": [], "learners_with_other_samples": [], "first_learner_died": False,
     }  # fmt: skip
     assert any("has not called `optimizer.step()`" in line for line in _closing_lines(summary, tmp_path, RunOptions()))
 
@@ -92,3 +92,12 @@ def test_the_closing_lines_repeat_a_setback_if_the_run_ends_worse_than_it_began(
     for loss, warns in ((11.8, True), (0.1, False)):
         lines = _closing_lines(summary | {"train_loss": loss}, tmp_path, RunOptions())
         assert ("warning: the loss has risen" in lines) == warns
+
+
+@pytest.mark.parametrize("was_first", [True, False])
+@pytest.mark.parametrize("reason", ["killed", "replaced", "silent", "left", "rejoined"])
+def test_only_the_first_learners_death_can_damage_the_scripts_files(reason: str, was_first: bool, tmp_path: Path) -> None:
+    ended = {"type": "MemberEnded", "unix_s": 2.0, "name": "a", "generation": 1, "returned": [], "partial": []}
+    summary = summarise(fold([joined(1, "x"), ended | {"reason": reason, "was_first": was_first}]), [])
+    warns = any("if it was saving a file" in line for line in _closing_lines(summary, tmp_path, RunOptions()))
+    assert warns == (was_first and reason not in ("left", "rejoined"))

@@ -16,7 +16,8 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     """End a learner's generation, and take back the units that are leased to it. `reason`: see MemberEnded."""
     returned, partial = ledger.units_of_ended_member(tx.durable, member)
     first, done = tx.durable.first, tx.volatile.done.pop(member.name, False)
-    tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial, done))
+    was_first = member.name == first and tx.durable.merged is not None and tx.durable.merged.number > 0
+    tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial, done, was_first))
     volatile = tx.volatile
     for table in (
         volatile.heartbeats, volatile.unit_requests, volatile.denied_requests, volatile.leaving, volatile.first_pushes,

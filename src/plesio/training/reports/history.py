@@ -79,6 +79,7 @@ class RunHistory(msgspec.Struct, forbid_unknown_fields=True):
     finished: str | None = None  # why the run has finished; None if it has not
     identical: list[str] = []  # learners that compute identical updates, because they train on the same data
     other_samples: list[str] = []  # learners whose data set differs from that of the first learner
+    first_died: bool = False  # whether the learner that saves for the run has ever died
     setbacks: list[Event] = []
     incidents: list[Event] = []  # the newest incidents
     jumped_s: float = 0.0  # by how many seconds the machine's clock was changed during the run
@@ -185,6 +186,7 @@ def _member_ended(history: RunHistory, event: Event) -> None:
     if history.finished is None and event["reason"] in FAULTY_ENDS:
         name = event["name"]
         _add_fault(history, ObservedFault(event["unix_s"], name, FAULTY_ENDS[event["reason"]], learner=name))
+        history.first_died |= bool(event.get("was_first")) and event["reason"] not in ("exited", "diverged")
 
 
 def _contribution_accepted(history: RunHistory, event: Event) -> None:

@@ -11,6 +11,11 @@ from typing import Any
 from plesio.training.reports.events import Event, count, read_events
 from plesio.training.reports.history import FAULTY_ENDS, INCIDENTS, SETBACKS
 
+UNSAVED = (
+    "the first learner (`run.first`) died during the run; if it was saving a file, this file is missing or incomplete, so "
+    "check the script's files"
+)
+
 
 def lines(run_dir: Path) -> Iterator[str]:
     """Yield a line for each event: local time, seconds since the first event, and what happened."""

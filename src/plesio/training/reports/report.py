@@ -15,7 +15,7 @@ from plesio.training.reports.charts import short
 from plesio.training.reports.events import Event, read_events, read_metrics
 from plesio.training.reports.files import append, replace
 from plesio.training.reports.history import RunHistory, fold
-from plesio.training.reports.log import data_warnings, plural
+from plesio.training.reports.log import UNSAVED, data_warnings, plural
 from plesio.training.reports.summary import prediction_text, summarise
 from plesio.training.reports.trace import FILE as TRACE
 from plesio.training.reports.trace import Traced, write_trace
@@ -33,6 +33,7 @@ def write_results(run_dir: Path, warnings: Sequence[str] = ()) -> tuple[dict[str
     events, metrics = read_events(run_dir), read_metrics(run_dir)
     history = fold(events)
     summary = summarise(history, metrics)
+    warnings = [UNSAVED, *warnings] if history.first_died else warnings  # a pool shows its users only the stored warnings
     try:
         replace(run_dir / "summary.json", json.dumps(summary, indent=2, allow_nan=False).encode() + b"\n")
         traced, followers = write_trace(run_dir, events), follower_values.section(run_dir)
@@ -46,10 +47,11 @@ def write_results(run_dir: Path, warnings: Sequence[str] = ()) -> tuple[dict[str
 
 def _keep_warnings(path: Path, new: Sequence[str]) -> list[str]:
     """Add warnings to the file, and return all that it has. Raises OSError."""
-    if new:
+    known = path.read_text(errors="replace").splitlines() if path.exists() else []
+    if added := [line for text in new for line in text.splitlines() if line not in known]:
         path.parent.mkdir(exist_ok=True)
-        append(path, "".join(f"{text}\n" for text in new).encode())
-    return list(dict.fromkeys(path.read_text(errors="replace").splitlines())) if path.exists() else []
+        append(path, "".join(f"{line}\n" for line in added).encode())
+    return list(dict.fromkeys(known + added))
 
 
 def render(

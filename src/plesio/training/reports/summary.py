@@ -40,6 +40,7 @@ def summarise(history: RunHistory, metrics: list[Event]) -> dict[str, Any]:
         "finished": history.finished,
         "identical_learners": history.identical,
         "learners_with_other_samples": history.other_samples,
+        "first_learner_died": history.first_died,
         "committed_version": history.committed_version,
         "best_version": chosen["best"] if chosen else None,
         "setbacks": [setback(event) for event in history.setbacks],
