@@ -318,6 +318,21 @@ def test_after_a_cleaner_a_committed_update_still_replaces_a_newer_version(start
     assert weights.update() and values(model) == [0]
 
 
+def test_a_follower_keeps_the_result_after_a_cleaner(start: Start) -> None:
+    run, model = start(zeros()), zeros()
+    weights = run.follow(model, timeout_s=5)
+    run.step()
+    run.finish()
+    wait_for(lambda: not weights.update() and weights.finished, "the result arrives")
+    run.stop()
+    assert not weights.update(committed=True) and not weights.trouble
+    weights._downloader.stopping.set()  # or it could restore one file from the other
+    weights._downloader.join(60)
+    for stream in ("newest", "committed"):
+        (weights._shared.folder / stream).unlink(missing_ok=True)
+    assert not weights.update() and not weights.update(committed=True) and weights.finished
+
+
 def test_a_follower_ends_if_a_cleaner_has_deleted_the_result_that_another_one_got(start: Start) -> None:
     run = start(zeros())
     quick, slow = run.follow(zeros()), run.follow(zeros())

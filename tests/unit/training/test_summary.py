@@ -95,9 +95,9 @@ def test_the_closing_lines_repeat_a_setback_if_the_run_ends_worse_than_it_began(
 
 
 @pytest.mark.parametrize("was_first", [True, False])
-@pytest.mark.parametrize("reason", ["killed", "replaced", "silent", "left", "rejoined"])
+@pytest.mark.parametrize("reason", ["killed", "replaced", "silent", "exited", "hung", "left", "rejoined"])
 def test_only_the_first_learners_death_can_damage_the_scripts_files(reason: str, was_first: bool, tmp_path: Path) -> None:
     ended = {"type": "MemberEnded", "unix_s": 2.0, "name": "a", "generation": 1, "returned": [], "partial": []}
     summary = summarise(fold([joined(1, "x"), ended | {"reason": reason, "was_first": was_first}]), [])
     warns = any("if it was saving a file" in line for line in _closing_lines(summary, tmp_path, RunOptions()))
-    assert warns == (was_first and reason not in ("left", "rejoined"))
+    assert warns == (was_first and reason not in ("hung", "left", "rejoined"))

@@ -112,6 +112,7 @@ class Downloader(threading.Thread):
     def _publish(self, stream: m.Stream, label: m.WeightsLabel, image: bytes | memoryview) -> None:
         self.shared.publish(stream, label, image)
         self._stored.add(stream)
+        self.over |= label.final and self.followed.folder is None  # see `_notice_end`
 
     async def _download(self, wanted: list[m.Stream]) -> None:
         shared, folder, pauses = self.shared, self.followed.folder, ReconnectPauses()

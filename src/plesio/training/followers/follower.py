@@ -214,6 +214,8 @@ class Follower:
 
     def _arrived(self, stream: m.Stream) -> m.WeightsLabel:
         """Return the label of a stream's weights. If the machine has none yet, wait for them."""
+        if self._label.final:
+            return self._label
         if stream == self._source:  # if a cleaner has deleted them, the downloader gets them again
             return self._shared.label(stream) or self._label
 

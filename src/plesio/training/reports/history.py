@@ -186,7 +186,7 @@ def _member_ended(history: RunHistory, event: Event) -> None:
     if history.finished is None and event["reason"] in FAULTY_ENDS:
         name = event["name"]
         _add_fault(history, ObservedFault(event["unix_s"], name, FAULTY_ENDS[event["reason"]], learner=name))
-        history.first_died |= bool(event.get("was_first")) and event["reason"] not in ("exited", "diverged")
+        history.first_died |= bool(event.get("was_first")) and event["reason"] not in ("hung", "diverged")
 
 
 def _contribution_accepted(history: RunHistory, event: Event) -> None:

@@ -61,7 +61,7 @@ class OuterOptimizer:
         self.layout = layout
         self.theta = theta
         zeros = torch.from_numpy(np.zeros(theta.nbytes, np.uint8))  # these take no memory until they are written
-        self.momentum = saved.get("momentum", zeros.view(theta.dtype))
+        self.momentum = saved.get("momentum", zeros.view(theta.dtype) if theta.numel() else theta.clone())
         self.history = {name: saved[name].clone() for name in saved if name.startswith(f"{PREFIX}.")}
 
     def step(self, order: CloseRound, strategy: Strategy, span: Range, terms: Terms) -> None:
