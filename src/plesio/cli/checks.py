@@ -194,7 +194,8 @@ def plesio_version(here: str, there: str) -> Check:
     """Compare the versions of plesio on this machine (`here`) and on the machine of the run or pool (`there`)."""
     if here != there:
         mend = f"{SAME_PLESIO}: pip install plesio=={there} here"
-        return Check("plesio version", "failed", f"{here} here, {there} there", mend)
+        is_patch = _release(here) == _release(there)  # such versions work together; see docs/reference/versions.md
+        return Check("plesio version", "warning" if is_patch else "failed", f"{here} here, {there} there", mend)
     return Check("plesio version", "ok", f"{here} on both machines")
 
 

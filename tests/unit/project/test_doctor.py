@@ -66,6 +66,7 @@ LINK = LinkMeasurement(
         (c.advertised("localhost", ("127.0.0.1", 2)), "ok"),
         (c.advertised("trainer", ("10.0.0.5", 2)), "ok"),
         (c.plesio_version("0.1", "0.1"), "ok"),
+        (c.plesio_version("0.1.1", "0.1.0"), "warning"),
         (c.plesio_version("0.1", "0.2"), "failed"),
         (c.cannot_probe(TimeoutError()), "failed"),
         (c.cannot_measure(TimeoutError()), "failed"),

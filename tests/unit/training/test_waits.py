@@ -326,3 +326,12 @@ def test_the_end_of_a_run_waits_through_a_short_outage_but_not_for_a_dead_guest(
 def test_an_upload_still_counts_as_moving_on_a_new_connection_whose_counter_begins_at_zero() -> None:
     uploads = LastUploads()
     assert all(uploads.may_wait(status(learner(0, up_bytes=t % 50 << 20)), t, 10) for t in range(100))
+
+
+def test_a_wait_at_an_epochs_end_is_reported_even_if_its_reason_keeps_changing() -> None:
+    run, lines = Waiting(), []
+    for steps in range(3):  # on a very slow link, a learner waits for each version, and then for its push's answer
+        for state in ("waiting", "idle"):
+            lines += run.printed(10, learner(0, "idle", steps=90), learner(1, state, steps=steps))
+    [(_, line)] = lines
+    assert line.startswith("learner-0 has had no batches for 50 s") and "plesio doctor" in line

@@ -46,6 +46,11 @@ STILL_SENDS = (
     "all learners have waited for {for_s:.0f} s for the epoch's last update from {names}. If that is unusual, check the "
     "link with `plesio doctor` on that machine, or stop the learner, so that the others get its batches"
 )
+IDLE = "left out of the epoch"  # a `Reason.kind`, which is reported only if no other reason has explained the wait
+NO_BATCHES = (
+    "{names} {have} had no batches for {for_s:.0f} s, because the epoch's last ones are not merged yet. If that is "
+    "unusual, check the other learners' links with `plesio doctor`"
+)
 STORAGE_ADVICE = {  # a restart of the synchronizer would not help
     m.STORAGE_FULL: "; the disk of that folder is full, so free some space there",
     m.STORAGE_FAILS: "; check that its storage works and is mounted",
@@ -102,6 +107,8 @@ class WaitReporter:
             if reason.kind.startswith(FAULTS) and now_s - self._seen_s.get(key, now_s) > FORGET_S:
                 self._next_s.pop(key, None)
             lasted_s = now_s - self._since[reason.learner, reason.kind, reason.progress]
+            if reason.kind == IDLE and any(now_s - s <= lasted_s for (_, kind), s in self._seen_s.items() if kind != IDLE):
+                continue
             if lasted_s >= reason.after_s:  # a healthy run has shorter waits all the time
                 self._seen_s[key] = now_s
             if lasted_s >= self._next_s.get(key, reason.after_s):
@@ -189,6 +196,7 @@ def _find(
             if idle:
                 work = f"epoch {max(idle)}" if max(idle) else "the last units of data"
                 yield Reason(x.name, "epoch", f"waiting for {{names}} to finish {work}", progress=max(idle))
+    yield from (Reason(x.name, IDLE, NO_BATCHES, 50.0, x.steps) for x in rows if x.state == "idle")
     if status is not None and {x.state for x in rows} - {"silent", *HUNG} == {"waiting"}:
         number = status.version.number if status.version is not None else 0
         text = "all learners have been waiting for the next version for {for_s:.0f} s"
