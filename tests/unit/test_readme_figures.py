@@ -38,7 +38,7 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     assert f"In 23 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
-    assert f"in {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} runs also than plesio without them" in README
+    assert f"In {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} of them, its loss was even lower than" in README
 
 
 def repeated(method: str, mbps: float) -> list[float]:
