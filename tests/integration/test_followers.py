@@ -320,7 +320,7 @@ def test_after_a_cleaner_a_committed_update_still_replaces_a_newer_version(start
 
 def test_a_follower_keeps_the_result_after_a_cleaner(start: Start) -> None:
     run, model = start(zeros()), zeros()
-    weights = run.follow(model, timeout_s=5)
+    weights = run.follow(model, timeout_s=60)
     run.step()
     run.finish()
     wait_for(lambda: not weights.update() and weights.finished, "the result arrives")

@@ -151,7 +151,7 @@ def test_a_waiting_replica_says_that_its_worker_needs_the_runs_folder(run: str, 
     (replica := served.replicas["replica-0"]).state = "loading"
     with pytest.raises(EOFError):
         asyncio.run(served._explain_start(replica))
-    assert ("it looks for that folder on its worker" in say.call_args.args[0]) == (run == "runs/first")
+    assert ("looks for that folder on its worker" in say.call_args.args[0]) == (run == "runs/first")
 
 
 @pytest.mark.parametrize("reason", [STARTS, NO_SLOT])

@@ -172,7 +172,7 @@ def fetch(client: Client, run: str, into: Path, on_file: Callable[[str, int], No
                 raise UserError(f"the pool sent {name!r}, which is outside of the run's folder; nothing is copied")
             if FETCHED.fullmatch(name):
                 on_file(name, size)
-                copied.append(path)  # first, so that Ctrl-C leaves no run.json without RECORD
+                copied.append(path)  # before the copy, so that Ctrl-C cannot leave run.json without RECORD
                 total += _copy_file(client, run, name, size, path)
             elif not UNNEEDED.fullmatch(name):
                 logs.warn(f"{name!r} is not copied, because a run writes no such file")

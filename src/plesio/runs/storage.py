@@ -113,7 +113,8 @@ async def add(record: dict[str, Any], spec: bytes) -> None:
         folder.mkdir(parents=True)
     except FileExistsError:  # with `plesio up --dir .`, the owner's own runs are in the same folder
         raise UserError(f"the pool's folder already has runs/{new.run}; choose another --name") from None
-    write(new)  # first, because a member can interrupt this task, and `plesio resume` trusts a folder without the record
+    # Write the record first. A member can interrupt this task, and `plesio resume` trusts a folder without a record.
+    write(new)
     write_whole(folder / "run.json", spec)
 
 

@@ -297,7 +297,7 @@ class ModelService:
         run = self.settings.follow
         loads = f"loads the model, or waits for a committed version of {run}" if run else "loads the model"
         if run and not self.placement.is_local and not run.rpartition(":")[2].isdigit():
-            loads += "; it looks for that folder on its worker, so name the run's HOST:PORT if the folder is not there"
+            loads += "; the replica looks for that folder on its worker, so name the run's HOST:PORT if it is not there"
         for turn in itertools.count():
             await asyncio.sleep(SAY_S * 4**turn)
             if replica.state == "starting":

@@ -38,7 +38,7 @@ class MemberEnded(Fact, frozen=True):
     returned: tuple[Span, ...]  # units of the learner that are free again
     partial: tuple[Span, ...]  # units that the learner has pushed in part; they are never leased again
     done: bool = False  # see Leave
-    was_first: bool = False  # whether the learner saved for a run that had begun; see `DurableRun.first`
+    was_first: bool = False  # whether the learner was `DurableRun.first`, and the run had merged a version
 
 
 class ModelDeclared(Fact, frozen=True):

@@ -212,7 +212,7 @@ class Downloader(threading.Thread):
         except WireError:
             raise
         except FileNotFoundError as error:
-            raise WireError("a cleaner has deleted the weights of this machine") from error
+            raise WireError("another program has deleted this machine's copy of the weights") from error
         except Exception as error:  # asyncio would only log the error
             known = isinstance(error, PlesioError)
             self.error = error if known else PlesioError(f"cannot use the weights of {self.followed.name}: {error!r}")
