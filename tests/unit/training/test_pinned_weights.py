@@ -7,6 +7,9 @@ import contextlib
 import threading
 from collections.abc import Callable
 
+import pytest
+
+from plesio.errors import UserError
 from plesio.training.followers.loading import STILL_PINNED, Pin, StepGate
 
 WAIT_S = 60
@@ -88,5 +91,34 @@ def test_an_update_names_plain_with_blocks_of_coroutines_that_keep_it_out() -> N
             assert await asyncio.create_task(pin(stack)) == 0, "waiting would block the event loop for ever"
             assert weights.gate.trouble == STILL_PINNED
         await until(lambda: weights.version == 1 and not weights.gate.trouble)
+
+    asyncio.run(main())
+
+
+def test_an_update_is_refused_if_a_block_awaits_it_in_a_thread() -> None:
+    weights = Weights()
+
+    async def refresh() -> None:
+        await asyncio.to_thread(lambda: weights.gate.check_outside())
+
+    async def main() -> None:
+        await refresh()
+        async with weights.pinned():
+            with pytest.raises(UserError, match="before or after that block"):
+                await refresh()
+        await refresh()
+
+    asyncio.run(main())
+
+
+def test_a_block_may_start_an_update_in_the_background_and_await_another_thread() -> None:
+    weights, checked = Weights(), threading.Event()
+
+    async def main() -> None:
+        async with weights.pinned():
+            background = asyncio.create_task(asyncio.to_thread(weights.gate.check_outside))
+            background.add_done_callback(lambda _: checked.set())
+            assert await asyncio.to_thread(checked.wait, WAIT_S)
+        await background
 
     asyncio.run(main())
