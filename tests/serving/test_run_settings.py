@@ -85,9 +85,9 @@ def test_a_run_without_synchronous_rounds_says_that_it_lacks_the_problem_type(tm
 def test_a_follower_may_rename_the_labels_but_not_reorder_them() -> None:
     trained, renamed, reordered = (tiny.model("bert", kind="", id2label=dict(enumerate(x))) for x in ("ab", "xy", "BA"))
     assert match_configs([trained, renamed], config_files([trained, trained])) == []
-    with pytest.raises(ModelMismatch, match="another order"):
+    with pytest.raises(ModelMismatch, match="numbers its labels differently"):
         match_configs([reordered], config_files([trained]))
-    with pytest.raises(ModelMismatch, match="another order"):
+    with pytest.raises(ModelMismatch, match="numbers its labels differently"):
         match_configs([torch.nn.Sequential(reordered)], config_files([torch.nn.Sequential(trained)]))
 
 

@@ -55,7 +55,7 @@ from plesio.wire.tls import load as load_tls
 SPEC_FILE, MODEL, INDEX = "run.json", "model.safetensors", "model.safetensors.index.json"  # INDEX: of a model in parts
 MODEL_FILES = (MODEL, INDEX, "model-?.safetensors", "model-??.safetensors")  # the last two: of a run with several models
 UNUSUAL = {  # key of `units` in summary.json -> words to print after its count, if the count is not 0
-    "reissued": "were given to another learner", "partial": "were only partly merged", "lost": "were lost",
+    "reissued": "were handed out again", "partial": "were only partly merged", "lost": "were lost",
     "duplicated": "were merged twice",
 }  # fmt: skip
 

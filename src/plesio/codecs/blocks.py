@@ -81,7 +81,7 @@ class Blocks(Stage, ABC):
             raise UserError(f"codec {self.name!r}: `bits` must be 1, 2, 4 or 8, not {self.bits}")
         unit = 8 if self.bits < 8 else 1
         if not 1 <= self.block <= MAX_BLOCK or self.block % unit:
-            allowed = f"a multiple of 8 up to {MAX_BLOCK}" if unit > 1 else f"1 to {MAX_BLOCK}"
+            allowed = f"a multiple of 8, from 8 to {MAX_BLOCK}" if unit > 1 else f"1 to {MAX_BLOCK}"
             raise UserError(f"codec {self.name!r}: the number of values in a block must be {allowed}, not {self.block}")
 
     @property

@@ -67,7 +67,7 @@ def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda word
 
 
 def _find_code(folder: Path, token: str, say: Callable[[str], None]) -> Iterator[Path]:
-    """Yield the plain files in `folder` that are neither secrets nor in a folder of plesio, sorted by name."""
+    """Yield the files to send, sorted. Skip ignored files, links, secrets, and the folders of runs, pools and servers."""
 
     @functools.cache
     def is_skipped(inner: Path) -> bool:  # git still lists the tracked files of a folder that a link has replaced

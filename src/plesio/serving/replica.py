@@ -114,7 +114,7 @@ class NewVersions:
         if not (self.loaded.names and (unused := self._weights.unused_models)):
             return ""
         return (
-            f"warning: --follow updates only {', '.join(self.loaded.names)}, but the run has further models ({len(unused)})."
+            f"warning: --follow updates only {', '.join(self.loaded.names)}, and not {len(unused)} of the run's models."
             " If your class uses them, let `setup` assign each one to its own attribute, not to a dict or a list"
         )
 

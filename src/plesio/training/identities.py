@@ -150,7 +150,7 @@ class LearnerGenerations:
         subscribed on this connection.
         """
         if channel in self.subscribers:
-            raise WireError(f"learner {name!r} has already subscribed on this connection")
+            raise WireError(f"learner {self.subscribers[channel][0]!r} has already subscribed on this connection")
         if self.admitted.get(name) != (generation, incarnation):
             raise WireError(f"the secret is not that of learner {name!r}, generation {generation}")
         self.subscribers[channel] = (name, generation)

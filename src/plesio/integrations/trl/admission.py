@@ -1,4 +1,4 @@
-"""Decides whether rollouts may start now, so that the trainer takes them before they are too old. Pure."""
+"""Admits new rollouts only if the trainer will use them within `max_staleness` versions. Pure."""
 
 from __future__ import annotations
 

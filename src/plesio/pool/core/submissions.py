@@ -198,7 +198,7 @@ def find_recipe_problem(recipe: Recipe, delay_s: float = 0.0) -> str:
     if not (recipe.timeout_s >= 0 and recipe.retries >= 0):
         return f"the task has timeout_s={recipe.timeout_s:g} and retries={recipe.retries}; neither may be negative"
     if not 0 <= delay_s < 1e9:
-        return f"the task has delay_s={delay_s:g}; give the seconds from now, not negative and less than 1e9"
+        return f"the task has delay_s={delay_s:g}; use the number of seconds to wait, from 0 to 1e9"
     if not 0 <= recipe.backoff_s < 1e9:
         return f"the task has backoff_s={recipe.backoff_s:g}; use a number from 0 to 1e9"
     if any(math.isnan(amount) for _, amount in recipe.requires):

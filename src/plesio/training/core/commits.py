@@ -107,7 +107,7 @@ def commit_now(tx: RunTransaction) -> None:
             tx.order(e.DonateState(member.name, member.generation, initial))
             return
     if not initial and not _newest_can_return(tx):
-        recovery.roll_back(tx)
+        recovery.roll_back(tx, with_learners=True)
         recovery.resend_to_synchronizer(tx)
 
 

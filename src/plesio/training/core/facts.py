@@ -131,6 +131,7 @@ class RolledBack(Fact, frozen=True):
     voided: tuple[tuple[str, int, int], ...]  # (learner, generation, number) of each lost push
     partial: tuple[Span, ...] = ()  # units of which a committed push contains a part; they are never leased again
     planned: bool = False  # no process was lost: the new lineage begins because of WentBack
+    with_learners: bool = False  # only learners held the versions, and these learners have ended; the synchronizer lives
 
 
 class SynchronizerSeen(Fact, frozen=True):

@@ -77,15 +77,15 @@ def end_lost_learners(tx: RunTransaction) -> None:
             end_member(tx, member, "silent")
 
 
-def roll_back(tx: RunTransaction, planned: bool = False) -> None:
-    """Continue from the committed version in a new lineage, without the newer versions. `planned`: see RolledBack."""
+def roll_back(tx: RunTransaction, planned: bool = False, with_learners: bool = False) -> None:
+    """Continue from the committed version in a new lineage, without the newer versions. For the flags, see RolledBack."""
     durable = tx.durable
     assert durable.committed is not None
     returned, reheld, partial = ledger.units_after_roll_back(durable)
     voided = tuple(push for closed in durable.provisional for push in closed.pushes)
     if durable.strategy_after_roll_back.sends == "gradient":
         voided += tuple(push.id for push in durable.held)
-    tx.emit(f.RolledBack(durable.committed, durable.lineage + 1, returned, reheld, voided, partial, planned))
+    tx.emit(f.RolledBack(durable.committed, durable.lineage + 1, returned, reheld, voided, partial, planned, with_learners))
     tx.volatile.quorum_s = tx.volatile.opened_s = None
     tx.volatile.admitting.clear()
     for member in durable.live_members:

@@ -101,7 +101,7 @@ def _best_start(histories: list[list[bytes]], files: Collection[str]) -> tuple[D
 
 
 def _skipped(start: str, files: Collection[str]) -> str:
-    """Return sentences that say why `rewind` cannot use the snapshots after `start`; '' if there are none."""
+    """Return the end of a message: why `rewind` cannot use the snapshots after `start`; '' if there are none."""
     if not (newer := newer_than(start, stored_names(files))):
         return ""
     return (

@@ -171,7 +171,7 @@ def _compare_settings(own: dict[str, Any], trained: dict[str, Any]) -> None:
 def _compare_labels(own: dict[str, Any], trained: dict[str, Any]) -> None:
     mine, theirs = ({(number, str(label).lower()) for number, label in labels.items()} for labels in (own, trained))
     if {label for _, label in mine - theirs} & {label for _, label in theirs - mine}:
-        raise ModelMismatch("the model has the run's labels in another order; give it the script's `id2label`")
+        raise ModelMismatch("the model numbers its labels differently from the run; use the training script's `id2label`")
 
 
 def end_tokens(tensors: Mapping[str, Tensor]) -> set[int]:

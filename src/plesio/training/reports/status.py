@@ -71,7 +71,7 @@ class StatusBoard:
             elif isinstance(fact, f.Evaluated):
                 self.losses.append((fact.version.number, fact.loss))
             elif isinstance(fact, f.RolledBack):
-                self.faults += not (fact.planned or self._resuming)
+                self.faults += not (fact.planned or fact.with_learners or self._resuming)
                 self._resuming = False
             elif isinstance(fact, f.MemberEnded):
                 if fact.reason in FAULTY_ENDS:

@@ -195,7 +195,7 @@ def _facts(events: Sequence[Event], zero_us: int) -> list[TraceEvent]:
 
 def _is_fault(event: Event) -> bool:
     if event["type"] == "RolledBack":
-        return not event.get("planned")
+        return not (event.get("planned") or event.get("with_learners"))
     return event["type"] == "MemberEnded" and event["reason"] in FAULTY_ENDS
 
 

@@ -59,7 +59,7 @@ async def serve(settings: PageSettings, beside_command: bool = False) -> None:
 
 
 def main() -> None:
-    """Serve beside the command whose process id is the argument. The settings are on stdin, because they hold the key."""
+    """Serve the live page until the process argv[1] ends. The settings come on stdin, to keep the page's key secret."""
     die_with_parent(int(sys.argv[1]))
     asyncio.run(serve(msgspec.json.decode(sys.stdin.buffer.readline(), type=PageSettings), beside_command=True))
     os._exit(0)  # a thread may still wait for a pool that has ended
