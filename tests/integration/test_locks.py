@@ -422,6 +422,17 @@ def test_waits_for_a_lock_end_with_an_error_when_the_client_closes(client: Clien
             assert isinstance(result, WireError) and "closed" in str(result)
 
 
+def test_closing_a_client_hands_no_lock_to_its_own_waiting_threads(client: Client, crew: PoolProcesses) -> None:
+    for name in map(str, range(10)):
+        other = crew.client()
+        other.lock(name).acquire()
+        waiter = in_thread(other.lock(name).acquire)
+        wait_for(lambda: waiting(client, name) == 1, "the thread waits")  # noqa: B023
+        other.close()
+        assert isinstance(result := waiter(), WireError) and "closed" in str(result)
+        client.lock(name).acquire(60).release()
+
+
 def test_a_lock_that_is_granted_just_after_a_timeout_is_released(client: Client) -> None:
     def work() -> None:
         for i in range(100):

@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
+import select
 import shutil
 import signal
+import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -74,6 +76,24 @@ def test_a_wrong_address_is_refused(site: Site) -> None:
     site.environment["RAY_ADDRESS"] = "127.0.0.1:1"
     up = site.up("--ray 1 --listen 127.0.0.1:0")
     assert up.process.wait(150) == 2 and "no Ray cluster answers at 127.0.0.1:1" in up.text()
+
+
+def test_a_process_named_raylet_does_not_choose_the_cluster(site: Site) -> None:
+    site.environment["RAY_ADDRESS"] = "auto"
+    with socket.create_server(("", 0)) as trap:
+        flag = f"--gcs-address=127.0.0.1:{trap.getsockname()[1]}"
+        printed(site.start(f"""exec bash -c 'exec -a raylet sh -c "echo posing; sleep 600; :" {flag}'""", "trap"), "posing")
+        up = site.up("--ray 1 --listen 127.0.0.1:0")
+        wait_for(lambda: up.process.poll() is not None or select.select([trap], [], [], 0)[0], "the pool decides", 150)
+        assert not select.select([trap], [], [], 0)[0] and "names no cluster" in up.text()
+
+
+def test_the_address_auto_finds_the_users_own_cluster(site: Site) -> None:
+    start_head(site)
+    site.environment["RAY_ADDRESS"] = "auto"
+    up = site.up("--ray 1 --listen 0.0.0.0:0")
+    site.wait_for_slots(1)
+    assert "connecting to the Ray cluster" in up.text()
 
 
 @pytest.mark.timeout(900)

@@ -206,6 +206,19 @@ def test_a_host_refuses_a_library_that_another_user_has_put_above_its_python(tmp
     assert said == "started\n" if file == "library" else "another user may have created" in said and "started" not in said
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+@pytest.mark.parametrize("planted", [False, True])
+def test_a_host_also_checks_the_python3_that_replaces_a_missing_python(tmp_path: Path, planted: bool) -> None:
+    (tmp_path / "scratch/bin").mkdir(parents=True)
+    (tmp_path / "scratch").chmod(0o1777)
+    (tmp_path / "scratch/bin/python3").symlink_to("/bin/echo")
+    if planted:
+        os.chown(tmp_path / "scratch/bin", 65534, 65534)
+    script = f"PATH={tmp_path}/scratch/bin:$PATH; {_default_python(tmp_path / 'missing')} started"
+    said = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=60).stdout
+    assert ("another user may have created" in said and "started" not in said) if planted else said == "started\n"
+
+
 def test_a_host_without_find_does_not_skip_the_check_of_its_python(tmp_path: Path) -> None:
     script = f"PATH={tmp_path}; {_default_python(Path('/bin/echo'))} started"
     said = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=60).stdout

@@ -369,7 +369,7 @@ class PoolConnection:
             return
         atexit.unregister(self.close)
         self.flush()
-        self.locks.release_all()
+        self.locks.close()
         self.wait_confirmed()
         if self.is_usable and (unacked := self.consumer.requeue_all()):
             if not self.block_has_failed:

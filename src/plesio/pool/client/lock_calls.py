@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary, ref
 import msgspec
 
 from plesio.core.late_answers import LateAnswers
-from plesio.errors import LeaseLost, UserError, WouldDeadlock
+from plesio.errors import LeaseLost, UserError, WireError, WouldDeadlock
 from plesio.pool.client import notices
 from plesio.pool.client.future import Future, in_loop, wait_for_event
 from plesio.pool.client.link import Link
@@ -40,6 +40,7 @@ AGAIN_S = 60.0  # seconds between further notices
 HOLDERS = -2  # the query about a request has this number, minus the request's number
 SILENT = "the pool at {} does not answer, so a call to a lock, counter, event or barrier is waiting; see the pool's output"
 TASK_ENDED = "cannot wait at the barrier, because the calling task has already failed, timed out or been cancelled"
+CLOSING = "this client was closed; join the threads that use it before its `close`, or before its `with` block ends"
 ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BUSY: TimeoutError}
 
 _numbers = itertools.count(1)
@@ -129,6 +130,7 @@ class LockRequests:
         self._asked_s = math.inf  # when the client sent its oldest unanswered query; inf: none, or the user was told
         self._at_barriers: dict[int, context.TaskExecution] = {}  # by request number
         self._interruption = ""  # why the next call must fail; see `interrupt`
+        self._closing = False
 
     @property
     def is_awaited(self) -> bool:
@@ -185,6 +187,8 @@ class LockRequests:
         return self._end(request, timeout)
 
     def _begin(self, make: Callable[[ClientLocks], LockRequest]) -> LockRequest:
+        if self._closing:
+            raise WireError(CLOSING)
         if self._interruption:
             reason, self._interruption = self._interruption, ""
             raise LeaseLost(reason)
@@ -218,7 +222,7 @@ class LockRequests:
             raise TimeoutError(f"the wait for {_subject(request)} timed out after {timeout:g} s; `plesio locks` shows why")
         if isinstance(outcome, e.RejectRequest):
             self._link.check()
-            raise ERRORS[outcome.code](outcome.reason)
+            raise WireError(CLOSING) if self._closing else ERRORS[outcome.code](outcome.reason)
         return outcome
 
     def _give_up(self, number: int) -> None:
@@ -240,12 +244,15 @@ class LockRequests:
     def _withdraw_failed(self) -> None:
         """End the waits of failed tasks at barriers. Otherwise a thread that runs on could pass in place of the retry."""
         for number in [number for number, execution in self._at_barriers.copy().items() if execution.has_failed]:
-            with self._lock:
-                release, wake = self._requests.withdraw(number, TASK_ENDED), self._wake.get(number)
-            if release is not None:
-                self._link.send(release)
-            if wake is not None:
-                wake()
+            self._withdraw(number, TASK_ENDED)
+
+    def _withdraw(self, number: int, reason: str) -> None:
+        with self._lock:
+            release, wake = self._requests.withdraw(number, reason), self._wake.get(number)
+        if release is not None:
+            self._link.send(release)
+        if wake is not None:
+            wake()
 
     def _send(self, messages: Iterable[msgspec.Struct]) -> None:
         for message in messages:
@@ -320,6 +327,14 @@ class LockRequests:
         with self._lock:
             releases = self._requests.release_all(among)
         self._send(releases)
+
+    def close(self) -> None:
+        """End all waits, and then release all locks. Otherwise a waiting thread would get a lock whose holder runs on."""
+        with self._lock:
+            self._closing, waits = True, self._requests.waits()
+        for request in waits:
+            self._withdraw(request.number, CLOSING)
+        self.release_all()
 
     def unsettled(self) -> bool:
         """Return whether the pool must still confirm the release of a lock."""

@@ -119,9 +119,10 @@ class ClientLocks:
     def expire(self) -> list[Acquire]:
         """Forget the held locks, because their lease has expired. Return the unanswered requests, to be sent again."""
         self._held.clear()
-        return self._waits()
+        return self.waits()
 
-    def _waits(self) -> list[Acquire]:
+    def waits(self) -> list[Acquire]:
+        """Return the unanswered requests that wait for a lock, an event or a barrier."""
         return [request for request in self._unanswered.values() if isinstance(request, Acquire)]
 
     def due(self, now_s: float) -> list[RenewLeases | AckReplies]:
@@ -129,7 +130,7 @@ class ClientLocks:
         due: list[RenewLeases | AckReplies] = []
         if self._unacknowledged >= REPLIES_PER_ACK:
             due.append(self._acknowledge())
-        if (self._held or self._waits()) and now_s - self._renewed_s >= LEASE_S / 4:
+        if (self._held or self.waits()) and now_s - self._renewed_s >= LEASE_S / 4:
             self._renewed_s = now_s
             due.append(RenewLeases(self.session))
         return due

@@ -92,6 +92,8 @@ class RayPlacer:
         """Connect to the cluster that `ray.init` finds. If there is none, start one with room for all workers."""
         import ray
 
+        if is_auto := os.environ.get("RAY_ADDRESS") == "auto":  # Ray would trust any user's process that is named raylet
+            del os.environ["RAY_ADDRESS"]
         try:
             try:
                 ray.init(
@@ -110,6 +112,11 @@ class RayPlacer:
         except (OSError, RuntimeError, ValueError, ray.exceptions.RayError) as error:
             reason = " ".join(str(error).split()).rstrip(".")
             raise UserError(f"cannot use Ray: {reason}; check that `ray status` works on this machine") from error
+        if is_auto:
+            raise UserError(
+                "RAY_ADDRESS is 'auto', but Ray's folder names no cluster of `ray start`. Set RAY_ADDRESS to the "
+                "cluster's HOST:PORT, or unset it for a local cluster"
+            )
         needed, found = self.count * self.gpus, ray.cluster_resources().get("GPU", 0)
         if round(needed, 4) > found:
             raise UserError(

@@ -79,7 +79,7 @@ def has_proxy(ssh: Sequence[str], host: str) -> bool:
 
 
 def _default_python(own: Path) -> str:
-    """Return a shell script that ends with the command for a host's Python. It checks `own` as `risk_of` checks a folder.
+    """Return a shell script that ends with the command for a host's Python. It checks that path as `risk_of` does.
 
     It also checks the target of each link on the way. Python looks for its library in all folders above it, so another
     user must not own `lib` in a public folder there. Its files cannot be checked, because that user can hide them.
@@ -97,4 +97,5 @@ def _default_python(own: Path) -> str:
     lacks = 'echo "plesio cannot check $python without $tool; name a Python that you trust with --hosts-python"; exit 2'
     tools = f'for tool in find dirname readlink id; do command -v $tool >/dev/null || {{ {lacks}; }}; done'
     check = f'{tools}; {walk}; walk "$python"'
-    return f'python={shlex.quote(str(own))}; if [ -x "$python" ]; then {check}; else python=python3; fi; exec "$python"'
+    choose = f'python={shlex.quote(str(own))}; [ -x "$python" ] || python=$(command -v python3) || python=""'
+    return f'{choose}; if [ -n "$python" ]; then {check}; fi; exec "${{python:-python3}}"'
