@@ -111,12 +111,20 @@ def test_a_server_warns_of_a_tokenizer_with_another_size(tmp_path: Path, size: i
         (49_152, 50_257, 50_256, True),  # SmolLM2's tokenizer for GPT-2
         (30_522, 50_257, None, True),  # BERT's
         (50_295, 51_200, [50_256], False),  # Phi-2 pads its vocabulary
+        (18, 36, None, True),
+        (65, 128, None, False),
         (259, 384, 50_256, False),  # a small GPT-2 has kept the default end token
     ],
 )
 def test_a_tokenizer_of_a_similar_size_is_told_from_padding(count: int, size: int, end: Any, warns: bool) -> None:
     config, settings = SimpleNamespace(vocab_size=size, eos_token_id=end), ReplicaSettings(model="m", tokenizer="t")
     assert bool(loading._tokenizer_warning(range(count), config, settings)) == warns
+
+
+def test_a_mistyped_tokenizer_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    with pytest.raises(UserError, match="'tokk' is no folder.*--tokenizer"):
+        loading.load_tokenizer("tokk", ReplicaSettings(model="m", tokenizer="tokk"))
 
 
 def test_a_server_says_that_it_guesses_the_pooling_of_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -175,12 +175,12 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
 
 
 def _tokenizer_warning(tokenizer: Any, config: Any, settings: ReplicaSettings) -> str:
-    """Many models pad their vocabulary, but only a little, and their end token is never in the padding."""
+    """Many models pad their vocabulary, but only a little or to a round size, and their end token is never in the padding."""
     if not (settings.tokenizer and (size := getattr(config, "vocab_size", 0))):
         return ""
     count, ends = len(tokenizer), getattr(config, "eos_token_id", None)
     lacks_end = any(count <= x < size for x in (ends if isinstance(ends, list) else [ends or 0]))
-    if 0 <= size - count <= min(size / 2, max(1024, size / 10)) and not lacks_end:
+    if 0 <= size - count <= min(size / (10 if size % 32 else 2), max(1024, size / 10)) and not lacks_end:
         return ""
     return f"warning: the tokenizer has {count} tokens, but the model has {size}; check --tokenizer"
 
@@ -247,7 +247,12 @@ def load_tokenizer(source: str, settings: ReplicaSettings) -> Any:
     files = ("tokenizer.json", "tokenizer_config.json", "tokenizer.model", "vocab.json", "vocab.txt")
     if Path(source).is_dir() and not any(Path(source, name).exists() for name in files):
         raise UserError(f"{settings.tokenizer or settings.model} has no tokenizer; name its folder with --tokenizer")
-    return AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    try:
+        return AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    except OSError as error:
+        if Path(source).is_dir():
+            raise
+        raise UserError(f"{source!r} is no folder, and its download failed; check --tokenizer: {error}") from None
 
 
 def vocabulary_of(model: Any, tokenizer: Any, context: int, further_ends: Iterable[int] = ()) -> Vocabulary:

@@ -124,7 +124,7 @@ def why_invalid(tls: Tls | None) -> str:
     expiry, now_s = tls.current().expiry, time.time()
     if now_s < expiry.begins_s:
         return f"the certificate {expiry.path} is not valid yet; {check_clock(now_s)}"
-    return "" if now_s < expiry.ends_s else f"{expiry.describe(now_s)}; {RENEW}"
+    return "" if now_s < expiry.ends_s else f"{expiry.describe(now_s)}; {RENEW}; or {check_clock(now_s)}"
 
 
 def watch(text: str) -> None:
@@ -315,7 +315,7 @@ def _test_handshake(server: ssl.SSLContext, client: ssl.SSLContext, cert: Path, 
     except ssl.SSLCertVerificationError as error:
         if error.verify_code in (EXPIRED, NOT_YET):
             which = f"{cert}, or that of its CA," if ca is not None else cert
-            advice = RENEW if error.verify_code == EXPIRED else "check this machine's clock"
+            advice = f"{RENEW}; or " * (error.verify_code == EXPIRED) + check_clock(time.time())
             raise UserError(f"the certificate {which} is invalid: {error.verify_message}; {advice}") from error
         if error.verify_code == WRONG_PURPOSE and ca is None:
             raise UserError(f"the certificate {cert} is for clients only, and needs its CA; give CERT,KEY,CA") from error
