@@ -247,16 +247,21 @@ def _check_parts(path: Path) -> None:
             reached = part
 
 
+def stranger(uid: int) -> str:
+    """Return a user's name, or '' for root, this process's user, and the users in PLESIO_TRUSTED_USERS."""
+    name = str(uid)
+    with contextlib.suppress(KeyError):
+        name = pwd.getpwuid(uid).pw_name
+    return "" if uid in (0, os.geteuid()) or {name, str(uid)} & set(os.environ.get(VARIABLE, "").split(",")) else name
+
+
 def _check_owner(path: Path) -> None:
     uid = path.lstat().st_uid
     if uid in (0, os.geteuid()) or not (parent := path.parent.stat()).st_mode & stat.S_IWOTH:
         return
     if uid == parent.st_uid != UNMAPPED or _is_mount_point(path):  # the same owner as before, or a container's volume
         return
-    name = str(uid)
-    with contextlib.suppress(KeyError):
-        name = pwd.getpwuid(uid).pw_name
-    if not {name, str(uid)} & set(os.environ.get(VARIABLE, "").split(",")) and uid != _owner_of_new_files(path.parent):
+    if (name := stranger(uid)) and uid != _owner_of_new_files(path.parent):
         raise UserError(
             f"{path} belongs to the user {name} and lies in a folder that all users can write to, so that user could make "
             f"plesio run code as you; choose another folder, or set {VARIABLE}={name} if you trust that user"

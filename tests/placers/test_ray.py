@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import secrets
 import select
 import shutil
@@ -56,10 +57,10 @@ def test_an_actor_imports_nothing_from_the_pools_folder(site: Site, has_cluster:
     assert not (site.folder / "ran").exists() and "Ray cannot run" not in up.text()
 
 
-def start_head(site: Site) -> int:
+def start_head(site: Site, port: int = 0) -> int:
     """Start a cluster with one node, and return its port."""
-    port = free_port()
-    site.environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)}
+    port = port or free_port()
+    site.environment = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)} | site.environment
     head = f"{NODE} --head --port {port} --ray-client-server-port {port + 1} --include-dashboard false"
     printed(site.start(head, "head"), "Ray runtime started")
     site.environment["RAY_ADDRESS"] = f"127.0.0.1:{port}"
@@ -94,6 +95,26 @@ def test_the_address_auto_finds_the_users_own_cluster(site: Site) -> None:
     up = site.up("--ray 1 --listen 0.0.0.0:0")
     site.wait_for_slots(1)
     assert "connecting to the Ray cluster" in up.text()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+def test_a_head_of_another_user_is_refused(site: Site) -> None:
+    with socket.socket() as trap:
+        os.fchown(trap.fileno(), 65534, 65534)
+        trap.bind(("", 0))
+        trap.listen()
+        site.environment["RAY_ADDRESS"] = f"127.0.0.1:{trap.getsockname()[1]}"
+        up = site.up("--ray 1 --listen 127.0.0.1:0")
+        assert up.process.wait(150) == 2 and "would get the pool's token" in up.text()
+
+
+def test_workers_return_after_a_quick_restart_of_the_head(site: Site) -> None:
+    port = start_head(site)
+    up = site.up("--ray 1 --listen 0.0.0.0:0")
+    printed(up, "ray-0: joined the pool")
+    site.kill("head")
+    start_head(site, port)
+    wait_for(lambda: up.text().count("ray-0: joined the pool") == 2, "the worker joins again", 240)
 
 
 @pytest.mark.timeout(900)

@@ -98,7 +98,7 @@ class PlacerOptions:
         return SshPlacer(slots, [program, *options], self.hosts_python or "")
 
     def _on_ray(self, count: int) -> Placer:
-        from plesio.pool.placers.on_ray import RayPlacer
+        from plesio.pool.placers.on_ray import RayPlacer, ray_folder
 
         gpus = self.gpus_per_worker
         if gpus and not (0.001 <= gpus < 1 or gpus.is_integer()):
@@ -108,7 +108,7 @@ class PlacerOptions:
                 "--ray does not work with a URL in RAY_ADDRESS; unset RAY_ADDRESS, and run plesio on a node of the cluster"
             )
         try:  # a file in this folder tells Ray to which cluster it connects
-            permissions.check(Path(os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp", "ray"))
+            permissions.check(ray_folder())
         except UserError as error:
             raise UserError(f"{error}; RAY_TMPDIR chooses Ray's folder") from None
         try:

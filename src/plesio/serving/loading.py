@@ -175,7 +175,7 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
 
 
 def _tokenizer_warning(tokenizer: Any, config: Any, settings: ReplicaSettings) -> str:
-    """Many models pad their vocabulary, but only a little or to a round size, and their end token is never in the padding."""
+    """Many models pad their vocabulary, a little or to a round size. Their end token is never in the padding."""
     if not (settings.tokenizer and (size := getattr(config, "vocab_size", 0))):
         return ""
     count, ends = len(tokenizer), getattr(config, "eos_token_id", None)

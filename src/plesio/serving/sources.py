@@ -74,5 +74,6 @@ def check_exists(model: str) -> None:
         )
     if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", model) or Path(model).parent.exists():
         raise UserError(
-            f"{model} does not exist; name a model's folder, a run, FILE.py:CLASS, or OWNER/NAME on Hugging Face"
+            f"{model} does not exist; name a model's folder, a run, FILE.py:CLASS, or OWNER/NAME on Hugging Face. "
+            "A run must have begun; only --follow waits for one"
         )

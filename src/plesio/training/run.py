@@ -163,9 +163,9 @@ class Run(StateKeeper):
     def step(self) -> int:
         """The number of all learners' optimizer steps, divided by `learners`. It is an estimate, and learners can differ.
 
-        Use it instead of your own counter: then the loop of a restarted learner continues at the run's current step.
-        A fast learner repeats some numbers, and a slow one skips some. If the script reads it in every step, no learner
-        skips a multiple of 5, so evaluate and save there. Several optimizers that step in turn take one step together.
+        Use it instead of your own counter, so that a restarted learner continues at the run's step. A fast learner repeats
+        some numbers, and a slow one skips some. If you read it in every step, none skips a multiple of 5, so save there.
+        Optimizers that step in turn take one step together. In a run, so do all steps on one batch of a prepared loader.
         """
         return self.script.step if self.script is not None else self._steps_alone.read() if self._steps_alone else 0
 

@@ -12,10 +12,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.pool.placers.placed_worker import PlacedWorker, WorkerOrder
 from plesio.pool.placers.process import Messages
@@ -23,6 +25,7 @@ from plesio.pool.placers.process import Messages
 UNPLACED_S = 10.0  # an actor that does not answer for this long waits for a node
 RETRY_S = 30.0  # the time between two attempts to create an actor that Ray has given up
 CONNECT_S = 10.0
+LISTENS = "0A"  # a socket's state in /proc/net/tcp
 OBJECT_STORE_BYTES = 80 << 20  # about the least that Ray accepts; plesio stores no objects there
 
 
@@ -46,6 +49,7 @@ class RayPlacer:
         self.gpus = gpus
         self.actors: dict[str, WorkerActor] = {}  # by the worker's name
         self._unplaced = 0  # the number of waiting actors in the last message
+        self._checked_s = 0.0  # see `_check_node`
 
     def open(self, order: WorkerOrder, say: Callable[[str], None]) -> None:
         import ray
@@ -78,6 +82,8 @@ class RayPlacer:
                 self._create(name)
             elif actor.call is not None and silent_s > UNPLACED_S:
                 unplaced += 1
+        if not leave and (unplaced or len(calls) < len(self.actors)):
+            self._check_node()
         if unplaced and unplaced != self._unplaced:
             self.say(self._explain_wait(unplaced))
         self._unplaced = unplaced
@@ -87,6 +93,18 @@ class RayPlacer:
         import ray
 
         ray.shutdown()
+
+    def _check_node(self) -> None:
+        """End this process if its node has left the cluster, so that the pool starts it again, and it connects anew.
+
+        After a quick restart of the head, actors would wait for ever. Ray ends the process only at a query like this one.
+        """
+        import ray
+
+        if time.monotonic() - self._checked_s > UNPLACED_S:
+            self._checked_s, own = time.monotonic(), ray.get_runtime_context().get_node_id()
+            if not any(node["Alive"] and node["NodeID"] == own for node in ray.nodes()):
+                raise UserError("Ray's node on this machine has ended; start it again with `ray start`")
 
     def _connect(self) -> None:
         """Connect to the cluster that `ray.init` finds. If there is none, start one with room for all workers."""
@@ -106,7 +124,7 @@ class RayPlacer:
                 address = os.environ.get("RAY_ADDRESS", "")
                 where = f"at {address}" if address else "of the last `ray start` (if it has crashed, run `ray stop`)"
                 self.say(f"connecting to the Ray cluster {where}")
-                _check_head(address, ray.util.get_node_ip_address())
+                _check_head(address or _last_address(), ray.util.get_node_ip_address())
                 ray.init(job_config=_job_config())
                 return
         except (OSError, RuntimeError, ValueError, ray.exceptions.RayError) as error:
@@ -173,17 +191,40 @@ def _job_config() -> Any:
     return WithoutFolders()
 
 
+def ray_folder() -> Path:
+    return Path(os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp", "ray")
+
+
+def _last_address() -> str:
+    """Return the address of the last `ray start` on this machine, or ''."""
+    with contextlib.suppress(OSError):
+        return (ray_folder() / "ray_current_cluster").read_text().strip()
+    return ""
+
+
+def _check_listeners(port: int) -> None:
+    """Raise UserError if another user listens on this port. Ray sends its token to any head, and checks nothing."""
+    for table in filter(Path.exists, (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))):
+        for _, local, _, state, _, _, _, uid, *_ in map(str.split, table.read_text().splitlines()[1:]):
+            if state == LISTENS and local.endswith(f":{port:04X}") and (name := permissions.stranger(int(uid))):
+                raise UserError(
+                    f"the user {name} listens on port {port} of Ray's head, and would get the pool's token; start your "
+                    f"cluster on another port, or set {permissions.VARIABLE}={name} if you trust that user"
+                )
+
+
 def _check_head(address: str, here: str) -> None:
-    """Raise UserError if `address` is a HOST:PORT that does not answer. Ray itself would try for many minutes."""
+    """Raise UserError if a head at HOST:PORT is a stranger's, or does not answer. Ray would try for many minutes."""
     host, _, port = address.rpartition(":")
     if not port.isdigit():
         return
     host = host.strip("[]")
-    with contextlib.suppress(OSError):  # Ray, too, replaces a loopback address by `here`, the address of this node
-        socket.create_connection(
-            (here if host in ("localhost", "127.0.0.1", "::1") else host, int(port)), CONNECT_S
-        ).close()
-        return
-    raise UserError(
-        f"no Ray cluster answers at {address}; start it, or correct RAY_ADDRESS, or unset it for a local one"
-    )
+    host = here if host in ("localhost", "127.0.0.1", "::1") else host  # as Ray does; `here` is the address of this node
+    try:
+        with socket.create_connection((host, int(port)), CONNECT_S) as link:
+            own, peer = link.getsockname()[0], link.getpeername()[0]
+    except OSError:
+        mend = "correct RAY_ADDRESS, or unset it" if os.environ.get("RAY_ADDRESS") else "run `ray stop`"
+        raise UserError(f"no Ray cluster answers at {address}; start it, or {mend} for a local one") from None
+    if own == peer or ip_address(peer).is_loopback:
+        _check_listeners(int(port))

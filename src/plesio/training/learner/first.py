@@ -23,7 +23,8 @@ NOT_SAVED = (
     "the script of the first learner (`run.first`) ended before the training did, so its files and results lack this "
     "learner's last {} steps; model.safetensors in the run's folder has them. A few steps are usual after a restart. "
     "If there are many, the script probably counts its steps itself. This learner's counter and schedule then began anew, "
-    "which can make that model worse; compare the two models, and use `run.step`"
+    "which can make that model worse, and the run can have more or fewer steps than planned. Compare the two models, and "
+    "use `run.step`"
 )
 SAVED_AGAIN = (
     "`run.first` moved to a restarted learner after the first learner's script had ended. If the script saves its best "

@@ -164,6 +164,7 @@ class UserOptimizers:
             raise UserError(
                 f"{name} trains a parameter of shape {tuple(parameter.shape)} that belongs to no model of this run; give "
                 "its module to run.prepare(...), too. If it is a flat copy of the parameters, optimize `model.parameters()`"
+                ". If it is a model's buffer, leave this optimizer out of run.prepare(...): plesio averages buffers"
             )
 
     @torch._disable_dynamo  # type: ignore[attr-defined]  # the script may have compiled its step

@@ -10,6 +10,7 @@ fillers, because plesio could not tell a filler's gradient from the others.
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack
@@ -28,6 +29,12 @@ LEFT_OVER = (
     "the script has got the last batches of an epoch, but went on without an optimizer step for them. "
     f"{NOT_TRAINED}, even if the run's summary counts them as applied. Step on the last batch, too: "
     '`if (step + 1) % accumulated == 0 or getattr(loader, "last", step + 1 == len(loader))`'
+)
+FEWEST_SKIPPED = 3  # fewer skipped batches may be empty ones, or have a loss that is not finite
+SKIPS = (
+    "the script has skipped the first {} batches of an epoch, but none in an earlier epoch. The summary may count them as "
+    "applied. If the script skips batches or epochs by its own count, as with `if i < step % len(loader): continue`, "
+    "remove those lines. A fast learner takes more steps than len(loader), so these lines lose batches and whole epochs"
 )
 
 
@@ -48,7 +55,8 @@ class Accumulation:
         self._cached = 0  # how many batches a script that caches has got after the last step of a complete pass
         self._samples = 0  # the samples (for texts: tokens) in these batches
         self._noted = script.optimizer_steps, script.rejoins  # when `_pending` was counted
-        self._warned = False
+        self._warned = self._told_of_skips = False
+        self._began_at_once = False  # whether a pass has trained on its first batch, unlike a script that reads ahead
 
     @property
     def _group(self) -> int:
@@ -92,6 +100,15 @@ class Accumulation:
                     since_step = 0
                 self._samples, self._noted = script.samples, (script.optimizer_steps, script.rejoins)
         self._cached = (since_step or 0) if self._cached_group and not script.engine.arrivals.run_over else 0
+
+    def note_first_use(self, unused: int) -> None:
+        """After a pass that has trained, warn once if the script skips batches. `unused`: how many it has begun with."""
+        self._began_at_once |= not unused
+        may_read_ahead = self._cached_group or threading.current_thread() is not threading.main_thread()
+        is_new = self._began_at_once and unused >= FEWEST_SKIPPED and not self._told_of_skips
+        if is_new and self._script.learners > 1 and not may_read_ahead:
+            self._told_of_skips = True
+            logs.warn(SKIPS.format(unused))
 
     def _end_group(self, gap: int | None) -> None:
         self._gaps.update([gap] if gap else [])

@@ -157,6 +157,8 @@ class DealtLoader(PreparedLoader):
                 yield batch
                 ahead += self._script.activity == activity
         self._left_after = 0
+        if self._counted and self._script.activity != activity:
+            self.accumulation.note_first_use(ahead)
         if ahead and self._script.activity != activity and not self._counted:  # the script still holds untrained batches
             self._script.ignore_next(ahead)
 

@@ -196,8 +196,7 @@ class PreparedScript:
             self.replayed_edits.undo()
             if self.replaying and self.passed and not self.late:  # a replay's batches do not end iterations
                 self._end_iteration()
-        self.passes += 1
-        self.between_passes, self.kept.due, self._changes.due = False, True, True
+        self.passes, self.between_passes, self.kept.due, self._changes.due = self.passes + 1, False, True, True
         self.engine.meter.phase, steps, passed = "training", self.own_steps, self.passed
         try:
             with self._hooked.loaded.in_pass(lambda: self.replaying and self.passes == 1):
@@ -267,6 +266,7 @@ class PreparedScript:
         if self._stepped:
             self._iterations.end(len(self._stepped))
             self._further.end(self._stepped)
+            self.step_reads.end_iteration(self._stepped)
             self._stepped = []
 
     def put_back(self, units: list[UnitId], *, untrained: bool = False, holds: bool = False) -> None:

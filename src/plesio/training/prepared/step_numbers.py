@@ -26,6 +26,11 @@ UNEVEN = (
     "prepared DataLoader, plesio counts each of these steps. If they are one iteration of your loop, `run.step` grows "
     "faster than the loop's counter did; then prepare `DataLoader(range(N), batch_size=None)`, and loop over it"
 )
+SEVERAL_PER_BATCH = (
+    "the script takes {0} optimizer steps on one batch of its prepared DataLoader. `run.step` counts them as one step here, "
+    "but as {0} steps without `plesio run`. So a limit or a schedule that follows `run.step` lasts longer here. Let the "
+    "DataLoader yield one batch for each step, or plan in batches of the DataLoader"
+)
 EVER_NEW = (
     "the script seems to make a new optimizer for each step. `run.step` misses some of these steps, and `plesio run` "
     f"refuses more than {MOST_OPTIMIZERS} new optimizers. Make the optimizer once, before the loop. To change its "
@@ -182,12 +187,19 @@ class StepReads:
         self.shown = self.count = 0
         self.own_steps = -1  # of the learner, at the last read
         self.stepped: Counter[int] = Counter()  # how often each optimizer has stepped since then, outside of a loader's pass
-        self._uneven = 0
+        self._uneven = self._several = 0
         self._lengths: set[object] = set()  # the lines that have read `len(loader)` before the first step, and never since
 
     def on_length(self, line: object, own_steps: int) -> None:
         """Record that this line of the script reads the length of a prepared loader."""
         (self._lengths.discard if own_steps else self._lengths.add)(line)
+
+    def end_iteration(self, stepped: list[Optimizer]) -> None:
+        """Warn once if the script reads `run.step`, and each of its optimizers has stepped several times on one batch."""
+        if self.count and len(stepped) > 1 and (fewest := min(Counter(map(id, stepped)).values())) > 1:
+            self._several += 1
+            if self._several == 2:
+                logs.warn(SEVERAL_PER_BATCH.format(fewest))
 
     def is_unscaled(self, own_steps: int, schedules: dict[object, tuple[dict[str, Any], int]]) -> bool:
         """Return whether a schedule counts one learner's steps, but the script has computed no length after run.prepare.
