@@ -45,6 +45,7 @@ def plesio(*words: str, cwd: Path, code: int, env: dict[str, str] | None = None)
         (["run", "--codec", "int9", str(GOOD)], "did you mean 'int8'"),
         (["run", "missing.py"], "does not exist"),
         (["run", "--chaos", "hit learner-1", str(GOOD)], "kill learner-1 at 30s"),
+        (["run", "--chaos", "hit learner-1", "--chaos", "kill learner-0 at 1s", str(GOOD)], "kill learner-1 at 30s"),
         (
             ["run", "--chaos", "kill learner-9 at 1s", str(GOOD)],
             "the run has no process 'learner-9'; it has all, coordinator",

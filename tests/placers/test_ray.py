@@ -18,6 +18,8 @@ import pytest
 
 from chaos.processes import command_line
 from chaos.waiting import free_port, wait_for
+from plesio.errors import UserError
+from plesio.pool.placers import on_ray
 from tests.pages import ROOT
 from tests.placers.pools import Site, open_site, printed
 from tests.serving.servers import Served
@@ -106,6 +108,11 @@ def test_a_head_of_another_user_is_refused(site: Site) -> None:
         site.environment["RAY_ADDRESS"] = f"127.0.0.1:{trap.getsockname()[1]}"
         up = site.up("--ray 1 --listen 127.0.0.1:0")
         assert up.process.wait(150) == 2 and "would get the pool's token" in up.text()
+
+
+def test_a_head_that_hides_its_listening_socket_is_refused() -> None:
+    with pytest.raises(UserError, match="no process listens"):
+        on_ray._check_listeners(free_port())
 
 
 def test_workers_return_after_a_quick_restart_of_the_head(site: Site) -> None:

@@ -133,7 +133,7 @@ def run(
     parent: Annotated[Optional[str], typer.Option(help=PARENT_HELP)] = None,
     topology: Annotated[Literal["auto", "star", "tree", "ring"], typer.Option(help=TOPOLOGY_HELP)] = "auto",
     slow: Annotated[str, typer.Option(help=SLOW_HELP)] = "",
-    chaos: Annotated[str, typer.Option(help=CHAOS_HELP)] = "",
+    chaos: Annotated[Optional[list[str]], typer.Option(help=CHAOS_HELP)] = None,
     tensorboard: Annotated[bool, typer.Option("--tensorboard", help=TENSORBOARD_HELP)] = False,
     web: page.Web = False,
     web_listen: page.WebListen = None,
@@ -198,7 +198,7 @@ def run(
         _check_total(total_learners, learners, listen)
         spec = msgspec.structs.replace(spec, learners=total_learners, expected_guests=total_learners - learners)
     options = launch.RunOptions(
-        listen=listen, token_file=token_file, tls=tls, slow=slow, chaos=chaos, tensorboard=tensorboard,
+        listen=listen, token_file=token_file, tls=tls, slow=slow, chaos="; ".join(chaos or ()), tensorboard=tensorboard,
         as_json=as_json, url=url, store=store or "", standby=standby, region=region,
         own_ranks=tuple(rank or ()), page=page_listener,
     )  # fmt: skip

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
+import anyio
 import pytest
 
 from plesio.errors import UserError
@@ -17,19 +18,18 @@ WAIT_S = 60
 
 class Weights:
     def __init__(self) -> None:
-        self.gate, self.version, self.waits = StepGate(), 0, threading.Event()
+        self.gate, self.version, self.waits, self.lock = StepGate(), 0, threading.Event(), threading.Lock()
 
     def pinned(self) -> Pin:
         return Pin(self.gate, lambda: self.version)
 
+    def update(self) -> None:
+        with self.gate.holding(self.lock), self.gate.update(0.0, lambda _: self.waits.set()):
+            self.version += 1
+
     async def begin_update(self) -> None:
         """Start an update in a thread, and return when it waits for a step."""
-
-        def update() -> None:
-            with self.gate.update(0.0, lambda _: self.waits.set()):
-                self.version += 1
-
-        threading.Thread(target=update, daemon=True).start()
+        threading.Thread(target=self.update, daemon=True).start()
         await until(self.waits.is_set)
 
 
@@ -95,30 +95,61 @@ def test_an_update_names_plain_with_blocks_of_coroutines_that_keep_it_out() -> N
     asyncio.run(main())
 
 
-def test_an_update_is_refused_if_a_block_awaits_it_in_a_thread() -> None:
+IN_A_THREAD: dict[str, Callable[[Callable[[], None]], Awaitable[object]]] = {
+    "to_thread": asyncio.to_thread,
+    "executor": lambda call: asyncio.get_running_loop().run_in_executor(None, call),
+    "anyio": anyio.to_thread.run_sync,
+    "gather": lambda call: asyncio.gather(asyncio.sleep(0), asyncio.to_thread(call)),
+}
+
+
+@pytest.mark.parametrize("another_waits", [False, True])
+@pytest.mark.parametrize("way", IN_A_THREAD)
+def test_an_update_is_refused_if_a_block_awaits_it_in_a_thread(way: str, another_waits: bool) -> None:
     weights = Weights()
 
-    async def refresh() -> None:
-        await asyncio.to_thread(lambda: weights.gate.check_outside())
-
     async def main() -> None:
-        await refresh()
-        async with weights.pinned():
+        async with asyncio.timeout(WAIT_S), weights.pinned():
+            if another_waits:
+                await weights.begin_update()
             with pytest.raises(UserError, match="before or after that block"):
-                await refresh()
-        await refresh()
+                await IN_A_THREAD[way](weights.update)
+        await IN_A_THREAD[way](weights.update)
+        await until(lambda: weights.version == 1 + another_waits)
 
     asyncio.run(main())
 
 
 def test_a_block_may_start_an_update_in_the_background_and_await_another_thread() -> None:
-    weights, checked = Weights(), threading.Event()
+    weights = Weights()
 
     async def main() -> None:
         async with weights.pinned():
-            background = asyncio.create_task(asyncio.to_thread(weights.gate.check_outside))
-            background.add_done_callback(lambda _: checked.set())
-            assert await asyncio.to_thread(checked.wait, WAIT_S)
+            background = asyncio.create_task(asyncio.to_thread(weights.update))
+            assert await asyncio.to_thread(weights.waits.wait, WAIT_S)
         await background
+        assert weights.version == 1
+
+    asyncio.run(main())
+
+
+def test_a_task_may_await_an_update_after_it_has_handed_a_pinned_stream_to_another_task() -> None:
+    weights = Weights()
+
+    async def tokens() -> AsyncIterator[int]:
+        async with weights.pinned() as version:
+            yield version
+            await until(weights.waits.is_set)
+            yield weights.version
+
+    async def main() -> None:
+        first = await anext(stream := tokens())
+
+        async def rest() -> list[int]:
+            return [token async for token in stream]
+
+        others = asyncio.create_task(rest())
+        await asyncio.to_thread(weights.update)
+        assert (first, await others, weights.version) == (0, [0], 1)
 
     asyncio.run(main())

@@ -27,7 +27,7 @@ from plesio.pool.client.link import Link
 from plesio.pool.client.notices import say
 from plesio.pool.core import effects as e
 from plesio.pool.core.client_locks import ClientLocks, LockRequest, Outcome
-from plesio.pool.core.lock_table import BARRIER
+from plesio.pool.core.lock_table import BARRIER, HELD
 from plesio.pool.core.options import check_timeout, name_of
 from plesio.pool.core.stimuli import Acquire
 from plesio.pool.protocol import Query, QueryReply
@@ -40,7 +40,7 @@ AGAIN_S = 60.0  # seconds between further notices
 HOLDERS = -2  # the query about a request has this number, minus the request's number
 SILENT = "the pool at {} does not answer, so a call to a lock, counter, event or barrier is waiting; see the pool's output"
 TASK_ENDED = "cannot wait at the barrier, because the calling task has already failed, timed out or been cancelled"
-CLOSING = "this client was closed; join the threads that use it before its `close`, or before its `with` block ends"
+CLOSED = "this client was closed during the wait for a lock; join the threads that use a client before you close it"
 ERRORS = {e.DEADLOCK: WouldDeadlock, e.LOST: LeaseLost, e.WRONG: UserError, e.BUSY: TimeoutError}
 
 _numbers = itertools.count(1)
@@ -187,8 +187,6 @@ class LockRequests:
         return self._end(request, timeout)
 
     def _begin(self, make: Callable[[ClientLocks], LockRequest]) -> LockRequest:
-        if self._closing:
-            raise WireError(CLOSING)
         if self._interruption:
             reason, self._interruption = self._interruption, ""
             raise LeaseLost(reason)
@@ -222,7 +220,10 @@ class LockRequests:
             raise TimeoutError(f"the wait for {_subject(request)} timed out after {timeout:g} s; `plesio locks` shows why")
         if isinstance(outcome, e.RejectRequest):
             self._link.check()
-            raise WireError(CLOSING) if self._closing else ERRORS[outcome.code](outcome.reason)
+            raise ERRORS[outcome.code](outcome.reason)
+        if self._closing and isinstance(request, Acquire) and request.kind in HELD:
+            self.abandon(request.number)
+            raise WireError(CLOSED)
         return outcome
 
     def _give_up(self, number: int) -> None:
@@ -244,15 +245,12 @@ class LockRequests:
     def _withdraw_failed(self) -> None:
         """End the waits of failed tasks at barriers. Otherwise a thread that runs on could pass in place of the retry."""
         for number in [number for number, execution in self._at_barriers.copy().items() if execution.has_failed]:
-            self._withdraw(number, TASK_ENDED)
-
-    def _withdraw(self, number: int, reason: str) -> None:
-        with self._lock:
-            release, wake = self._requests.withdraw(number, reason), self._wake.get(number)
-        if release is not None:
-            self._link.send(release)
-        if wake is not None:
-            wake()
+            with self._lock:
+                release, wake = self._requests.withdraw(number, TASK_ENDED), self._wake.get(number)
+            if release is not None:
+                self._link.send(release)
+            if wake is not None:
+                wake()
 
     def _send(self, messages: Iterable[msgspec.Struct]) -> None:
         for message in messages:
@@ -329,11 +327,8 @@ class LockRequests:
         self._send(releases)
 
     def close(self) -> None:
-        """End all waits, and then release all locks. Otherwise a waiting thread would get a lock whose holder runs on."""
-        with self._lock:
-            self._closing, waits = True, self._requests.waits()
-        for request in waits:
-            self._withdraw(request.number, CLOSING)
+        """Release all locks. This client's waiting threads get none of them, because their holders may still be inside."""
+        self._closing = True
         self.release_all()
 
     def unsettled(self) -> bool:

@@ -119,10 +119,9 @@ class ClientLocks:
     def expire(self) -> list[Acquire]:
         """Forget the held locks, because their lease has expired. Return the unanswered requests, to be sent again."""
         self._held.clear()
-        return self.waits()
+        return self._waits()
 
-    def waits(self) -> list[Acquire]:
-        """Return the unanswered requests that wait for a lock, an event or a barrier."""
+    def _waits(self) -> list[Acquire]:
         return [request for request in self._unanswered.values() if isinstance(request, Acquire)]
 
     def due(self, now_s: float) -> list[RenewLeases | AckReplies]:
@@ -130,7 +129,7 @@ class ClientLocks:
         due: list[RenewLeases | AckReplies] = []
         if self._unacknowledged >= REPLIES_PER_ACK:
             due.append(self._acknowledge())
-        if (self._held or self.waits()) and now_s - self._renewed_s >= LEASE_S / 4:
+        if (self._held or self._waits()) and now_s - self._renewed_s >= LEASE_S / 4:
             self._renewed_s = now_s
             due.append(RenewLeases(self.session))
         return due

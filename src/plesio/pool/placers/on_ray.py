@@ -132,8 +132,8 @@ class RayPlacer:
             raise UserError(f"cannot use Ray: {reason}; check that `ray status` works on this machine") from error
         if is_auto:
             raise UserError(
-                "RAY_ADDRESS is 'auto', but Ray's folder names no cluster of `ray start`. Set RAY_ADDRESS to the "
-                "cluster's HOST:PORT, or unset it for a local cluster"
+                "RAY_ADDRESS is 'auto', but Ray's folder names no cluster, as after `ray start --temp-dir`. Set RAY_ADDRESS "
+                "to the cluster's HOST:PORT, or unset it for a local cluster"
             )
         needed, found = self.count * self.gpus, ray.cluster_resources().get("GPU", 0)
         if round(needed, 4) > found:
@@ -203,14 +203,17 @@ def _last_address() -> str:
 
 
 def _check_listeners(port: int) -> None:
-    """Raise UserError if another user listens on this port. Ray sends its token to any head, and checks nothing."""
-    for table in filter(Path.exists, (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))):
-        for _, local, _, state, _, _, _, uid, *_ in map(str.split, table.read_text().splitlines()[1:]):
-            if state == LISTENS and local.endswith(f":{port:04X}") and (name := permissions.stranger(int(uid))):
-                raise UserError(
-                    f"the user {name} listens on port {port} of Ray's head, and would get the pool's token; start your "
-                    f"cluster on another port, or set {permissions.VARIABLE}={name} if you trust that user"
-                )
+    """Raise UserError unless only trusted users listen on this port. Ray sends its token to any head, and checks nothing."""
+    tables = list(filter(Path.exists, (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))))
+    rows = (line.split() for table in tables for line in table.read_text().splitlines()[1:])
+    names = [permissions.stranger(int(row[7])) for row in rows if row[3] == LISTENS and row[1].endswith(f":{port:04X}")]
+    if tables and not names:  # a stranger could hide by closing its socket for a moment
+        raise UserError(f"port {port} of Ray's head has answered, but no process listens there now; start the head again")
+    if name := max(names, default=""):
+        raise UserError(
+            f"the user {name} listens on port {port} of Ray's head, and would get the pool's token; start your "
+            f"cluster on another port, or set {permissions.VARIABLE}={name} if you trust that user"
+        )
 
 
 def _check_head(address: str, here: str) -> None:

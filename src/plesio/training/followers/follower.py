@@ -115,9 +115,8 @@ class Follower:
         `committed`: True takes the newest version on the run's disk, False the newest of all, None the setting of `follow`.
         If no version of that kind has arrived yet, the call waits for one. After ModelMismatch, the models are unchanged.
         """
-        self._gate.check_outside()
         stream = self._stream(committed)
-        with self._updating:
+        with self._gate.holding(self._updating):
             before = self._label
             while self._label != self._arrived(stream):
                 with contextlib.suppress(FileNotFoundError):  # the frozen parameters were just replaced, or deleted

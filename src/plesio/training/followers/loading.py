@@ -9,7 +9,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextvars import Context, ContextVar
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn.modules.module import _IncompatibleKeys
 
 from plesio.errors import ModelMismatch, UserError
+from plesio.training.followers import awaiting
 from plesio.training.tensors import buffers, extra_states
 from plesio.training.tensors.models import (
     COMPUTING,
@@ -34,7 +35,6 @@ from plesio.training.tensors.models import (
 SINGLE_LABEL = "single_label_classification"
 PROBLEM_TYPES = "regression", SINGLE_LABEL, "multi_label_classification"
 SYNONYMS = ({"silu", "swish"}, {"gelu_new", "gelu_fast", "gelu_pytorch_tanh"})
-SUSPEND_S = 1.0  # how long `update` waits until the coroutine that has called it in a thread is suspended
 SHOWN = 6  # how many differences an error names
 POLL_S = 0.002  # how often a coroutine looks whether an update has ended
 MERGED = (
@@ -45,6 +45,8 @@ ONLY_A_COPY = (
     "plesio cannot load the run's {}, because the model's `state_dict()` returns only a copy of it. Build the model with "
     "the run's value, or keep that in a buffer. An extra state needs `set_extra_state`, and must not consist of bytes"
 )
+CHECK_S = 0.2  # how often a waiting update looks whether a step awaits it
+INSIDE = "update() was called inside `with weights.pinned()`; call it before or after that block"
 STILL_PINNED = (
     "a new version waits until no `with weights.pinned()` block is under way. If such a block contains an `await`, the "
     "blocks of several coroutines can overlap without end; write `async with weights.pinned()` there. If a block "
@@ -194,88 +196,66 @@ def copy(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         torch.cuda.synchronize(gpu)
 
 
-_CALL: ContextVar[object] = ContextVar("call")  # marks the context of one call of `asyncio.to_thread`
-
-
-def _awaits_caller(task: asyncio.Task[Any]) -> bool:
-    """Return whether the task awaits the very call of `asyncio.to_thread` that runs the caller.
-
-    An inherited context would prove nothing: a block may start an update in the background, and end without it.
-    """
-    awaited: Any = task.get_coro()
-    deadline = time.monotonic() + SUSPEND_S
-    while getattr(awaited, "cr_running", False) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    while awaited is not None and getattr(awaited, "cr_code", None) is not asyncio.to_thread.__code__:
-        awaited = getattr(awaited, "cr_await", None)
-    _CALL.set(mark := object())
-    frame = getattr(awaited, "cr_frame", None)
-    return frame is not None and any(isinstance(x, Context) and x.get(_CALL) is mark for x in list(frame.f_locals.values()))
-
-
-class _Step:
-    """A step that is under way, with the asyncio task that has begun it, if any."""
-
-    def __init__(self, task: asyncio.Task[Any] | None) -> None:
-        self.task = task
-
-
-def _current_task() -> asyncio.Task[Any] | None:
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # this thread runs no event loop
-        return None
-
-
 class StepGate:
     """Admits either many steps that use a model, or one update. A waiting update goes before new steps."""
 
     def __init__(self) -> None:
         self._left = threading.Condition()
-        self._steps: dict[_Step, int] = {}  # a step that is under way -> the thread in which it began
-        self._outer: ContextVar[tuple[_Step, ...]] = ContextVar("steps")  # the steps around the caller, also ended ones
+        self._steps: dict[object, int] = {}  # a step that is under way -> the thread in which it began
+        self._tasks: dict[object, asyncio.Task[Any] | None] = {}  # a step that is under way -> the task that must end it
+        self._outer: ContextVar[tuple[object, ...]] = ContextVar("steps")  # the steps around the caller, also ended ones
         self._closed = False  # whether an update waits or runs
         self.trouble = ""  # why an update has waited for a long time
 
-    def enter(self, *, wait: bool) -> _Step | None:
+    def enter(self, *, wait: bool) -> object | None:
         """Begin a step, and return it for `leave`. With wait=False, return None if an update goes first.
 
         A step within another one never waits. Neither does a thread that has a step under way, which could not end then.
         """
-        thread, step = threading.get_ident(), _Step(_current_task())
+        thread, step = threading.get_ident(), object()
         with self._left:
             if not (outer := [x for x in self._outer.get(()) if x in self._steps]):
                 if self._closed and not wait:
                     return None
                 self._left.wait_for(lambda: not self._closed or thread in self._steps.values())
-            self._steps[step] = thread
+            self._steps[step], self._tasks[step] = thread, awaiting.owning_task()
         self._outer.set((*outer, step))
         return step
 
-    def leave(self, step: _Step) -> None:
+    def leave(self, step: object) -> None:
         """End a step. Any thread may call this."""
         with self._left:
-            del self._steps[step]
+            del self._steps[step], self._tasks[step]
             self._left.notify_all()
 
     def check_outside(self) -> None:
         """Raise UserError if a step cannot end before the caller returns."""
         with self._left:
-            in_thread = threading.get_ident() in self._steps.values()
-            tasks = [step.task for step in self._outer.get(()) if step.task and step in self._steps]
-        if in_thread or any(map(_awaits_caller, tasks)):
-            raise UserError("update() was called inside `with weights.pinned()`; call it before or after that block")
+            if threading.get_ident() in self._steps.values() or awaiting.any_awaits_caller(self._tasks.values()):
+                raise UserError(INSIDE)
+
+    @contextlib.contextmanager
+    def holding(self, lock: threading.Lock) -> Iterator[None]:
+        """Hold a lock, whose present holder may wait for the steps. Raises UserError as `check_outside` does."""
+        self.check_outside()
+        while not lock.acquire(timeout=CHECK_S):
+            self.check_outside()
+        try:
+            yield
+        finally:
+            lock.release()
 
     @contextlib.contextmanager
     def update(self, say_s: float, say: Callable[[str], None]) -> Iterator[None]:
         """Wait until no step is under way, and keep steps out. After `say_s`, say why. One thread at a time may call it."""
         try:
             with self._left:
-                self._closed = True
-                if not self._left.wait_for(lambda: not self._steps, say_s):
-                    self.trouble = STILL_PINNED
-                    say(STILL_PINNED)
-                    self._left.wait_for(lambda: not self._steps)
+                self._closed, say_at_s = True, time.monotonic() + say_s
+                while not self._left.wait_for(lambda: not self._steps, CHECK_S):
+                    self.check_outside()
+                    if not self.trouble and time.monotonic() >= say_at_s:
+                        self.trouble = STILL_PINNED
+                        say(STILL_PINNED)
             yield
         finally:
             with self._left:
@@ -288,7 +268,7 @@ class Pin:
 
     def __init__(self, gate: StepGate, version: Callable[[], int]) -> None:
         self._gate, self._version = gate, version
-        self._step: Any = None
+        self._step: object = None
 
     def __enter__(self) -> int:
         self._step = self._gate.enter(wait=True)

@@ -125,9 +125,8 @@ class Supervisor(ProcessGroup):
             await self.close()
             for listener in self.sockets.values():
                 listener.close()
-        can_resume = self.error is not None and self.error is self._of_script and "start a new run" not in str(self.error)
-        if can_resume and self.status is not None and self.status.tokens:
-            self.say(f"the run has kept its training; to get its model, correct the error and {self.how_to_continue()}")
+        if self.error is not None and self.error is self._of_script and self.status is not None and self.status.tokens:
+            self.say(f"the run has kept its training; if the correction keeps the model as it is, {self.how_to_continue()}")
         if self.error is not None:
             raise self.error
 

@@ -57,6 +57,7 @@ class Accumulation:
         self._noted = script.optimizer_steps, script.rejoins  # when `_pending` was counted
         self._warned = self._told_of_skips = False
         self._began_at_once = False  # whether a pass has trained on its first batch, unlike a script that reads ahead
+        self._in_a_row: int | None = 0  # on how many batches the newest pass has trained; None: not on consecutive ones
 
     @property
     def _group(self) -> int:
@@ -83,6 +84,7 @@ class Accumulation:
         """Yield the batches of one pass, and count those between two steps."""
         script, reads_ahead = self._script, False
         self._carry_over()
+        self._in_a_row = 0
         since_step: int | None = None  # None before the first step, whose batches include those that are read ahead
         for index, batch in enumerate(batches):
             activity, steps, counts = script.activity, script.optimizer_steps, not script.ignores_steps
@@ -90,6 +92,7 @@ class Accumulation:
                 yield batch
             finally:
                 used = script.activity != activity
+                self._in_a_row = None if self._in_a_row is None or (self._in_a_row and not used) else self._in_a_row + used
                 reads_ahead = reads_ahead if index else not used
                 if reads_ahead and used:  # the script would train on a real batch while a filler's gradient is ignored
                     self.fills = False
@@ -104,9 +107,9 @@ class Accumulation:
     def note_first_use(self, unused: int) -> None:
         """After a pass that has trained, warn once if the script skips batches. `unused`: how many it has begun with."""
         self._began_at_once |= not unused
-        may_read_ahead = self._cached_group or threading.current_thread() is not threading.main_thread()
-        is_new = self._began_at_once and unused >= FEWEST_SKIPPED and not self._told_of_skips
-        if is_new and self._script.learners > 1 and not may_read_ahead:
+        skips = self._began_at_once and min(unused, self._in_a_row or 0) >= FEWEST_SKIPPED  # it neither caches nor filters
+        may_read_ahead = threading.current_thread() is not threading.main_thread()
+        if skips and self._script.learners > 1 and not (may_read_ahead or self._told_of_skips):
             self._told_of_skips = True
             logs.warn(SKIPS.format(unused))
 
