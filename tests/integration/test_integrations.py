@@ -215,7 +215,7 @@ def test_all_learners_load_the_same_checkpoints_of_lightning_after_a_kill_and_af
     script = str(SCRIPTS / "best_lightning.py")
     ran = plesio("run", "--learners", "2", "--name", "run", "--strategy", "localsgd(every=1)", script)
     assert "on purpose" in ran.stderr.splitlines()[-1], ran
-    assert "to get its model, correct the error and continue with `plesio resume`" in ran.stdout + ran.stderr
+    assert "below, correct the error and continue with `plesio resume`" in ran.stdout + ran.stderr
     restarted, survivor = found("new")
     assert restarted == survivor and "best-epoch=1-" in survivor["best"] and "epoch=4-" in survivor["last"]
 
