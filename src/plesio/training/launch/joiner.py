@@ -120,7 +120,7 @@ class Joiner(ProcessGroup):
         if self._silent_s > self.joining.lost_s:
             raise PlesioError(
                 f"the run at {where} has not answered for {self._silent_s:.0f} s, so its learners on this machine were "
-                "ended; continue the run there with `plesio resume`, then join again"
+                "ended. Check the network; if the run has ended, continue it there with `plesio resume`. Then join again"
             )
         if self._told is not (self._silent_s > SILENT_S):
             self._told = not self._told

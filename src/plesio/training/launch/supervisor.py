@@ -126,7 +126,7 @@ class Supervisor(ProcessGroup):
             for listener in self.sockets.values():
                 listener.close()
         if self.error is not None and self.error is self._of_script and self.status is not None and self.status.tokens:
-            self.say(f"the run has kept its training; unless told otherwise below, correct the error and {self.how_to_continue()}")
+            self.say(f"the training is kept; unless told otherwise below, correct the error and {self.how_to_continue()}")
         if self.error is not None:
             raise self.error
 

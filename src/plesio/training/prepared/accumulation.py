@@ -32,8 +32,9 @@ LEFT_OVER = (
 )
 FEWEST_SKIPPED = 3  # fewer skipped batches may be empty ones, or have a loss that is not finite
 SKIPS = (
-    "the script has skipped the first {} batches of an epoch, but none in an earlier epoch. The summary may count them as "
-    "applied. If the script skips batches or epochs by its own count, as with `if i < step % len(loader): continue`, "
+    "the script has skipped the first {} batches of an epoch, but none in an earlier epoch. "
+    f"{NOT_TRAINED}, even if the summary counts them as applied. "
+    "If the script skips batches or epochs by its own count, as with `if i < step % len(loader): continue`, "
     "remove those lines. A fast learner takes more steps than len(loader), so these lines lose batches and whole epochs"
 )
 
@@ -104,10 +105,11 @@ class Accumulation:
                 self._samples, self._noted = script.samples, (script.optimizer_steps, script.rejoins)
         self._cached = (since_step or 0) if self._cached_group and not script.engine.arrivals.run_over else 0
 
-    def note_first_use(self, unused: int) -> None:
-        """After a pass that has trained, warn once if the script skips batches. `unused`: how many it has begun with."""
-        self._began_at_once |= not unused
-        skips = self._began_at_once and min(unused, self._in_a_row or 0) >= FEWEST_SKIPPED  # it neither caches nor filters
+    def note_first_use(self, unused: int | None) -> None:
+        """After a pass, warn once if the script skips batches. `unused`: those before the first used one, if any."""
+        self._began_at_once |= unused == 0
+        # A script that caches or filters its batches does not train on all later ones.
+        skips = self._began_at_once and min(unused or 0, self._in_a_row or 0) >= FEWEST_SKIPPED
         may_read_ahead = threading.current_thread() is not threading.main_thread()
         if skips and self._script.learners > 1 and not (may_read_ahead or self._told_of_skips):
             self._told_of_skips = True

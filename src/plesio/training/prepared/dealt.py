@@ -157,8 +157,7 @@ class DealtLoader(PreparedLoader):
                 yield batch
                 ahead += self._script.activity == activity
         self._left_after = 0
-        if self._counted and self._script.activity != activity:
-            self.accumulation.note_first_use(ahead)
+        self.accumulation.note_first_use(ahead if self._counted and self._script.activity != activity else None)
         if ahead and self._script.activity != activity and not self._counted:  # the script still holds untrained batches
             self._script.ignore_next(ahead)
 
@@ -213,6 +212,7 @@ class DealtLoader(PreparedLoader):
                 self.rates.end()
                 if self._counted and not script.equal_parts:  # also with one learner, because others can join
                     self._order.compare(script.engine, self._epoch)
+                self._order.keep(script.engine.participant.units.seed, self._epoch)
                 self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
                 self._leave_missed(self._missed - self._share)
                 return
@@ -396,4 +396,5 @@ class DealtLoader(PreparedLoader):
         return self._declared
 
     def _batches(self, epoch: int) -> list[Any]:
-        return self._order.batches_to_deal(self._script.engine.participant.units.seed, epoch)
+        is_past = epoch < self._epoch and not self._script.equal_parts
+        return self._order.batches_to_deal(self._script.engine.participant.units.seed, epoch, is_past=is_past)

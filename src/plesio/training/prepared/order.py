@@ -18,6 +18,7 @@ from torch.utils.data import (
     ConcatDataset,
     DataLoader,
     IterableDataset,
+    RandomSampler,
     SequentialSampler,
     Subset,
 )
@@ -29,6 +30,7 @@ from plesio.training.core.evaluations import RATES
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.sampling.copies import copy_sampler, is_seedable, snapshot, with_inner
 from plesio.training.prepared.sampling.epochs import SamplerEpochs
+from plesio.training.protocol import TRAINED_TWICE
 from plesio.training.tensors.seeds import restored, separated, shared
 
 COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch
@@ -54,6 +56,11 @@ NO_INDEX = (
     "epoch some samples were trained twice, and others not at all. Choose the sample by the index, or use an "
     "IterableDataset. Ignore this warning if the data set draws at random, and that is enough for you"
 )
+FORGOTTEN = (
+    "this learner gets batches of an earlier epoch, but does not know the order that its sampler had then. It uses the "
+    f"sampler as it is now, so {TRAINED_TWICE} in that epoch, and others not at all. `shuffle=True` has no such limit"
+)
+KEPT_SAMPLES = 2_000_000  # in the orders of earlier epochs; the newest of these orders is kept even if it is larger
 ADVANCING = {"next", "__next__", "pop", "popleft", "readline"}  # calls that use up a sample
 DRAWING = {"choice", "integers", "sample", "normal", "uniform"}  # calls that draw a random one
 
@@ -88,6 +95,12 @@ def shuffled_by_run(loader: DataLoader[Any]) -> list[Any]:
     """Return the loader's DistributedSampler, if it has exactly one. Several ones may need different epochs."""
     found = list(filter(only_shuffles, samplers_of(loader)))
     return found if len(found) == 1 else []
+
+
+def has_own_epochs(loader: DataLoader[Any]) -> bool:
+    """Return whether the script can reorder the loader with a `set_epoch` that plesio cannot call in its place."""
+    own = (x for x in samplers_of(loader) if hasattr(x, "set_epoch") and not is_seedable(x))
+    return any(x not in shuffled_by_run(loader) for x in own)
 
 
 def only_shuffles(sampler: Any) -> bool:
@@ -140,6 +153,7 @@ class BatchOrder:
     def __init__(self, loader: DataLoader[Any], since: int = 0) -> None:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
+        self._past: dict[tuple[int, int, int], list[Any]] = {}  # by `_key`: the batches of earlier epochs; see `keep`
         self._epochs = SamplerEpochs(loader, since)
         self._warned = False
         self._ignoring = ignoring_index(getattr(loader, "dataset", None))
@@ -150,8 +164,29 @@ class BatchOrder:
             self._batches = seed, epoch, self._epochs.read(seed, epoch)
         return self._batches[2]
 
-    def batches_to_deal(self, seed: int, epoch: int) -> list[Any]:
-        """Like `batches`, but a DistributedSampler shuffles by the run's epoch, because the scripts' epochs can differ."""
+    def keep(self, seed: int, epoch: int) -> None:
+        """Keep the order of an epoch that ends. Its batches can come again, after the script has changed its sampler."""
+        kinds = (BatchSampler, RandomSampler, SequentialSampler)
+        if not all(type(x) in kinds or only_shuffles(x) for x in samplers_of(self._loader)):
+            batches = self._past[self._key(seed, epoch)] = self.batches_to_deal(seed, epoch)
+            size = sum(len(x) if isinstance(x, list | tuple) else 1 for x in batches) + 1
+            while len(self._past) > max(1, KEPT_SAMPLES // size):
+                del self._past[next(iter(self._past))]
+
+    def _key(self, seed: int, epoch: int) -> tuple[int, int, int]:
+        """An order fits only a data set of the same length."""
+        return seed, epoch, len(self._loader.dataset) if isinstance(self._loader.dataset, Sized) else 0
+
+    def batches_to_deal(self, seed: int, epoch: int, *, is_past: bool = False) -> list[Any]:
+        """Like `batches`, but a DistributedSampler shuffles by the run's epoch, because the scripts' epochs can differ.
+
+        `is_past`: whether the script has left this epoch, as before a roll-back.
+        """
+        if is_past and (past := self._past.get(self._key(seed, epoch))) is not None:
+            return past
+        if is_past and has_own_epochs(self._loader) and not self._warned:
+            self._warned = True
+            logs.warn(FORGOTTEN)
         own_epochs = [(x, x.epoch) for x in shuffled_by_run(self._loader)]
         try:
             for sampler, _ in own_epochs:
@@ -166,6 +201,7 @@ class BatchOrder:
         new = BatchOrder(loader)
         new._warned, new._epochs.warned = self._warned, self._epochs.warned
         new._epochs.since = self._epochs.since if shares_sampler(loader, self._loader) else None
+        new._past = self._past if loader.dataset is self._loader.dataset else {}
         if new._epochs.since is not None:
             new._epochs.take_over(self._epochs)
         return new

@@ -12,9 +12,8 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from plesio.processes import logs
-from plesio.training.prepared.order import is_in_order, samplers_of, shuffled_by_run
+from plesio.training.prepared.order import has_own_epochs, is_in_order
 from plesio.training.prepared.place import is_for_loop
-from plesio.training.prepared.sampling.copies import is_seedable
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_TRAINED, TOO_LONG, TRAINED_TWICE, TRAINS_REST
 
@@ -100,8 +99,7 @@ def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) 
     """Call this if the script has left a pass after so many batches. It may have meant to exclude the other ones."""
     if not script.equal_parts and is_in_order(loader) and batches * script.learners < len(loader):
         logs.warn(GOES_ON)
-    own = [x for x in samplers_of(loader) if hasattr(x, "set_epoch") and not is_seedable(x)]
-    if not script.equal_parts and script.learners > 1 and any(x not in shuffled_by_run(loader) for x in own):
+    if not script.equal_parts and script.learners > 1 and has_own_epochs(loader):
         logs.warn(OWN_EPOCHS)
 
 

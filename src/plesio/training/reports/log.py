@@ -143,7 +143,8 @@ def _rolled_back(event: Event) -> str:
     units = f"{_units(event['returned'])} returned, {_units(event['reheld'])} still with their learners"
     if event.get("planned"):
         return f"the run continues in lineage {event['lineage']}; {_units(event['returned'])} returned"
-    return f"the newest versions were lost: rolled back to {_version(event['to'])}, new lineage {event['lineage']}; {units}"
+    what = "the newest versions were lost: rolled back to" if event["voided"] else "no merged work was lost: continuing from"
+    return f"{what} {_version(event['to'])}, new lineage {event['lineage']}; {units}"
 
 
 def _evaluated(event: Event) -> str:

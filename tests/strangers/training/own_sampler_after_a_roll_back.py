@@ -1,0 +1,45 @@
+# run: plesio run --learners 2 --strategy sync --name r --chaos "kill synchronizer at 900 tokens" FILE; python FILE check
+# prints: ...SIGKILL to synchronizer
+# prints: every sample was trained once: True
+"""The run goes back across the ends of epochs, whose samples `set_epoch` chooses. Each sample changes its own weight."""
+
+import sys
+import time
+
+import torch
+from safetensors.torch import load_file
+from torch.utils.data import DataLoader, Sampler
+
+import plesio
+
+SAMPLES, EPOCHS = 48, 30
+ALL = SAMPLES * EPOCHS
+
+
+class NewSamples(Sampler):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return SAMPLES
+
+    def __iter__(self):
+        return iter(range(self.epoch * SAMPLES, (self.epoch + 1) * SAMPLES))
+
+
+if sys.argv[1:]:
+    weight = load_file("runs/r/model.safetensors")["weight"]
+    print("every sample was trained once:", weight.flatten().tolist() == [0.5] * ALL)
+else:
+    model = torch.nn.Embedding(ALL, 1, _weight=torch.zeros(ALL, 1))
+    optimizer, sampler = torch.optim.SGD(model.parameters(), lr=1.0), NewSamples()
+    model, optimizer, loader = plesio.join().prepare(model, optimizer, DataLoader(range(ALL), 4, sampler=sampler))
+    for epoch in range(EPOCHS):
+        sampler.set_epoch(epoch)
+        for samples in loader:
+            (-model(samples).sum()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            time.sleep(0.02)
