@@ -42,11 +42,16 @@ def _futures_of_job() -> set[int]:
     """Return the ids of the asyncio futures that get the result of this thread's job in a ThreadPoolExecutor or in AnyIO."""
     found: list[object] = []
     for frame, _ in _stack():
-        module = frame.f_globals.get("__name__") if frame.f_code.co_name == "run" else ""
+        module = frame.f_globals.get("__name__")
         if module == "anyio._backends._asyncio":
-            found.append(frame.f_locals.get("future"))
+            future = frame.f_locals.get("future")  # since version 4.17, AnyIO awaits it through `asyncio.wait`
+            found += [future, *_variables(callback for callback, _ in getattr(future, "_callbacks", None) or ())]
         elif module == "concurrent.futures.thread":
-            callbacks = getattr(getattr(frame.f_locals.get("self"), "future", None), "_done_callbacks", ())
-            chained = (x for x in callbacks if getattr(x, "__module__", "") == "asyncio.futures")
-            found += (cell.cell_contents for callback in chained for cell in callback.__closure__ or ())
+            found += _variables(getattr(getattr(frame.f_locals.get("self"), "future", None), "_done_callbacks", ()))
     return {id(x) for x in found if asyncio.isfuture(x)}
+
+
+def _variables(callbacks: Iterable[Any]) -> list[object]:
+    """Return the values in the closures of asyncio's own callbacks. The future that a callback completes is among them."""
+    own = (x for x in callbacks if inspect.isfunction(x) and str(x.__module__).startswith("asyncio."))
+    return [cell.cell_contents for callback in own for cell in callback.__closure__ or ()]

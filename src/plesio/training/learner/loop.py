@@ -117,15 +117,16 @@ class LearnerEngine:
         found = None
         while not self.arrivals.run_over and (participant.edits.held is None or units.working):
             if self._contains_all():
-                units.over = None  # the next call may ask for a later epoch
-                self.replica.show_base()
-                break
+                units.over = None  # the next request may ask for a later epoch
+                if not units.is_outdated(until_epoch):
+                    self.replica.show_base()
+                    break
             self._request_ahead(dataset, steps, until_epoch)
             if units.waiting and not self.arrivals.holds_final:
                 found = units.waiting.popleft()
                 self.meter.phase = "training"
                 break
-            if units.none_free and not wait:
+            if units.none_free and not (wait or units.is_outdated(until_epoch)):
                 break
             if units.none_free and self._push_rest():
                 continue  # `_push_rest` has handled messages, so a unit may be free now

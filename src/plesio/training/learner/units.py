@@ -39,6 +39,7 @@ class LeasedUnits:
         self.capped = False  # whether this learner or another one is capped; see AskUnits
         self.open_request: int | None = None
         self._requests = 0
+        self._until_epoch: int | None = None  # of the newest request
 
     @property
     def ahead(self) -> int:
@@ -49,7 +50,12 @@ class LeasedUnits:
         """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""
         self._requests += 1
         self.open_request, self.over, self.none_free = self._requests, None, False
+        self._until_epoch = until_epoch
         return s.AskUnits(name, generation, self._requests, count, dataset, until_epoch, self.group, self.capped)
+
+    def is_outdated(self, until_epoch: int | None) -> bool:
+        """Return whether the newest request was for an earlier epoch, as when a loop has ended with a `break`."""
+        return self._until_epoch is not None and until_epoch is not None and self._until_epoch < until_epoch
 
     def grant(self, message: e.GrantUnits) -> bool:
         """Add the units that the coordinator has granted. Returns whether this message ends the open request."""

@@ -23,6 +23,7 @@ from plesio.training.prepared.order import load
 from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_counter, warn_of_rest, watching_the_end
 from plesio.training.prepared.rates import EpochRates
 from plesio.training.prepared.restarts import BEHIND, FIRST_ENDED, REPLAY_ADVICE, REPLAY_BEGINS, REPLAY_ENDS
+from plesio.training.prepared.sampling.past_orders import PastOrders
 from plesio.training.prepared.script import PreparedScript
 
 MAX_UNTRAINED = 64  # the most batches that a late learner gets without training on them; see `_untrained_batches`
@@ -44,11 +45,10 @@ class DealtLoader(PreparedLoader):
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
-        self._epoch = 0  # the run's epoch for the newest or next pass
-        self._drawn = Drawn(self._own_part)
+        self._epoch = self._epoch_batches = 0  # the run's epoch for the newest or next pass; the newest epoch's length
+        self._drawn, self._past = Drawn(self._own_part), PastOrders()
         self._inner: DataLoader[Any] | None = None
         self._declared: Dataset | None = None  # see `_dataset`
-        self._epoch_batches = 0  # how many batches the epoch of the newest pass has
         self._activity: int | None = None  # the script's activity when the last pass began
         self._left_after = 0  # how many batches the last pass had when the script left it; 0: the pass was complete
         self._had_trial = self._told_of_counter = False  # see TRIAL, and `warn_of_counter`
@@ -212,7 +212,6 @@ class DealtLoader(PreparedLoader):
                 self.rates.end()
                 if self._counted and not script.equal_parts:  # also with one learner, because others can join
                     self._order.compare(script.engine, self._epoch)
-                self._order.keep(script.engine.participant.units.seed, self._epoch)
                 self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
                 self._leave_missed(self._missed - self._share)
                 return
@@ -235,7 +234,8 @@ class DealtLoader(PreparedLoader):
         unit = engine.next_unit(dataset, 1, self._until, wait=False)  # the answer also tells with which seed to shuffle
         pushed = engine.participant.units.pushed - self._epoch * dataset.units
         self._pushed_before = max(0, pushed) if script.late or script.replaying else 0
-        self._epoch_batches, engine.participant.edits.fills = len(self._batches(self._epoch)), True
+        self._epoch_batches, engine.participant.edits.fills = len(order := self._batches(self._epoch)), True
+        self._past.keep(self._loader, engine.participant.units.seed, self._epoch, order)
         if not self._epoch_batches:  # the epoch's units remain for the next pass
             engine.participant.units.put_back([] if unit is None else [unit])
             return
@@ -396,5 +396,5 @@ class DealtLoader(PreparedLoader):
         return self._declared
 
     def _batches(self, epoch: int) -> list[Any]:
-        is_past = epoch < self._epoch and not self._script.equal_parts
-        return self._order.batches_to_deal(self._script.engine.participant.units.seed, epoch, is_past=is_past)
+        seed, is_past = self._script.engine.participant.units.seed, epoch < self._epoch and not self._script.equal_parts
+        return (self._past.find(self._loader, seed, epoch) if is_past else None) or self._order.batches_to_deal(seed, epoch)

@@ -18,7 +18,6 @@ from torch.utils.data import (
     ConcatDataset,
     DataLoader,
     IterableDataset,
-    RandomSampler,
     SequentialSampler,
     Subset,
 )
@@ -30,7 +29,6 @@ from plesio.training.core.evaluations import RATES
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared.sampling.copies import copy_sampler, is_seedable, snapshot, with_inner
 from plesio.training.prepared.sampling.epochs import SamplerEpochs
-from plesio.training.protocol import TRAINED_TWICE
 from plesio.training.tensors.seeds import restored, separated, shared
 
 COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch
@@ -56,11 +54,6 @@ NO_INDEX = (
     "epoch some samples were trained twice, and others not at all. Choose the sample by the index, or use an "
     "IterableDataset. Ignore this warning if the data set draws at random, and that is enough for you"
 )
-FORGOTTEN = (
-    "this learner gets batches of an earlier epoch, but does not know the order that its sampler had then. It uses the "
-    f"sampler as it is now, so {TRAINED_TWICE} in that epoch, and others not at all. `shuffle=True` has no such limit"
-)
-KEPT_SAMPLES = 2_000_000  # in the orders of earlier epochs; the newest of these orders is kept even if it is larger
 ADVANCING = {"next", "__next__", "pop", "popleft", "readline"}  # calls that use up a sample
 DRAWING = {"choice", "integers", "sample", "normal", "uniform"}  # calls that draw a random one
 
@@ -153,7 +146,6 @@ class BatchOrder:
     def __init__(self, loader: DataLoader[Any], since: int = 0) -> None:
         self._loader = loader
         self._batches: tuple[int, int, list[Any]] | None = None  # (seed, epoch, the samples of each batch)
-        self._past: dict[tuple[int, int, int], list[Any]] = {}  # by `_key`: the batches of earlier epochs; see `keep`
         self._epochs = SamplerEpochs(loader, since)
         self._warned = False
         self._ignoring = ignoring_index(getattr(loader, "dataset", None))
@@ -164,29 +156,8 @@ class BatchOrder:
             self._batches = seed, epoch, self._epochs.read(seed, epoch)
         return self._batches[2]
 
-    def keep(self, seed: int, epoch: int) -> None:
-        """Keep the order of an epoch that ends. Its batches can come again, after the script has changed its sampler."""
-        kinds = (BatchSampler, RandomSampler, SequentialSampler)
-        if not all(type(x) in kinds or only_shuffles(x) for x in samplers_of(self._loader)):
-            batches = self._past[self._key(seed, epoch)] = self.batches_to_deal(seed, epoch)
-            size = sum(len(x) if isinstance(x, list | tuple) else 1 for x in batches) + 1
-            while len(self._past) > max(1, KEPT_SAMPLES // size):
-                del self._past[next(iter(self._past))]
-
-    def _key(self, seed: int, epoch: int) -> tuple[int, int, int]:
-        """An order fits only a data set of the same length."""
-        return seed, epoch, len(self._loader.dataset) if isinstance(self._loader.dataset, Sized) else 0
-
-    def batches_to_deal(self, seed: int, epoch: int, *, is_past: bool = False) -> list[Any]:
-        """Like `batches`, but a DistributedSampler shuffles by the run's epoch, because the scripts' epochs can differ.
-
-        `is_past`: whether the script has left this epoch, as before a roll-back.
-        """
-        if is_past and (past := self._past.get(self._key(seed, epoch))) is not None:
-            return past
-        if is_past and has_own_epochs(self._loader) and not self._warned:
-            self._warned = True
-            logs.warn(FORGOTTEN)
+    def batches_to_deal(self, seed: int, epoch: int) -> list[Any]:
+        """Like `batches`, but a DistributedSampler shuffles by the run's epoch, because the scripts' epochs can differ."""
         own_epochs = [(x, x.epoch) for x in shuffled_by_run(self._loader)]
         try:
             for sampler, _ in own_epochs:
@@ -201,7 +172,6 @@ class BatchOrder:
         new = BatchOrder(loader)
         new._warned, new._epochs.warned = self._warned, self._epochs.warned
         new._epochs.since = self._epochs.since if shares_sampler(loader, self._loader) else None
-        new._past = self._past if loader.dataset is self._loader.dataset else {}
         if new._epochs.since is not None:
             new._epochs.take_over(self._epochs)
         return new
@@ -235,7 +205,7 @@ class BatchOrder:
         parts: tuple[Any, ...] = (self._loader.batch_sampler, self._loader.sampler)
         if resumed and any(isinstance(part, (list, tuple, np.ndarray, torch.Tensor)) for part in parts):
             return 0
-        if resumed and _knows_epoch(self._loader.dataset):
+        if resumed and knows_epoch(self._loader.dataset):
             return 0
         parts += tuple(samplers_of(self._loader))
         if resumed and any(hasattr(x, "set_epoch") and not (only_shuffles(x) or is_seedable(x)) for x in parts):
@@ -280,10 +250,10 @@ class BatchOrder:
         return crc32(found.pop().encode()) if len(found) == 1 else 0
 
 
-def _knows_epoch(data: Any) -> bool:
+def knows_epoch(data: Any) -> bool:
     """Return whether a data set has an attribute such as `epoch` or `current_epoch`, on which its samples may depend."""
     if isinstance(data, Subset | ConcatDataset):
-        return any(map(_knows_epoch, [getattr(data, "dataset", None), *getattr(data, "datasets", ())]))
+        return any(map(knows_epoch, [getattr(data, "dataset", None), *getattr(data, "datasets", ())]))
     return any(name.endswith("epoch") and not name.endswith("per_epoch") for name in getattr(data, "__dict__", ()))
 
 

@@ -107,4 +107,5 @@ class TurnLoader(DealtLoader, SplitLoader):
         if not former.rates.by_step:  # after a warm-up by hand, the next phase may set its rates between the epochs
             self.rates = former.rates
         self._declared, self._epoch, self.accumulation = former._dataset(), former._epoch, former.accumulation
+        self._past = former._past
         self._had_trial, self._replays, self._behind = former._had_trial, former._replays, former._behind

@@ -159,22 +159,17 @@ class SamplerEpochs:
         attributes, first = getattr(self._loader.dataset, "__dict__", {}), None
         for batch in batches:
             if first is None:
-                first = self._settings()
+                first = data_settings(self._loader.dataset)
             for name, value in first.items():
                 if (now := attributes.get(name)) is not value and _is_setting(now) and now != value:
                     self._warn(SETS_DATA.format(name))
             yield batch
 
-    def _settings(self) -> dict[str, Any]:
-        """Return the numbers, texts and tuples of the data set, except those that its `__getitem__` sets, as for a cache."""
-        own = assigned(data := self._loader.dataset, "__getitem__", "__len__")
-        return {name: x for name, x in getattr(data, "__dict__", {}).items() if name not in own and _is_setting(x)}
-
     def _data_state(self) -> object:
-        """Return the `_settings`, and the short lists and dicts of the data set, in which a sampler may keep positions."""
+        """Return the `data_settings`, and the data set's short lists and dicts, in which a sampler may keep positions."""
         values = getattr(self._loader.dataset, "__dict__", {}).values()
         short = (x.values() if type(x) is dict else x for x in values if type(x) in (list, dict) and len(x) <= SHORT)
-        return self._settings(), [[n for n in numbers if type(n) is int] for numbers in short]
+        return data_settings(self._loader.dataset), [[n for n in numbers if type(n) is int] for numbers in short]
 
     def _parts(self, copy: SamplerCopy) -> tuple[Any, ...]:
         return copy.sampler, getattr(copy.sampler, "sampler", None), *with_inner([copy.sampler], self._loader.dataset)
@@ -183,6 +178,12 @@ class SamplerEpochs:
         if not self.warned:
             self.warned = True
             logs.warn(text)
+
+
+def data_settings(data: Any) -> dict[str, Any]:
+    """Return the numbers, texts and tuples of a data set, except those that its `__getitem__` sets, as for a cache."""
+    own = assigned(data, "__getitem__", "__len__")
+    return {name: x for name, x in getattr(data, "__dict__", {}).items() if name not in own and _is_setting(x)}
 
 
 def _is_setting(value: Any) -> bool:
