@@ -71,8 +71,8 @@ def _may_change(loader: DataLoader[Any]) -> bool:
 def _state(data: Any) -> object:
     """Return a value that usually changes if a data set gets other samples or another order. It loads no sample."""
     if isinstance(data, ConcatDataset):
-        return list(map(_state, data.datasets))
-    inner = _state(data.dataset) if isinstance(data, Subset) else None
+        return list(map(_state, getattr(data, "datasets", ())))
+    inner = _state(getattr(data, "dataset", None)) if isinstance(data, Subset) else None
     caches = assigned(data, "__getitem__", "__len__")
     values = [data, *(x for name, x in getattr(data, "__dict__", {}).items() if name not in caches)]
     starts = [_start(x) for value in values for x in (value if type(value) is tuple else [value])[:FEW]]
