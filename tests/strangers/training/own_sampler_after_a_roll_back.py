@@ -1,10 +1,11 @@
-# run: plesio run --learners 2 --strategy sync --name r --chaos "kill synchronizer at 900 tokens" FILE; python FILE check
+# run: plesio run --strategy sync --name r --chaos "kill synchronizer at 900 tokens" FILE >out 2>&1; python FILE x
 # prints: ...SIGKILL to synchronizer
 # prints: every sample was trained once: True
 """The run goes back across the ends of epochs, whose samples `set_epoch` chooses. Each sample changes its own weight."""
 
 import sys
 import time
+from pathlib import Path
 
 import torch
 from safetensors.torch import load_file
@@ -30,6 +31,7 @@ class NewSamples(Sampler):
 
 
 if sys.argv[1:]:
+    print(Path("out").read_text())
     weight = load_file("runs/r/model.safetensors")["weight"]
     print("every sample was trained once:", weight.flatten().tolist() == [0.5] * ALL)
 else:
@@ -37,9 +39,12 @@ else:
     optimizer, sampler = torch.optim.SGD(model.parameters(), lr=1.0), NewSamples()
     model, optimizer, loader = plesio.join().prepare(model, optimizer, DataLoader(range(ALL), 4, sampler=sampler))
     for epoch in range(EPOCHS):
+        until_s = time.monotonic() + 100
+        while epoch == EPOCHS - 2 and "synchronizer ended" not in Path("out").read_text():
+            assert time.monotonic() < until_s, "the wait has timed out"
+            time.sleep(0.05)
         sampler.set_epoch(epoch)
         for samples in loader:
             (-model(samples).sum()).backward()
             optimizer.step()
             optimizer.zero_grad()
-            time.sleep(0.02)
