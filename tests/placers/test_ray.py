@@ -95,7 +95,7 @@ def test_the_address_auto_finds_the_users_own_cluster(site: Site) -> None:
     start_head(site)
     site.environment["RAY_ADDRESS"] = "auto"
     up = site.up("--ray 1 --listen 0.0.0.0:0")
-    site.wait_for_slots(1)
+    printed(up, "ray-0: joined the pool")
     assert "connecting to the Ray cluster" in up.text()
 
 

@@ -1,6 +1,6 @@
 # run: plesio run --learners 2 --strategy sync FILE
 # prints: ...the script has skipped the first ... batches of an epoch...remove those lines...
-"""Like EfficientDet's loop in a learner that has taken five steps more than its share, and takes them for trained ones."""
+"""From its second epoch on, the script skips five batches. EfficientDet's loop does that in a fast learner."""
 
 import torch
 from torch.utils.data import DataLoader

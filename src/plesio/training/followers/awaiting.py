@@ -1,6 +1,6 @@
 """Finds out whether a coroutine awaits the job of the current thread. A thread's inherited context would not prove that.
 
-asyncio has no public way to tell. If its private attributes change, these functions find nothing.
+asyncio has no public way to tell. If asyncio's private attributes change, these functions find nothing.
 """
 
 from __future__ import annotations

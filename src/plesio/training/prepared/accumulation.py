@@ -106,7 +106,7 @@ class Accumulation:
         self._cached = (since_step or 0) if self._cached_group and not script.engine.arrivals.run_over else 0
 
     def note_first_use(self, unused: int | None) -> None:
-        """After a pass, warn once if the script skips batches. `unused`: those before the first used one, if any."""
+        """After a pass, warn once if the script skips batches. `unused`: how many it got before it trained."""
         self._began_at_once |= unused == 0
         # A script that caches or filters its batches does not train on all later ones.
         skips = self._began_at_once and min(unused or 0, self._in_a_row or 0) >= FEWEST_SKIPPED

@@ -17,7 +17,7 @@ from plesio.training.prepared.sampling.methods import assigned
 from plesio.training.protocol import TRAINED_TWICE
 
 KEPT_SAMPLES = 2_000_000  # in all orders together; the newest two are kept even if they are larger
-ENTRY_SAMPLES = 100  # what an order without batches counts for that limit
+ENTRY_SAMPLES = 100  # each order also counts as this many samples, so that empty orders have a limit, too
 TENSOR_SAMPLES = 16  # a tensor without values needs about as much memory as this many samples
 FEW = 8  # how many values of a list tell whether the script has shuffled it
 FORGOTTEN = (
