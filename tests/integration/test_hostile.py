@@ -331,7 +331,7 @@ async def pushes(it: Mallory) -> None:
             channel.send(m.encode(m.SubscribeVersions(it.name, it.generation, None, "mine")))
             channel.send(m.encode(part), b"x" * 10)
             await asyncio.wait_for(channel.wait_closed(), WAIT_S)
-    for words in ("does not follow", "over the limit", "longer than the message"):
+    for words in ("does not follow", "over the limit", "beyond the message"):
         await it.refused("mallory: a", words)
     async with it.connected("synchronizer") as channel:
         channel.send(m.encode(m.SubscribeVersions(it.name, it.generation, None, "mine")))

@@ -321,7 +321,7 @@ def test_a_dead_letter_that_cannot_be_retried_is_refused(client: Client, typed: 
     failed = client.submit("work:once", str(tmp_path / "mark"))
     later = client.submit("builtins:len", failed)
     assert later.exception(WAIT_S) is not None
-    assert f"cannot be retried: {later.name}; " in typed("tasks", "retry", later.name, code=2)
+    assert f"cannot run again: {later.name}. " in typed("tasks", "retry", later.name, code=2)
     typed("tasks", "retry", later.name, failed.name)
     assert client.follow([later.name])[0].result(WAIT_S) == len("the second time")
 

@@ -23,8 +23,7 @@ QUEUE = ("name", "waiting", "running", "paused", "rate_per_s", "capacity")
 LOCK = ("kind", "name", "value", "holders", "waiting")
 STATES = ("waiting", "ready", "leased", "done", "dead", "cancelled")
 NOT_RETRIABLE = (
-    "a task cannot be retried if another task has its key, if it needs a failed task that is not retried with it, "
-    "or if it needs a value that the pool has freed; "
+    "Either another task now has the same key, or they need a freed value or a failed task that you did not name. "
     "`plesio tasks show NAME` lists the tasks that a task needs"
 )
 MOST_SHOWN_BYTES = 1 << 20  # `plesio tasks show` does not print a larger result
@@ -109,7 +108,7 @@ def retry(
             )
     retriable = client.ask("retriable", json.dumps([row["id"] for row in rows]))
     if left := [row["id"] for row in rows if row["id"] not in retriable]:
-        raise UserError(f"no task was retried, because these cannot be retried: {', '.join(left)}; {NOT_RETRIABLE}")
+        raise UserError(f"nothing was retried. These tasks cannot run again: {', '.join(left)}. {NOT_RETRIABLE}")
     client.retry(names)
     show_rows("tasks", _rows(client, names), TASK, as_json)
 

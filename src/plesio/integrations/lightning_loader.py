@@ -124,7 +124,7 @@ class EpochLoader:
         return bool(self._found)
 
     def complete(self) -> None:
-        """After the last batch of an epoch, wait for the others. Leave a dead learner's batches to the next epoch."""
+        """Wait for the other learners at an epoch's end. Leave a dead learner's batches to the next epoch."""
         if self._ended and self.goes_on():
             self._found, self._again = [], True
             self._pass.close()

@@ -38,7 +38,10 @@ def _checked(formula: Callable[P, float]) -> Callable[P, float]:
 
 @_checked
 def ring_all_reduce_s(size_bytes: float, nodes: int, bits_per_s: float, latency_s: float = 0.0) -> float:
-    """Return the time of an all-reduce in a ring: 2(p-1)a + 2n(p-1)/(pB). Leaves out the additions and unequal links."""
+    """Return the time of an all-reduce in a ring: 2(p-1)a + 2n(p-1)/(pB). Leaves out the additions and unequal links.
+
+    In these formulas, n is the size, p the number of nodes, a the latency, and B a link's speed.
+    """
     return 2 * (nodes - 1) * (latency_s + 8 * size_bytes / (nodes * bits_per_s))
 
 
@@ -64,7 +67,8 @@ def hierarchical_all_reduce_s(
 ) -> float:  # fmt: skip
     """Return the time of a reduce-scatter in each group, a ring between the groups on n/g, and an all-gather.
 
-    `group`: nodes in each group. `bits_per_s`: of each node to the other groups; divide a shared link's speed by `group`.
+    `group`: nodes in each group. `bits_per_s`: one node's speed to the other groups.
+    If a group shares one link, divide that link's speed by `group`.
     """
     inside_s = ring_all_reduce_s(size_bytes, group, inside_bits_per_s, inside_latency_s)
     return inside_s + ring_all_reduce_s(size_bytes / group, math.ceil(nodes / group), bits_per_s, latency_s)

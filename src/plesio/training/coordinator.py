@@ -105,7 +105,7 @@ class RunCoordinator:
     async def run(self, listener: socket.socket, secret: str, name: str = "", room_bytes: int = 0) -> None:
         """Recover the run's state from the journal, and serve the peers until `stopping` is set.
 
-        `secret`: see protocol.py. `name`: with a shared store, this process first waits for the lease under this name.
+        `secret` authenticates `protocol.TRUSTED_ROLES`. With a shared store, first wait for the lease under `name`.
         """
         candidate = Candidate(name, obstacle=lambda: obstacle(self.run_dir, room_bytes, self.tls))
         try:

@@ -238,7 +238,7 @@ class Run(StateKeeper):
 
     @property
     def learners(self) -> int:
-        """How many learners the run was started with; 1 without `plesio run`. Use it after `prepare` to divide data."""
+        """How many learners the run was started with; 1 without `plesio run`. In a run, it raises before `prepare`."""
         if self.alone:
             return 1
         if self.script is None:

@@ -104,7 +104,7 @@ class Assembler:
         elif part.id != self._id or part.offset != self._filled or part.total != len(self._memory):
             raise WireError("a part of a message is out of order: it does not follow the previous part")
         if part.offset + size > part.total:
-            raise WireError("a part of a message is longer than the message")
+            raise WireError("a part of a message ends beyond the message's end")
         if size == 0 and part.offset < part.total:
             raise WireError("a part of a message is empty")
         if part.offset == 0:

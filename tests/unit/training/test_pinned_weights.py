@@ -95,11 +95,27 @@ def test_an_update_names_plain_with_blocks_of_coroutines_that_keep_it_out() -> N
     asyncio.run(main())
 
 
+async def through_wait(call: Callable[[], None]) -> None:
+    await asyncio.wait([task := asyncio.create_task(asyncio.to_thread(call))])
+    task.result()
+
+
+async def through_a_group(call: Callable[[], None]) -> None:
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.to_thread(call))
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
 IN_A_THREAD: dict[str, Callable[[Callable[[], None]], Awaitable[object]]] = {
     "to_thread": asyncio.to_thread,
     "executor": lambda call: asyncio.get_running_loop().run_in_executor(None, call),
     "anyio": anyio.to_thread.run_sync,
     "gather": lambda call: asyncio.gather(asyncio.sleep(0), asyncio.to_thread(call)),
+    "shield": lambda call: asyncio.shield(asyncio.to_thread(call)),
+    "wait": through_wait,
+    "group": through_a_group,
 }
 
 
@@ -127,6 +143,25 @@ def test_a_block_may_start_an_update_in_the_background_and_await_another_thread(
         async with weights.pinned():
             background = asyncio.create_task(asyncio.to_thread(weights.update))
             assert await asyncio.to_thread(weights.waits.wait, WAIT_S)
+        await background
+        assert weights.version == 1
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("has_timeout", [False, True])
+def test_a_block_may_wait_for_an_update_if_something_else_can_end_that_wait(has_timeout: bool) -> None:
+    weights = Weights()
+
+    async def main() -> None:
+        async with weights.pinned():
+            background = asyncio.create_task(asyncio.to_thread(weights.update))
+            if has_timeout:
+                while not weights.waits.is_set() and not background.done():
+                    await asyncio.wait([background], timeout=0.5)
+            else:
+                other = asyncio.create_task(until(weights.waits.is_set))
+                await asyncio.wait([background, other], return_when=asyncio.FIRST_COMPLETED)
         await background
         assert weights.version == 1
 

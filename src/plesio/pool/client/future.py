@@ -102,7 +102,7 @@ class Future(concurrent.futures.Future[Any]):
         return not self.done() and self._owner.ask("progress", name_of(self.id))[0]
 
     def progress(self) -> Any:
-        """Ask the pool what the running task last passed to `plesio.progress`. None: nothing, or the task does not run."""
+        """Return what the task last passed to `plesio.progress`; None if it has passed nothing, or is not running."""
         return None if self.done() else msgspec.json.decode(self._owner.ask("progress", name_of(self.id))[1])
 
     def result(self, timeout: float | None = None) -> Any:

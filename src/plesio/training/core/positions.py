@@ -29,7 +29,7 @@ class PushedPositions(msgspec.Struct):
             self.committed = self.uncommitted.pop(0)[2]
 
     def for_welcome(self, others: Iterable[PushedPositions]) -> tuple[DataPosition, DataPosition]:
-        """Return (newest position, committed position). A new learner gets another one's, but without `steps`."""
+        """Return (newest position, committed position). A new learner copies `batches` and `idle` from another learner."""
         known = self.newest or next((other.newest for other in others if other.newest), DataPosition())
         without_steps = DataPosition(None, known.batches, known.idle)
         return self.newest or without_steps, self.committed or without_steps

@@ -26,32 +26,41 @@ def owning_task() -> asyncio.Task[Any] | None:
 
 
 def any_awaits_caller(tasks: Iterable[asyncio.Task[Any] | None]) -> bool:
-    """Return whether one of these tasks awaits this thread's job, directly or through other tasks and `gather`."""
-    waiters: list[Any] = [task for task in tasks if task is not None]
-    results, seen = _futures_of_job() if waiters else set(), set[int]()
-    while waiters and results:
-        if id(waiter := waiters.pop()) in results:
-            return True
-        if waiter is not None and id(waiter) not in seen:
-            seen.add(id(waiter))
-            waiters += getattr(waiter, "_children", None) or [getattr(waiter, "_fut_waiter", None)]
-    return False
+    """Return whether one of these tasks cannot continue before this thread's job has ended."""
+    owners = {task for task in tasks if task is not None}
+    pending, blocked = _futures_of_job() if owners else [], set[Any]()
+    while pending:
+        if asyncio.isfuture(future := pending.pop()) and future not in blocked:
+            blocked.add(future)
+            pending += (x for callback, _ in getattr(future, "_callbacks", None) or () for x in _completed_by(callback))
+    return not owners.isdisjoint(blocked)
 
 
-def _futures_of_job() -> set[int]:
-    """Return the ids of the asyncio futures that get the result of this thread's job in a ThreadPoolExecutor or in AnyIO."""
+def _futures_of_job() -> list[object]:
+    """Return values among which are the asyncio futures for this thread's job in a ThreadPoolExecutor or in AnyIO."""
     found: list[object] = []
     for frame, _ in _stack():
         module = frame.f_globals.get("__name__")
         if module == "anyio._backends._asyncio":
-            future = frame.f_locals.get("future")  # since version 4.17, AnyIO awaits it through `asyncio.wait`
-            found += [future, *_variables(callback for callback, _ in getattr(future, "_callbacks", None) or ())]
+            found.append(frame.f_locals.get("future"))
         elif module == "concurrent.futures.thread":
-            found += _variables(getattr(getattr(frame.f_locals.get("self"), "future", None), "_done_callbacks", ()))
-    return {id(x) for x in found if asyncio.isfuture(x)}
+            callbacks = getattr(getattr(frame.f_locals.get("self"), "future", None), "_done_callbacks", ())
+            found += (x for callback in callbacks for x in _completed_by(callback))
+    return found
 
 
-def _variables(callbacks: Iterable[Any]) -> list[object]:
-    """Return the values in the closures of asyncio's own callbacks. The future that a callback completes is among them."""
-    own = (x for x in callbacks if inspect.isfunction(x) and str(x.__module__).startswith("asyncio."))
-    return [cell.cell_contents for callback in own for cell in callback.__closure__ or ()]
+def _completed_by(callback: Any) -> list[object]:
+    """Return values among which are the futures that stay pending until asyncio calls this callback."""
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.Task):
+        return [owner] if "wakeup" in getattr(callback, "__name__", "") else []
+    if isinstance(owner, asyncio.TaskGroup):
+        return [getattr(owner, "_on_completed_fut", None)]
+    if not (inspect.isfunction(callback) and str(callback.__module__).startswith("asyncio.")):
+        return []
+    cells = dict(zip(callback.__code__.co_freevars, (x.cell_contents for x in callback.__closure__ or ()), strict=True))
+    if cells.get("timeout_handle") is not None:
+        return []
+    if cells.get("return_when") == asyncio.FIRST_COMPLETED and cells.get("counter") != 1:
+        return []  # another future can end this `asyncio.wait`
+    return [value for name, value in cells.items() if name in ("destination", "outer", "waiter")]

@@ -66,7 +66,7 @@ class LoadedSettings:
         self.hide_rates(hidden)
 
     def hide_rates(self, hidden: bool) -> None:
-        """Give the optimizers the script's own rates, or the loaded ones again."""
+        """If `hidden`, set the script's own learning rates; otherwise set the loaded ones again."""
         if hidden == self._hidden:
             return
         found, self.rates, self._hidden = self.rates, [], hidden

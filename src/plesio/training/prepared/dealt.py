@@ -15,12 +15,12 @@ from plesio.processes import logs
 from plesio.processes.launcher import succeeded
 from plesio.records import Dataset
 from plesio.training.core.units import UnitId
+from plesio.training.prepared import overruns
 from plesio.training.prepared.accumulation import Accumulation
 from plesio.training.prepared.bookmarks import current_epoch
 from plesio.training.prepared.drawn import Drawn, DrawnBatch, batches_of, count_of
 from plesio.training.prepared.loader import PreparedLoader
 from plesio.training.prepared.order import load
-from plesio.training.prepared.overruns import GUARD, explain_error, warn_of_counter, warn_of_rest, watching_the_end
 from plesio.training.prepared.rates import EpochRates
 from plesio.training.prepared.restarts import BEHIND, FIRST_ENDED, REPLAY_ADVICE, REPLAY_BEGINS, REPLAY_ENDS
 from plesio.training.prepared.sampling.past_orders import PastOrders
@@ -46,7 +46,7 @@ class DealtLoader(PreparedLoader):
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
         self._epoch = self._epoch_batches = 0  # the run's epoch for the newest or next pass; the newest epoch's length
-        self._drawn, self._past = Drawn(self._own_part), PastOrders()
+        self._drawn, self._past, self._returned = Drawn(self._own_part), PastOrders(), overruns.ReturnedBatches(script)
         self._inner: DataLoader[Any] | None = None
         self._declared: Dataset | None = None  # see `_dataset`
         self._activity: int | None = None  # the script's activity when the last pass began
@@ -104,10 +104,12 @@ class DealtLoader(PreparedLoader):
         """If the script has ended by itself, tell the engine how far it has trained, or warn that it has only replayed."""
         script, engine = self._script, self._script.engine
         if not succeeded.is_set():
-            explain_error(script, overran=script.learners > 1 and self._left_after > self._share, replays=self._replays)
+            overran = script.learners > 1 and self._left_after > self._share
+            overruns.explain_error(script, overran=overran, replays=self._replays)
         if not succeeded.is_set() or engine.exit_requested or engine.arrivals.run_over:
             return
         self.accumulation.warn_of_left_over()
+        self._returned.warn_at_exit()
         if not (script.replaying or script.equal_parts or script.ends_alone):
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
             engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
@@ -146,11 +148,12 @@ class DealtLoader(PreparedLoader):
     def _part(self) -> Generator[Any, None, None]:
         self._review_last_pass()
         self._follow_cap()
-        self._told_of_counter = self._told_of_counter or warn_of_counter(self._script)
+        self._told_of_counter = self._told_of_counter or overruns.warn_of_counter(self._script)
         if self._script.late and self.is_cycled():  # `cycle` would repeat the single batch of an epoch that is over
             self._script.equal_parts, self._missed = True, 0
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
-        activity, ahead, self._counted, end = self._script.activity, 0, 0, watching_the_end(self._script, self._epoch)
+        activity, ahead, self._counted = self._script.activity, 0, 0
+        end = overruns.watching_the_end(self._script, self._epoch)
         with end, closing(self._pass()) as dealt, closing(self.accumulation.observe(dealt)) as batches:
             for batch in batches:
                 self._left_after += 1
@@ -184,17 +187,11 @@ class DealtLoader(PreparedLoader):
             self._epoch += 1
         elif self._had_trial or batches > max(1, TRIAL * self._share):
             if script.learners > 1 and not script.equal_parts and batches - self._share in (0, 1):
-                self._announce_cap(batches)
-            warn_of_rest(script, self._loader, batches)
+                overruns.announce_cap(script, self._epoch, overran=batches > self._share)
+            overruns.warn_of_rest(script, self._loader, batches)
             script.use_equal_parts(LEAVES)
         else:
             self._had_trial = True
-
-    def _announce_cap(self, batches: int) -> None:
-        """Tell the other learners that the script has left its loop at `len(loader)`. A slow one would never notice."""
-        (participant := self._script.engine.participant).announce_cap()
-        if batches > self._share or any(epoch == self._epoch for epoch, _ in participant.units.waiting):
-            logs.warn(GUARD)
 
     def _follow_cap(self) -> None:
         """Change to equal parts if a learner's script has left its loop at `len(loader)`. A replay must end first."""
@@ -210,6 +207,7 @@ class DealtLoader(PreparedLoader):
             yield from self._deal(seen, lambda: script.activity == before and not self.trains)
             if script.activity != before or (self.trains and self._epoch_batches):
                 self.rates.end()
+                self._returned.end_pass()
                 if self._counted and not script.equal_parts:  # also with one learner, because others can join
                     self._order.compare(script.engine, self._epoch)
                 self._epoch, script.passed = self._epoch + 1, script.passed + self._epoch_batches
@@ -276,6 +274,7 @@ class DealtLoader(PreparedLoader):
                     number = drawn.number if drawn.unit[0] == self._epoch else 0
                     self._advance(self._epoch, number, self._epoch_batches, dataset.units)
                     self.rates.past.on_batch(drawn.unit, self._epoch)
+                    self._returned.on_batch(drawn.unit)
                     seen.add(drawn.number)
                     engine.participant.units.begin(drawn.unit, len(drawn.of_unit))
                     self._count(count_of(drawn.samples), batch)

@@ -12,6 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from plesio.processes import logs
+from plesio.training.core.units import UnitId
 from plesio.training.prepared.order import has_own_epochs, is_in_order
 from plesio.training.prepared.place import is_for_loop
 from plesio.training.prepared.script import PreparedScript
@@ -35,6 +36,11 @@ COUNTS_ANEW = (
     "a counter ends the loops of the script or of its library, and this learner was restarted or joined late. Unless the "
     f"script restores that counter, it may {TOO_LONG}, and repeat its schedule. End the training by `run.step`, or "
     "start the run with `--epochs`"
+)
+NOT_MADE_UP = (
+    "a fault has set the run back by about {} steps. `break`, `zip` or a counter ends the script's loops, so they did not "
+    f"get longer, and the run has had fewer batches than planned. {NOT_TRAINED}. "
+    "Let the DataLoader end the loop, or end the training by `run.step`"
 )
 TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
@@ -93,6 +99,38 @@ class ScheduleOvershoot:
         if script.own_steps * script.learners > (1 if rate < 0 else AHEAD) * script.steps:
             self.is_watching = False
             logs.warn(OVERSHOOTS.format("become negative" if rate < 0 else "begun to rise again" if rate else "reached 0"))
+
+
+class ReturnedBatches:
+    """Warns if a roll-back has returned batches, and the script's loops could not get longer to make up for them."""
+
+    def __init__(self, script: PreparedScript) -> None:
+        self._script, self._latest = script, (-1, -1)  # the latest unit that the script has got
+        self._steps = self._undone = 0  # the steps in the learner's base at the last batch; the steps of roll-backs
+        self._has_repeated = False  # whether the script has got an earlier unit since then; kept work is not dealt again
+
+    def on_batch(self, unit: UnitId) -> None:
+        """Call this before the script gets a batch of this unit."""
+        steps = self._script.engine.arrivals.steps
+        self._undone, self._steps = self._undone + max(0, self._steps - steps), steps
+        self._has_repeated |= self._undone > 0 and unit < self._latest
+        self._latest = max(self._latest, unit)
+
+    def end_pass(self) -> None:
+        """Call this when the loader has ended a pass. Without equal parts, the pass has had all returned batches."""
+        if not self._script.equal_parts:
+            self._undone, self._has_repeated = 0, False
+
+    def warn_at_exit(self) -> None:
+        if self._has_repeated and not self._script.follows_steps:
+            logs.warn(NOT_MADE_UP.format(self._undone))
+
+
+def announce_cap(script: PreparedScript, epoch: int, *, overran: bool) -> None:
+    """Tell the other learners that the script has left its loop at `len(loader)`. A slow one would never notice."""
+    (participant := script.engine.participant).announce_cap()
+    if overran or any(unit[0] == epoch for unit in participant.units.waiting):
+        logs.warn(GUARD)
 
 
 def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) -> None:

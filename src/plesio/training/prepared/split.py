@@ -31,8 +31,8 @@ from plesio.training.tensors.seeds import has_generator, mix
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
 SHARES_PART = (
     "the run divides its stream into {} part(s), and none is free, so this learner has another one's part. If the stream "
-    f"is the same on both machines, {TRAINED_TWICE}. Start the run with `--total-learners N`, where N counts the learners "
-    "on all machines. If this learner is meant to replace a lost one, run its command again"
+    f"is the same on both machines, {TRAINED_TWICE}. Start the run with a higher `--total-learners`, which counts the "
+    "learners on all machines. If this learner is meant to replace a lost one, run its command again"
 )
 READ_AHEAD = 4  # how many batches a script may hold beyond those of its step; see `_until_counted`
 COMPARED_RECORDS, COMPARED_NUMBERS = 8, 4096  # for a stream's checksum
