@@ -6,6 +6,7 @@ import io
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -184,6 +185,32 @@ def test_slots_draw_their_own_numbers_unless_an_imported_module_sets_a_seed(tmp_
         os.kill(pid, signal.SIGKILL)
         _, *second = client.submit("draws:draw").result(WAIT_S)
     assert (first[0] == second[0], first[1] == second[1]) == (seeds, seeds)
+
+
+@pytest.mark.network
+@pytest.mark.parametrize("fn", ["job.py:f", "job:f"])
+def test_a_map_refuses_a_workers_outdated_copy_and_uses_a_current_one(tmp_path: Path, fn: str) -> None:
+    for name in ("client", "worker"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "job.py").write_text(f"def f(record): return {name!r}")
+    (tmp_path / "in.jsonl").write_text("1\n")
+    with ExitStack() as stack:
+        stack.callback((pool := Command(tmp_path, "up", "--listen", "127.0.0.1:0", "--workers", "0")).end)
+        pool.says("listens on")
+        where = [url(tmp_path), "--token-file", str(tmp_path / "runs/pool/token")]
+        hidden = f"mount -t tmpfs none {tmp_path}/client && exec {shlex.join([*PLESIO, 'worker', '--join', *where])}"
+        worker = subprocess.Popen(["unshare", "--mount", "sh", "-c", hidden], cwd=tmp_path / "worker")
+        stack.callback(worker.wait, WAIT_S)
+        stack.callback(worker.terminate)
+        words = ["map", fn, "../in.jsonl", "--out", "../out", "--on", *where]
+        assert "differs from this machine's file" in run(tmp_path / "client", *words, code=2)
+        (tmp_path / "worker/job.py").write_bytes((tmp_path / "client/job.py").read_bytes())
+        run(tmp_path / "client", *words)
+    assert [part.read_text() for part in tmp_path.glob("out/part-*")] == ['"client"\n']
+
+
+def test_an_address_with_a_scheme_is_refused(tmp_path: Path) -> None:
+    assert "is not HOST:PORT" in run(tmp_path, "worker", "--join", "http://host:7700", "--token-file", "token", code=2)
 
 
 def test_a_folder_has_one_pool_and_ctrl_c_loses_no_task(tmp_path: Path) -> None:

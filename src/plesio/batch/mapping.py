@@ -26,6 +26,7 @@ from plesio.pool.core import failures
 
 BATCH, PART_RECORDS = 64, 100_000
 PROGRESS_S = 0.2  # seconds between two reports of the progress
+OUTDATED = "warning: a worker has another version of the code of {}; the map uses only this machine's version"
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -146,11 +147,23 @@ def _warn(summary: Summary, out: Path) -> None:
 def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str], object]) -> work.Versions:
     """Check that one worker can import the function and set it up. Raises UserError if it cannot.
 
-    Return the versions of the function's code.
+    Return the versions of the function's code. If this machine has that code, too, they are this machine's versions.
     `waiting`: called repeatedly until the result arrives. Its argument is what `missing_tags` returns.
     """
+    versions, warning = _check_on_worker(client, call, stage, waiting)
+    if work.differing(own := work.own_versions(stage.fn, versions), versions):
+        versions, warning = _check_on_worker(client, call, stage, waiting, own)
+        say(OUTDATED.format(stage.fn))
+    if warning:
+        say(warning)
+    return versions
+
+
+def _check_on_worker(
+    client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str], object], *expected: work.Versions
+) -> tuple[work.Versions, str]:
     run = [call.id, call.queue, busy_maps(client)]
-    future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, run, requires=stage.requires)
+    future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, run, *expected, requires=stage.requires)
     try:
         while not future.done():
             waiting(missing_tags(client, stage.requires))
@@ -166,9 +179,7 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
         raise
     if problem:
         raise UserError(problem)
-    if warning:
-        say(warning)
-    return dict(versions)
+    return dict(versions), warning
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:

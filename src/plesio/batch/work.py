@@ -12,7 +12,7 @@ import inspect
 import sys
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,7 +23,7 @@ from plesio.batch import records, results
 from plesio.errors import UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS
 from plesio.pool.worker import modules
-from plesio.pool.worker.functions import Functions
+from plesio.pool.worker.functions import Functions, NotImportable
 
 CHECK = f"{__name__}:check"
 # Two names of `apply`, one for each of the user's functions, because the pool measures durations for each name.
@@ -32,6 +32,10 @@ APPLY = (f"{__name__}:apply", f"{__name__}:apply_next")
 USER_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
 MAX_MESSAGE = 2000  # the most characters of an error message in dead.jsonl
 IGNORED = "warning: a map ignores the options of `@plesio.task` ({}); see its own options --require and --retry-failed"
+OTHER_COPY = (
+    "{} on the workers differs from this machine's file. Copy the file to the workers' machines. To use the workers' "
+    "version, start the map in a folder without that file, and name the function as module:name"
+)
 Versions = dict[str, str]  # name of a user's module -> digest of its file
 _MISSING = object()
 
@@ -104,7 +108,9 @@ def _free_ended(run: MapRun) -> None:
 
 
 def _set_up(fn: str, batched: bool) -> Prepared:
-    before = modules.loaded_names()
+    before, (script, _, name) = modules.loaded_names(), fn.rpartition(":")
+    if script.endswith(".py") and not Path(script).exists() and Path(Path(script).name).exists():
+        fn = f"{Path(script).name}:{name}"  # the worker's folder has a copy of the script; `check` compares the two
     found = instantiate(fn)
     warning = warning_for(fn, found)
     if (options := getattr(found, "__plesio_options__", None)) is not None:
@@ -121,17 +127,21 @@ def _set_up(fn: str, batched: bool) -> Prepared:
     return Prepared(BatchedFunction(found) if batched else found, names, warning)
 
 
-def check(fn: str, batched: bool, form: str, run: Sequence[Any] = ()) -> tuple[str, Versions, str]:
+def check(
+    fn: str, batched: bool, form: str, run: Sequence[Any] = (), expected: Versions | None = None
+) -> tuple[str, Versions, str]:
     """Return (problem, versions of the function's code, warning). Raises NotImportable.
 
     The problem says why this worker cannot call the function on records of this form. It is '' if the worker can.
-    `run`: the fields of a MapRun.
+    `run`: the fields of a MapRun. If this worker's code differs from `expected`, the pool tries another worker.
     """
     modules.unload_if_edited()
     try:
         records.check_installed(form)
         prepared = prepare(fn, batched, MapRun(*run))
-        return "", modules.versions(prepared.module_names), prepared.warning
+        if other := differing(expected or {}, versions := modules.versions(prepared.module_names)):
+            raise NotImportable(OTHER_COPY.format(other))
+        return "", versions, prepared.warning
     except UserError as error:
         if type(error) is not UserError:
             raise
@@ -140,11 +150,27 @@ def check(fn: str, batched: bool, form: str, run: Sequence[Any] = ()) -> tuple[s
         return f"{fn!r} cannot be set up on a worker: {describe(error)}", {}, ""
 
 
+def own_versions(fn: str, names: Iterable[str]) -> Versions:
+    """Return the versions of this machine's files for these modules; none if this machine lacks the function's module."""
+    module, folders, files = fn.rpartition(":")[0], modules.user_folders(), dict[str, Path]()
+    if module.endswith(".py") and Path(module).is_file():
+        folders, files = (str(Path(module).parent), *folders), {Path(module).name: Path(module)}
+    elif not any(modules.places(module, folders)):
+        return {}
+    files = {name: file for name in names if (file := next(modules.places(name, folders), None))} | files
+    return {name: digest for name, file in files.items() if (digest := modules.file_digest(str(file)))}
+
+
+def differing(first: Versions, second: Versions) -> str:
+    """Return the names of the modules that both have in different versions, or ''."""
+    return ", ".join(sorted(name for name, digest in second.items() if first.get(name, digest) != digest))
+
+
 def pin(pinned: Versions, used: Versions) -> None:
     """Add versions to those that a map has used so far. Raises UserError if a module now has another version."""
-    if edited := sorted(name for name, digest in used.items() if pinned.get(name, digest) != digest):
+    if edited := differing(pinned, used):
         raise UserError(
-            f"{', '.join(edited)} was edited after the map began, or differs between workers; restore the code and run "
+            f"{edited} was edited after the map began, or differs between workers; restore the code and run "
             "the command again, or add --restart to apply the new code to all records"
         )
     pinned.update(used)

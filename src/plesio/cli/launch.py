@@ -181,9 +181,6 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     scripts.check(spec.script)
     address = read_address(options.listen, "--listen")
     tls = load_tls(options.tls, serves=True) if options.tls else None
-    if spec.used_tls and not tls and address[1]:
-        say("warning: this run has used --tls before. Without it, the run's connections are not encrypted; add --tls")
-    spec = msgspec.structs.replace(spec, used_tls=spec.used_tls or bool(tls))
     if tls and store:
         stores.check_verified(store)
     if spec.ranks > 1 and (store or options.url or options.region):
@@ -202,6 +199,9 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         asyncio.run(checks.check_new(store, spec, say))
         if copy is None:
             say("this run cannot have a standby, because only this machine has its snapshots; --dir names a shared folder")
+    if spec.used_tls and not tls and address[1]:
+        say("warning: this run has used --tls before. Without it, the run's connections are not encrypted; add --tls")
+    spec = msgspec.structs.replace(spec, used_tls=spec.used_tls or bool(tls))
     if copy is not None and new:
         remote.create(copy, encode_spec(spec), bool(store))
     with writing_to(run_dir, "make it writable" if resume else "choose another folder with --runs"):

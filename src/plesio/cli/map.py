@@ -76,11 +76,21 @@ def map_(
     pool = client_maker(to, token_file, tls, "--on", local)
     if to is not None and workers is not None:
         raise UserError("--workers is only for a pool that this command starts; remove --workers or --on")
+    if to is not None:
+        _offer_current_folder(fn, then)
     execute(
         pool, as_json, fn=fn, input=input, out=out, then=then, requires=read_amounts(require, "--require"),
         then_requires=read_amounts(then_require, "--then-require"), batch=batch, batched=batched, format=format,
         sort_by_length=sort_by_length, restart=restart, retry_failed=retry_failed, part_records=part_records,
     )  # fmt: skip
+
+
+def _offer_current_folder(*functions: str | None) -> None:
+    """If the current folder has a function's module, let workers search it, and compare their copies with it."""
+    from plesio.pool.worker import modules
+
+    if any(any(modules.places(name.rpartition(":")[0], (".",))) for name in functions if name):
+        modules.become_gateway()
 
 
 def execute(pool: Callable[[], Client], as_json: bool, **options: Any) -> None:

@@ -158,7 +158,7 @@ def writing_to(folder: Path, advice: str) -> Iterator[None]:
 def read_address(text: str, what: str) -> tuple[str, int]:
     """Return (host, port) from HOST:PORT. Raises UserError for other text. `what`: the text's source, e.g. '--join'."""
     host, _, port = text.rpartition(":")
-    if not host or not port.isdigit() or int(port) > 65534:
+    if "://" in host or not host or not port.isdigit() or int(port) > 65534:
         raise UserError(f"{what} {text!r} is not HOST:PORT, e.g. trainer:7700")
     if "," in host:
         split(host, int(port))

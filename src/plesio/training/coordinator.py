@@ -115,8 +115,9 @@ class RunCoordinator:
             await self.leader.close()
 
     async def _lead(self, batches: list[Batch[Fact]], listener: socket.socket, secret: str, name: str) -> None:
+        self.leader.own_secret = secret
         jump_s = await self.leader.begin(name, listener, self.token, batches[-1][1] if batches else 0.0)
-        self.proofs.secrets, self.leader.own_secret = (secret, self.leader.secret), secret
+        self.proofs.secrets, self.proofs.has_standbys = (secret, self.leader.secret), self.journal.store.shared
         self.events.open(batches, self.journal.seq, self.gather)
         for _, unix_s, facts in batches:
             self.board.add_facts(facts, unix_s)

@@ -93,6 +93,7 @@ class NameProofs:
     def __init__(self, token: str, secrets: tuple[str, ...] = ()) -> None:
         self.token = token
         self.secrets = secrets
+        self.has_standbys = False  # whether the run can have them; otherwise a former command's learners have ended
         self.shown: dict[Channel, tuple[str, bool]] = {}  # connection -> (digest of its proof, whether a secret made it)
 
     def check(self, channel: Channel, message: Any, owners: Mapping[str, str]) -> None:
@@ -107,7 +108,7 @@ class NameProofs:
             self.shown[channel] = names.owner_of(message.proof), trusted
         owner, trusted = self.shown.get(channel, ("", False))
         # After a take-over, the learners of the former leader have only the proof with which they joined.
-        if not trusted and owners.get(name, None if own else owner) != owner:
+        if not trusted and ((own and not self.has_standbys) or owners.get(name, None if own else owner) != owner):
             raise WireError(names.foreign(name))
 
     def disconnected(self, channel: Channel) -> None:

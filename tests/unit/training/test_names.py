@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from plesio.clock import SystemClock
+from plesio.errors import WireError
 from plesio.processes.launcher import ProcessSpec
 from plesio.records import Version
 from plesio.training import protocol as m
@@ -32,8 +33,10 @@ from plesio.training.groups.ranks import Ranks
 from plesio.training.launch.joiner import Joiner, Joining
 from plesio.training.launch.local_ranks import LocalRanks
 from plesio.training.launch.managed import ManagedProcess
+from plesio.training.launch.supervisor import Plan, Supervisor
 from plesio.training.strategies.text import parse
 from plesio.wire import channel as wire
+from plesio.wire.handshake import Ticket
 from plesio.wire.server import serve
 
 TOKEN, OWN, WAIT_S = "t" * 16, "learner-0", 60.0
@@ -86,9 +89,30 @@ def test_only_the_runs_command_and_its_standbys_start_its_own_learners(tmp_path:
             assert "belongs to" in await run.send(s.Join("learner-1", "y", "model", 1, names.proof("run", TOKEN, OWN)))
             assert await run.join("learner-s1-0", run.coordinator.leader.secret) == "welcome"
         async with serving(tmp_path, "next command") as run:
+            assert "belongs to" in await run.join(OWN, "run", "x.1"), "without standbys, such a proof can only be stolen"
+            run.coordinator.proofs.has_standbys = True
             assert await run.join(OWN, "run", "x.1") == "welcome", "a former leader's learner may finish its work"
             assert await run.join(OWN, "next command", "y") == "welcome"
             assert "belongs to" in await run.join(OWN, "run", "z")
+
+    asyncio.run(main())
+
+
+def test_an_own_learner_tells_nothing_to_a_guest_on_its_coordinators_port(tmp_path: Path) -> None:
+    def ignore(*_: Any) -> None:
+        pass
+
+    async def main() -> None:
+        command = Supervisor(Plan(spec=SPEC, run_dir=tmp_path, token=TOKEN), ignore, ignore)
+        given = command.learner_process(command.children[OWN], "train.py", (), {}).secrets
+        ticket = Ticket(*given[names.TICKET_VARIABLE].split())
+        for _ in range(2):  # the ticket also holds after a restart of the coordinator
+            async with serving(tmp_path, command.secret) as run:
+                (await wire.connect("127.0.0.1", run.port, ticket, "learner", "control", ignore, ignore)).close()
+        guest = await serve(("127.0.0.1", 0), token=TOKEN, on_channel=ignore, on_message=ignore, on_close=ignore)
+        with pytest.raises(WireError):
+            await wire.connect(*guest.address, ticket, "learner", "control", ignore, ignore)
+        await guest.close()
 
     asyncio.run(main())
 

@@ -111,7 +111,7 @@ def test_a_restarted_learner_in_eval_mode_continues_its_stream(steps: int, strea
         learner = Learner(dealer, 0, *(DataLoader(Stream()) for _ in range(streams)), base=base)
         learner.model.eval()
         assert sorted(seen := values(learner.loaders[-1])) == list(range(SAMPLES))
-        assert streams == 1 or seen[: len(OWN)] == OWN  # a validation stream keeps its order
+        assert streams == 1 or seen == list(range(SAMPLES))  # a validation stream keeps its order
         found += counted_samples(learner, steps=limit)
         dealer.position = learner.script.engine.push_log.position
     assert found == 4 * OWN

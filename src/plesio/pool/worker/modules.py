@@ -167,7 +167,7 @@ def _find_file(name: str) -> LoadedFile | None:
     if name in sys.modules:
         path = inspect.getattr_static(sys.modules[name], "__file__", None)  # this does not load a lazy module
     else:
-        path = next(map(str, _places(name, user_folders())), None)
+        path = next(map(str, places(name, user_folders())), None)
     if not isinstance(path, str) or not path.endswith(".py") or is_installed(path) or not os.path.isfile(path):
         return None
     return LoadedFile(path, _stamp(path), _digest(source := _read(path)), source)
@@ -248,7 +248,7 @@ def _is_searchable(folder: str) -> bool:
 
 def prefer_own_copy(module: str, folders: tuple[str, ...]) -> tuple[str, ...]:
     """Return the folders to search. The worker's own folders precede `folders` if they have this module."""
-    return tuple(dict.fromkeys((*_own_folders, *folders))) if any(_places(module, _own_folders)) else folders
+    return tuple(dict.fromkeys((*_own_folders, *folders))) if any(places(module, _own_folders)) else folders
 
 
 def with_script_folder(script: str, folders: tuple[str, ...]) -> tuple[str, ...]:
@@ -266,10 +266,10 @@ def _search_first(folders: tuple[str, ...]) -> None:
 
 def _is_hidden(name: str, file: Path, folders: tuple[str, ...]) -> bool:
     """Would an import from these folders find another file for this module? Many projects have a `utils.py`."""
-    return next(_places(name, folders), file).resolve() != file.resolve()
+    return next(places(name, folders), file).resolve() != file.resolve()
 
 
-def _places(name: str, folders: tuple[str, ...]) -> Iterator[Path]:
+def places(name: str, folders: tuple[str, ...]) -> Iterator[Path]:
     """Return the files of a module in these folders, in the order in which an import searches."""
     places = (Path(folder, name.replace(".", "/") + end) for folder in folders for end in ("/__init__.py", ".py"))
     return filter(os.path.exists, places)
@@ -331,7 +331,7 @@ def _refuse_replaced(*names: str) -> None:
 
 def _is_foreign(name: str, file: LoadedFile, folders: tuple[str, ...]) -> bool:
     """Do these folders have another version of this module?"""
-    own = next(_places(name, folders), None)
+    own = next(places(name, folders), None)
     return own is not None and str(own) != file.path and file_digest(str(own)) != file.digest
 
 

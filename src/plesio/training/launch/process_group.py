@@ -41,6 +41,7 @@ from plesio.training.launch.managed import REGIONAL, ManagedProcess
 from plesio.training.launch.recorded_errors import ShownWarnings, ended_late, error_of
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
+from plesio.wire.handshake import Ticket
 from plesio.wire.reconnect import keep_connected
 from plesio.wire.tls import VARIABLE as TLS_VARIABLE
 from plesio.wire.tls import Tls
@@ -64,8 +65,7 @@ class ProcessGroup:
         self, run_dir: Path, children: Iterable[str], token: str, say: Callable[[str], None], tls: Tls | None = None,
         show: Callable[[m.Status], None] = lambda status: None,
     ) -> None:  # fmt: skip
-        self.run_dir = run_dir
-        self.token = token
+        self.run_dir, self.token = run_dir, token
         self.tls = tls
         self.say = say
         self.show = show  # called with each new status of the run
@@ -85,7 +85,7 @@ class ProcessGroup:
         self.region = ""  # the region of this group's learners
         self._regional: socket.socket | None = None
         self.ranks = LocalRanks()
-        self.name_secret = ""  # the proofs of the learners' names are derived from it
+        self.name_secret = ""  # the learners' proofs are derived from it; without a shared store, so are their tickets
         self.watch = m.WatchStatus()
         self.journal_watch, self._warnings = JournalWatch(run_dir), ShownWarnings(lambda line: self.say(line))
 
@@ -187,7 +187,7 @@ class ProcessGroup:
     @property
     def secrets(self) -> dict[str, str]:
         """Environment variables that every process gets, and that other users of the machine must not see."""
-        return {"PLESIO_TOKEN": self.token}
+        return {"PLESIO_TOKEN": self.token, names.TICKET_VARIABLE: " ".join(Ticket.issue(self.name_secret, self.token))}
 
     def environment(self, child: ManagedProcess, coordinator: tuple[str, int]) -> dict[str, str]:
         """Return the environment variables for `child` that are not secret: other users of the machine may see them."""

@@ -41,6 +41,9 @@ def holding(run_dir: Path, address: str, say: Callable[[str], None], take_over: 
     with permissions.open_lock(run_dir / FILE) as file:
         if not acquire(file, BUSY_S):
             _displace(run_dir, file, say, take_over)
+        with contextlib.suppress(msgspec.MsgspecError):
+            if (former := msgspec.json.decode((run_dir / FILE).read_bytes(), type=RunOwner).address) and not address:
+                say(f"warning: the run has listened at {former!r} before; add --listen, or other machines cannot reach it")
         file.truncate(0)
         file.write(msgspec.json.encode(RunOwner(os.getpid(), socket.gethostname(), address)))
         yield

@@ -220,7 +220,8 @@ class DealtLoader(PreparedLoader):
                     yield batch
                     if script.activity != before:  # the script trains after all: it skips, caches or reads ahead
                         break
-            goes_on = script.activity != before
+            if not (goes_on := script.activity != before) and seen != set(range(len(seen))):
+                self._warn_of_order()
 
     def _deal(self, seen: set[int], unused: Callable[[], bool]) -> Iterator[Any]:
         """Yield the epoch's batches for this learner. End early if the script does not train with them."""

@@ -13,12 +13,13 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler
 
+from plesio.processes import logs
 from plesio.training.learner.position import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
-from plesio.training.prepared.order import BatchOrder
+from plesio.training.prepared.order import BatchOrder, is_in_order
 from plesio.training.prepared.overruns import ScheduleOvershoot
 from plesio.training.prepared.place import ScriptPlace, is_library
 from plesio.training.prepared.sampling.copies import is_endless
@@ -28,6 +29,15 @@ from plesio.training.prepared.script import PreparedScript
 ENDED = (
     "this learner has no further batch in this epoch. A slow or restarted learner gets fewer batches than len(loader), so "
     "loop with `for batch in loader`, or catch StopIteration and call iter(loader) again"
+)
+REORDERED = (
+    "a loop has read a prepared DataLoader without training. plesio had expected it to train, so the loop got all samples, "
+    "but not in the DataLoader's order. If that order matters, put `with torch.no_grad():` around the whole loop"
+)
+SHORT_LENGTH = (
+    "the script has asked for the length of a prepared DataLoader or its data set, and has got one learner's share. But its "
+    "loop only reads, so it has got all samples. A mean that divides by that length is too high. Do not give a DataLoader "
+    "with held-out data to run.prepare(...)"
 )
 
 
@@ -97,6 +107,9 @@ class PreparedLoader(LoaderProxy):
         vars(self).update({x: getattr(loader, x) for x in ("state_dict", "load_state_dict") if hasattr(loader, x)})
         # Whether learners shared the last pass's batches; None: there was no pass yet.
         self._divided: bool | None = None
+        self._has_trained = False  # whether the script has trained during a pass
+        self._told_of_order = self._told_of_length = False
+        self._gave_share = False  # whether the script has got a share as the length, before it has trained with it
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
         self._at_batch = -1, -1  # the script's `activity` and `own_steps` when it got its newest batch
@@ -131,7 +144,7 @@ class PreparedLoader(LoaderProxy):
     @property
     def planned(self) -> int:
         """How many batches a new pass has, if all learners are equally fast."""
-        trains = self._divided or any(model.training for model in self._script.models)
+        trains = self._divided or self._in_training_mode()
         return self._length(len(self._loader), 0) if trains and torch.is_grad_enabled() else len(self._loader)
 
     @property
@@ -150,7 +163,7 @@ class PreparedLoader(LoaderProxy):
     def dataset(self) -> Any:
         """The data, but with the length of this learner's part. A loss, such as an ELBO, gets the whole length."""
         data, in_loss = self._loader.dataset, self._passing and self._is_loss(sys._getframe(1))
-        if in_loss or self._divided is False or self._script.learners == 1 or not hasattr(data, "__len__"):
+        if in_loss or self._is_whole() or self._script.learners == 1 or not hasattr(data, "__len__"):
             return data
         return PartOf(data, self._length(len(data), self._got[1]))
 
@@ -176,10 +189,25 @@ class PreparedLoader(LoaderProxy):
         compute averages.
         If the script then makes an optimizer, return the part again, because the script plans its next loop.
         """
-        if self._divided is False:
+        if self._is_whole():
             return whole
+        self._gave_share = self._script.learners > 1 and self._is_unproven()
         after_pass = not self._passing and self._optimizers_made == self._script.new_optimizers.count
         return got if got and after_pass else -(-whole // self._script.learners)
+
+    def _is_unproven(self) -> bool:
+        """Return whether this is a further loader, with which the script has not trained so far."""
+        main = self._script.main
+        return not (self.trains or self._has_trained or main is self or (main is None and self._number == 1))
+
+    def _is_whole(self) -> bool:
+        """Return whether the last pass had all batches. Before the first pass, guess whether the data are held out."""
+        if self._divided is not None or not self._is_unproven():
+            return self._divided is False
+        main = self._script.main
+        if not torch.is_grad_enabled() or (self._script.own_steps and not self._in_training_mode()):
+            return True
+        return is_in_order(self._loader) and isinstance(main, PreparedLoader) and not is_in_order(main._loader)
 
     def __iter__(self) -> LoaderIterator:
         batches = self._batches_for_caller()
@@ -230,6 +258,7 @@ class PreparedLoader(LoaderProxy):
         if not torch.is_grad_enabled():
             self._divided = False
             yield from self._loader
+            self._warn_of_length()
             return None
         if self._passing and self._open is not None:  # a loop within the loop, e.g. to show some samples
             self._script.resumption.begin_second_pass()
@@ -260,20 +289,42 @@ class PreparedLoader(LoaderProxy):
                     if may_skip and not self._script.ignores_steps:
                         self._measured.add_batch(self._script.own_steps)
                     position, steps = self._script.position, self._script.own_steps
-                    position.before_batch(self._number, steps, any(model.training for model in self._script.models))
+                    position.before_batch(self._number, steps, self._in_training_mode())
                     yield batch
                     if self._script.learners > 1 and self._script.activity != before:
                         self._order.check_index()
                         self._overshoot.check()
                     if not self._script.replaying:
                         position.after_batch(self._number, steps, self._script.own_steps)
+                if not self.trains and self._script.activity == before:  # the script may now divide a sum by the length
+                    former = False, former[1]
+                    self._warn_of_length()
             finally:
+                self._has_trained |= self._script.activity != before
                 self._script.sources.discard(self)
                 self._optimizers_made = self._script.new_optimizers.count
                 self._passing, self._ended_at, self._ended_steps = False, ScriptPlace(), self._script.optimizer_steps
                 if self._script.activity == before:
                     self._divided, self._got = former
                     self._measured.pending = 0
+
+    def _warn_of_order(self) -> None:
+        """Call this after a pass that has only read, if it began with this learner's part."""
+        if not self._told_of_order and not self._shuffles() and self._script.learners > 1:
+            self._told_of_order = True
+            logs.warn(REORDERED)
+
+    def _warn_of_length(self) -> None:
+        """Call this after a pass that has only read."""
+        if self._gave_share and self._is_unproven() and not self._told_of_length:
+            self._told_of_length = True
+            logs.warn(SHORT_LENGTH)
+
+    def _in_training_mode(self) -> bool:
+        return any(model.training for model in self._script.models)
+
+    def _shuffles(self) -> bool:
+        return isinstance(getattr(self._loader.batch_sampler, "sampler", self._loader.sampler), RandomSampler)
 
     def _update_missed(self, may_skip: bool) -> None:
         """Before a pass, compute how many batches a late learner must still skip."""

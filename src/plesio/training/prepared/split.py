@@ -118,6 +118,15 @@ class SplitLoader(PreparedLoader):
             logs.warn(IGNORES_EPOCHS)
         if script.passes == 1 or is_for_loop():  # in each worker, a part can have one batch more than another part
             script.position.slack += max(1, self._loader.num_workers)
+        if self._probably_reads():
+            self._divided = False
+            for batch in self._loader:
+                yield batch
+                if script.activity != before:
+                    self._divided = True
+                    break
+            else:
+                return
         for turn, part in enumerate(self._parts(epoch)):
             missed, got = self._missed, self._got[0]
             for batch in part if turn else self._until_counted(self._after_missed(part)):
@@ -140,7 +149,15 @@ class SplitLoader(PreparedLoader):
                 if not self._skips_passes():
                     self._leave_missed(self._missed)
                 self._compare_streams()
-                break  # a script that trains must not get the other learners' parts
+                return  # a script that trains must not get the other learners' parts
+        self._warn_of_order()
+
+    def _probably_reads(self) -> bool:
+        """Return whether to begin with the loader's own order. If the script trains after all, it repeats one batch."""
+        script = self._script
+        if script.learners == 1 or not self._is_unproven() or self._shuffles() or self._in_training_mode():
+            return False
+        return (script.passes == 1 or script.position.eval_batch_steps != script.own_steps) and self._is_held_out()
 
     def _skipped_batches(self, epoch: int, count: int) -> Iterator[Any]:
         """Yield the `count` skipped batches to a loop that only reads. Stop as soon as the script trains."""
@@ -221,7 +238,7 @@ class SplitLoader(PreparedLoader):
         script, position = self._script, self._script.position
         if not (self.trains or script.own_steps) and position.was_only_read(self._number):
             return True
-        if self.trains or script.loaders == 1 or any(model.training for model in script.models):
+        if self.trains or script.loaders == 1 or self._in_training_mode():
             return False
         interrupts_training = self._number > 1 and script.passes > 1 and position.eval_batch_steps != script.own_steps
         return interrupts_training or position.is_occasional(self._number) or not position.saved_mean(self._number)
