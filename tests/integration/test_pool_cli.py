@@ -188,24 +188,38 @@ def test_slots_draw_their_own_numbers_unless_an_imported_module_sets_a_seed(tmp_
 
 
 @pytest.mark.network
-@pytest.mark.parametrize("fn", ["job.py:f", "job:f"])
-def test_a_map_refuses_a_workers_outdated_copy_and_uses_a_current_one(tmp_path: Path, fn: str) -> None:
-    for name in ("client", "worker"):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "job.py").write_text(f"def f(record): return {name!r}")
+@pytest.mark.parametrize(
+    ("fn", "worker_folder"),
+    [("job.py:f", "w"), ("job:f", "w"), ("job:f", "site-packages"),
+     ("top.py:f", "w"), ("lazy.py:f", "w")],
+)  # fmt: skip
+def test_a_map_refuses_a_workers_outdated_copy_and_uses_a_current_one(
+    tmp_path: Path, fn: str, worker_folder: str
+) -> None:
+    own, other = tmp_path / "client", tmp_path / worker_folder
+    for folder in (own, other):
+        folder.mkdir()
+        (folder / "job.py").write_text(f"def f(record): return {folder.name!r}")
+        (folder / "top.py").write_text("from job import f")
+        (folder / "lazy.py").write_text("def f(record):\n    import job\n    return job.f(record)")
     (tmp_path / "in.jsonl").write_text("1\n")
     with ExitStack() as stack:
         stack.callback((pool := Command(tmp_path, "up", "--listen", "127.0.0.1:0", "--workers", "0")).end)
         pool.says("listens on")
         where = [url(tmp_path), "--token-file", str(tmp_path / "runs/pool/token")]
-        hidden = f"mount -t tmpfs none {tmp_path}/client && exec {shlex.join([*PLESIO, 'worker', '--join', *where])}"
-        worker = subprocess.Popen(["unshare", "--mount", "sh", "-c", hidden], cwd=tmp_path / "worker")
-        stack.callback(worker.wait, WAIT_S)
-        stack.callback(worker.terminate)
-        words = ["map", fn, "../in.jsonl", "--out", "../out", "--on", *where]
-        assert "differs from this machine's file" in run(tmp_path / "client", *words, code=2)
-        (tmp_path / "worker/job.py").write_bytes((tmp_path / "client/job.py").read_bytes())
-        run(tmp_path / "client", *words)
+        hidden = f"mount -t tmpfs none {own} && exec {shlex.join([*PLESIO, 'worker', '--join', *where, '--slots', '1'])}"
+
+        def ask(name: str, code: int) -> str:
+            with subprocess.Popen(["unshare", "--mount", "sh", "-c", hidden], cwd=other) as worker:
+                try:
+                    return run(own, "map", name, "../in.jsonl", "--out", "../out", "--restart", "--on", *where, code=code)
+                finally:
+                    worker.terminate()
+
+        assert "differs" in ask(fn, 2) and not list(tmp_path.glob("out/part-*"))
+        assert "cannot import" in ask("mistyped/job.py:f", 2)
+        (other / "job.py").write_bytes((own / "job.py").read_bytes())
+        ask(fn, 0)
     assert [part.read_text() for part in tmp_path.glob("out/part-*")] == ['"client"\n']
 
 
@@ -342,6 +356,13 @@ def test_tasks_are_listed_shown_cancelled_and_retried(client: Client, typed: Typ
     assert "no longer keeps it" in typed("tasks", "show", "999-1", code=2)
     counted = typed("tasks", "counts", "--json")
     assert counted["waiting"] == counted["running"] == 0 and counted["done"] >= 1
+
+
+def test_a_delayed_task_says_so(client: Client, typed: Typed) -> None:
+    future = client.submit("work:add", 1, 2, delay_s=3600)
+    client.flush()
+    assert "delayed for up to 3" in typed("tasks", "show", future.name)
+    future.cancel()
 
 
 def test_a_dead_letter_that_cannot_be_retried_is_refused(client: Client, typed: Typed, tmp_path: Path) -> None:

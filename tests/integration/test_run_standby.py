@@ -126,7 +126,10 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     resume = f"resume shared/two --runs c --store {postgres.url}"
     assert "is still running" in typed_in(tmp_path, *resume.split(), code=2)
 
-    standby = start("standby", f"run --standby {options}")
+    spec = tmp_path / "shared/two/run.json"
+    spec.write_text(json.dumps(json.loads(spec.read_text()) | {"used_tls": True}))
+    standby = start("standby", f"run --standby --listen 127.0.0.1:{free_port()} {options}")
+    says(standby, "this run has used --tls before")
     wait_for(lambda: len({event["name"] for event in events.of("MemberJoined")}) == 2, "the standby trains", WAIT_S)
     says(leader, "standbys of this run")
     os.kill(leader.wait_for_process("coordinator"), signal.SIGKILL)

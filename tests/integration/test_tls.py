@@ -17,6 +17,7 @@ import pytest
 from chaos.waiting import free_port, wait_for
 from plesio.errors import TokenRefused
 from plesio.pool.address import running_pool
+from plesio.training.launch import run_lock
 from plesio.training.reports.events import read_events
 from plesio.wire import blocking
 from plesio.wire.tls import load
@@ -182,6 +183,14 @@ def test_a_resume_that_forgets_tls_warns(start: Callable[[str], Run], folder: Pa
     wait_for(lambda: len(run.events("RoundClosed")) > rounds, "the run continues")
     run.process.send_signal(signal.SIGINT)
     assert "this run has used --tls before" in run.process.communicate(timeout=120)[1]
+
+
+def test_a_resume_that_forgets_listen_warns(tmp_path: Path) -> None:
+    said = list[str]()
+    for address in ("", "0.0.0.0:7700", "0.0.0.0:7701", ""):
+        with run_lock.holding(tmp_path, address, said.append, False):
+            pass
+    assert len(said) == 1 and "'0.0.0.0:7701' before; add --listen" in said[0]
 
 
 def test_a_pool_that_forgets_tls_warns(folder: Path) -> None:

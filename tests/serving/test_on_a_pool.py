@@ -60,16 +60,18 @@ def test_a_replica_of_a_low_priority_leaves_its_slot_and_the_command_says_why(tm
 
 
 @pytest.mark.slow
-def test_the_command_warns_if_a_worker_has_another_file_of_the_model(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("file", "shown"), [("model.py", "model.py"), ("helper.py", "helper")])
+def test_the_command_warns_if_a_worker_has_another_file_of_the_model(tmp_path: Path, file: str, shown: str) -> None:
     address, here = f"127.0.0.1:{free_port()}", tmp_path / "here"
     here.mkdir()
     for folder in (tmp_path, here):
-        (folder / "model.py").write_text(f"def name(record): return {folder.name!r}\n")
+        (folder / "model.py").write_text("from helper import name\n")
+        (folder / file).write_text(f"def name(record): return {folder.name!r}\n")
     with (
         background.plesio(tmp_path, f"up --workers 1 --listen {address} --token-file token", "listens on"),
         serve(here, f"model.py:name --on {address} --token-file ../token") as served,
     ):
-        assert "replica-0's model.py differs from the file on this machine" in served.terminal.text()
+        assert f"replica-0's {shown} differs from the file on this machine" in served.terminal.text()
 
 
 @pytest.mark.slow

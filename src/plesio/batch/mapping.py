@@ -23,10 +23,10 @@ from plesio.pool.client import Client, connect
 from plesio.pool.client.functions import from_anywhere, name_of
 from plesio.pool.client.notices import say
 from plesio.pool.core import failures
+from plesio.pool.worker.copies import versions_here
 
 BATCH, PART_RECORDS = 64, 100_000
 PROGRESS_S = 0.2  # seconds between two reports of the progress
-OUTDATED = "warning: a worker has another version of the code of {}; the map uses only this machine's version"
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -147,23 +147,12 @@ def _warn(summary: Summary, out: Path) -> None:
 def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str], object]) -> work.Versions:
     """Check that one worker can import the function and set it up. Raises UserError if it cannot.
 
-    Return the versions of the function's code. If this machine has that code, too, they are this machine's versions.
+    Return the versions of the function's code. If this machine has that code, too, the worker must have the same.
     `waiting`: called repeatedly until the result arrives. Its argument is what `missing_tags` returns.
     """
-    versions, warning = _check_on_worker(client, call, stage, waiting)
-    if work.differing(own := work.own_versions(stage.fn, versions), versions):
-        versions, warning = _check_on_worker(client, call, stage, waiting, own)
-        say(OUTDATED.format(stage.fn))
-    if warning:
-        say(warning)
-    return versions
-
-
-def _check_on_worker(
-    client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str], object], *expected: work.Versions
-) -> tuple[work.Versions, str]:
-    run = [call.id, call.queue, busy_maps(client)]
-    future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, run, *expected, requires=stage.requires)
+    run, own = [call.id, call.queue, busy_maps(client)], versions_here(stage.fn)
+    work.pin(dict(stage.versions), own)
+    future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, run, own, requires=stage.requires)
     try:
         while not future.done():
             waiting(missing_tags(client, stage.requires))
@@ -179,7 +168,9 @@ def _check_on_worker(
         raise
     if problem:
         raise UserError(problem)
-    return dict(versions), warning
+    if warning:
+        say(warning)
+    return own | dict(versions)
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:

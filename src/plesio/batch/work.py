@@ -7,12 +7,13 @@ a class instead of a function, each worker process creates one instance for each
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
 import inspect
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ from plesio import deferred, torch_modules
 from plesio.batch import records, results
 from plesio.errors import UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS
-from plesio.pool.worker import modules
+from plesio.pool.worker import copies, modules
 from plesio.pool.worker.functions import Functions, NotImportable
 
 CHECK = f"{__name__}:check"
@@ -36,7 +37,7 @@ OTHER_COPY = (
     "{} on the workers differs from this machine's file. Copy the file to the workers' machines. To use the workers' "
     "version, start the map in a folder without that file, and name the function as module:name"
 )
-Versions = dict[str, str]  # name of a user's module -> digest of its file
+Versions = copies.Versions
 _MISSING = object()
 
 
@@ -57,6 +58,7 @@ class MapRun(NamedTuple):
 
 
 _functions = Functions()
+_installed_digest = functools.cache(modules.file_digest)  # a worker never imports an installed module again
 _prepared: dict[tuple[str, str], dict[tuple[str, bool], Prepared]] = {}  # (id, queue) of a run -> (fn, batched) -> ...
 _seen: set[str] = set()  # the ids of the runs for which this process has worked
 modules.on_unload.append(_prepared.clear)
@@ -108,9 +110,7 @@ def _free_ended(run: MapRun) -> None:
 
 
 def _set_up(fn: str, batched: bool) -> Prepared:
-    before, (script, _, name) = modules.loaded_names(), fn.rpartition(":")
-    if script.endswith(".py") and not Path(script).exists() and Path(Path(script).name).exists():
-        fn = f"{Path(script).name}:{name}"  # the worker's folder has a copy of the script; `check` compares the two
+    before = modules.loaded_names()
     found = instantiate(fn)
     warning = warning_for(fn, found)
     if (options := getattr(found, "__plesio_options__", None)) is not None:
@@ -127,6 +127,20 @@ def _set_up(fn: str, batched: bool) -> Prepared:
     return Prepared(BatchedFunction(found) if batched else found, names, warning)
 
 
+def _prepare_copy(fn: str, batched: bool, run: MapRun, expected: Versions) -> tuple[Prepared, Versions]:
+    """Prepare this worker's copy of the function, and return it with its versions, for a comparison with `expected`."""
+    module, _, name = fn.rpartition(":")
+    if module.endswith(".py") and (copy := Path(module).name) in expected and not Path(module).exists():
+        fn = f"{copy}:{name}" if Path(copy).exists() else fn
+    prepared, package = prepare(fn, batched, run), module.partition(".")[0]
+    versions = modules.versions(prepared.module_names)
+    for other in expected.keys() - versions.keys():  # the client can have a checkout of a package that is installed here
+        file = getattr(sys.modules.get(other), "__file__", None) or ""
+        if other.partition(".")[0] == package and file.endswith(".py") and modules.is_installed(file):
+            versions[other] = _installed_digest(file)
+    return prepared, versions
+
+
 def check(
     fn: str, batched: bool, form: str, run: Sequence[Any] = (), expected: Versions | None = None
 ) -> tuple[str, Versions, str]:
@@ -138,8 +152,8 @@ def check(
     modules.unload_if_edited()
     try:
         records.check_installed(form)
-        prepared = prepare(fn, batched, MapRun(*run))
-        if other := differing(expected or {}, versions := modules.versions(prepared.module_names)):
+        prepared, versions = _prepare_copy(fn, batched, MapRun(*run), expected or {})
+        if other := copies.differing(expected or {}, versions):
             raise NotImportable(OTHER_COPY.format(other))
         return "", versions, prepared.warning
     except UserError as error:
@@ -150,27 +164,11 @@ def check(
         return f"{fn!r} cannot be set up on a worker: {describe(error)}", {}, ""
 
 
-def own_versions(fn: str, names: Iterable[str]) -> Versions:
-    """Return the versions of this machine's files for these modules; none if this machine lacks the function's module."""
-    module, folders, files = fn.rpartition(":")[0], modules.user_folders(), dict[str, Path]()
-    if module.endswith(".py") and Path(module).is_file():
-        folders, files = (str(Path(module).parent), *folders), {Path(module).name: Path(module)}
-    elif not any(modules.places(module, folders)):
-        return {}
-    files = {name: file for name in names if (file := next(modules.places(name, folders), None))} | files
-    return {name: digest for name, file in files.items() if (digest := modules.file_digest(str(file)))}
-
-
-def differing(first: Versions, second: Versions) -> str:
-    """Return the names of the modules that both have in different versions, or ''."""
-    return ", ".join(sorted(name for name, digest in second.items() if first.get(name, digest) != digest))
-
-
 def pin(pinned: Versions, used: Versions) -> None:
     """Add versions to those that a map has used so far. Raises UserError if a module now has another version."""
-    if edited := differing(pinned, used):
+    if edited := copies.differing(pinned, used):
         raise UserError(
-            f"{edited} was edited after the map began, or differs between workers; restore the code and run "
+            f"{edited} was edited after the map began, or differs between machines; restore the code or copy it, and run "
             "the command again, or add --restart to apply the new code to all records"
         )
     pinned.update(used)
@@ -178,10 +176,13 @@ def pin(pinned: Versions, used: Versions) -> None:
 
 def _prepare_version(fn: str, batched: bool, pinned: Versions, run: MapRun) -> Prepared:
     """Prepare the function. Raises UserError if this worker has another version of its code."""
-    if not modules.versions(prepare(fn, batched, run).module_names).items() <= pinned.items():
+    prepared, versions = _prepare_copy(fn, batched, run, pinned)
+    if not versions.items() <= pinned.items():
+        del prepared  # its model may be large
         modules.unload_if_edited()  # this worker may still have an older version
-        pin(pinned, modules.versions(prepare(fn, batched, run).module_names))
-    return prepare(fn, batched, run)
+        prepared, versions = _prepare_copy(fn, batched, run, pinned)
+        pin(pinned, versions)
+    return prepared
 
 
 def apply(

@@ -70,6 +70,8 @@ def _unfinished(state: PoolState) -> int:
 
 def _row(state: PoolState, task: TaskRecord) -> dict[str, Any]:
     unmet = "" if task.ended or task.owner else explain_unmet(state.volatile, task.recipe.requires)
+    left_s = task.due_s - max(state.volatile.ticked_s, state.durable.latest_s) if task.state is TaskState.READY else 0.0
+    delay = f"delayed for up to {left_s:.0f} s more. " if task.due_s and left_s >= 1 else ""
     # The record counts only the attempts after which the task was requeued. An alias has no function, and never runs.
     last_failed = task.state is TaskState.DEAD and task.kind != failures.NEEDED and task.recipe.fn != ""
     return {
@@ -81,7 +83,7 @@ def _row(state: PoolState, task: TaskRecord) -> dict[str, Any]:
         "worker": task.owner,
         "attempts": task.failures + task.crashes + task.losses + last_failed,
         "kind": task.kind,
-        "message": unmet or task.message[-2000:],
+        "message": (delay + (unmet or task.message[-2000:])).removesuffix(". "),
     }
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from plesio.pool.worker import modules
+from plesio.pool.worker import copies, modules
 
 Contents = dict[str, str]  # the name of a user's module, the path of a file, WEIGHTS or RUN -> its checksum
 WEIGHTS, RUN = "the weights", "the run"
@@ -80,11 +80,11 @@ def _checksum(path: str) -> str:
     return digest.hexdigest()[:16]
 
 
-def has_other_code(contents: Contents, model: str) -> bool:
-    """Return whether `model` is FILE.py:NAME, and a replica with these contents has not loaded this machine's FILE.py."""
-    file = model.rpartition(":")[0]
-    own = file.endswith(".py") and not modules.is_installed(os.path.abspath(file)) and modules.file_digest(file)
-    return bool(own) and own not in contents.values()
+def other_code(contents: Contents, model: str) -> str:
+    """Name this machine's files of `model` that a replica with these contents has loaded in another version."""
+    own, file = copies.versions_here(model), model.rpartition(":")[0]
+    is_missing = file.endswith(".py") and own and modules.file_digest(file) not in contents.values()
+    return file if is_missing else copies.differing(own, contents)
 
 
 def version_of(contents: Contents) -> str:

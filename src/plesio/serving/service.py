@@ -17,7 +17,7 @@ from plesio.errors import UserError, WireError
 from plesio.processes.restarts import RestartPolicy
 from plesio.serving import messages as m
 from plesio.serving.chains import StageChain
-from plesio.serving.contents import RUN, Contents, difference, has_other_code
+from plesio.serving.contents import RUN, Contents, difference, other_code
 from plesio.serving.placement import ReplicaPlacement
 from plesio.serving.router import SILENT_S, LoadLimit, RequestRouter
 from plesio.wire import server
@@ -221,8 +221,8 @@ class ModelService:
             return False
         if names:
             self.say(f"now serving version {status.versions[-1]}: no replica has the earlier model; changed: {names}")
-        if replica.contents != self._served and has_other_code(replica.contents, self.settings.model):
-            self.say(OTHER_CODE.format(replica.name, self.settings.model.rpartition(":")[0]))
+        if replica.contents != self._served and (files := other_code(replica.contents, self.settings.model)):
+            self.say(OTHER_CODE.format(replica.name, files))
         self._served, replica.differs = replica.contents, ""
         return True
 

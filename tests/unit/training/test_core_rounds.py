@@ -12,6 +12,7 @@ from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
 from plesio.training.core.transaction import RunState
 from plesio.training.core.units import to_spans
+from plesio.training.learner.units import LeasedUnits
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.strategies.text import parse
@@ -201,3 +202,27 @@ def test_an_epochs_last_round_waits_only_briefly_for_a_learner_without_units(has
     closes(s.AskUnits("a", 1, 2, 1, data))
     times_s = [n / 4 for n in range(60) if closes(s.Beat("a", 1, "x"), s.Beat("b", 1, "x"), s.Tick(), now_s=n / 4)]
     assert times_s == ([] if has_unit else [10.0])
+
+
+@pytest.mark.parametrize("units", [200, 1000])
+@pytest.mark.parametrize("slowdown", [1, 2, 3, 10])
+def test_a_slow_learner_gets_so_few_units_that_both_end_an_epoch_together(slowdown: int, units: int) -> None:
+    state, data, ticks = RunState(), Dataset(units, 1, 0), {"slow": slowdown, "fast": 1}
+    leased, ends, start = {name: LeasedUnits() for name in ticks}, dict.fromkeys(ticks, 0), Version(1, 0)
+    spec = RunSpec(run="r", learners=2, schedule=parse("decoupled", start_rounds=0))
+    stimuli: list[s.Stimulus] = [s.TakeLead(1), s.StartRun(spec), s.SynchronizerUp("y", None)]
+    stimuli += [*(s.Join(name, "x", "m", 10) for name in ticks), s.SnapshotWritten("y", start, "0", "digest")]
+    stimuli += [s.ReportBase(name, 1, start) for name in ticks]
+    stimuli += [s.PushArrived("y", Contribution("r", name, 1, 1, (start,), 8, 1, step_s=x)) for name, x in ticks.items()]
+    core.handle_all(state, 0.0, stimuli)
+    for tick in range(units * slowdown):
+        for name, own in ((name, own) for name, own in leased.items() if ends[name] <= tick):
+            if own.runs_low(64, 1 / ticks[name]):
+                for effect in core.handle_all(state, 0.0, [own.request(name, 1, 64, data, 0)])[1]:
+                    if isinstance(effect, e.GrantUnits):
+                        own.grant(effect)
+            if own.waiting:
+                own.waiting.popleft()
+                ends[name] = tick + ticks[name]
+    assert state.durable.data_epoch == 1
+    assert max(ends.values()) <= 1.05 * units / (1 + 1 / slowdown) + 2 * slowdown

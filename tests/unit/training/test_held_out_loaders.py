@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from plesio.training.prepared.loader import REORDERED, SHORT_LENGTH
+from plesio.training.prepared.sampling.lengths import REORDERED, SHORT_LENGTH
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Learner, learners, numbers, trained, values
 from tests.unit.training.test_split_loader import Stream, restored_constructors  # noqa: F401
 
@@ -35,18 +35,49 @@ def test_a_loop_in_evaluation_mode_gets_the_loaders_order(data: Any, within_epoc
     assert REORDERED not in capsys.readouterr().err
 
 
-def test_a_held_out_loader_has_its_whole_length_before_within_and_after_its_first_loop(capsys: Any) -> None:
+def test_a_held_out_loader_has_its_whole_length_within_and_after_its_first_loop(capsys: Any) -> None:
     for learner in with_held_out():
         held_out = learner.loaders[1]
-        assert lengths(held_out) == WHOLE
+        assert len(held_out.dataset) == SAMPLES
         learner.model.eval()
         assert {lengths(held_out) for _ in held_out} == {WHOLE} == {lengths(held_out)}
     assert SHORT_LENGTH not in capsys.readouterr().err
 
 
-def test_the_training_data_have_their_whole_length_after_a_loop_has_only_read_them() -> None:
-    for learner in with_held_out():
-        assert len(values(learner.loaders[0])) == SAMPLES and lengths(learner.loaders[0]) == WHOLE
+def accuracy(loader: Any) -> tuple[float, float]:
+    """Evaluate as PyTorch's tutorial does. A perfect model has (1, 1)."""
+    size, batches, found = len(loader.dataset), len(loader), []
+    with torch.no_grad():
+        for (batch,) in loader:
+            found.append(len(batch))
+    return sum(found) / size, len(found) / batches
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["training data", "held-out data"])
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_a_function_that_evaluates_gets_the_whole_lengths_before_its_loop(number: int, shuffles: bool, capsys: Any) -> None:
+    learner = with_held_out(shuffles)[0]
+    assert accuracy(learner.loaders[number]) == (1, 1)
+    next(trained(learner))
+    assert accuracy(learner.loaders[number]) == (1, 1)
+    assert SHORT_LENGTH not in capsys.readouterr().err
+
+
+def test_after_a_loop_has_read_the_training_data_a_mean_gets_their_whole_length_and_a_schedule_its_share() -> None:
+    loader, batches, samples = with_held_out()[0].loaders[0], 0.0, 0
+    for (batch,) in loader:
+        batches, samples = batches + 1, samples + len(batch)
+    batches /= len(loader)
+    means = batches, samples / float(len(loader.dataset)), samples / (len(loader) * BATCH)
+    steps = len(loader) * 6 // 3
+    assert means == (1, 1, 1) and steps == WHOLE[0]
+
+
+def test_a_second_loader_that_will_train_has_its_share_of_the_batches_after_a_validation() -> None:
+    learner = with_held_out()[0]
+    next(trained(learner))
+    learner.model.eval()
+    assert len(learner.loaders[1]) == WHOLE[0] // 2
 
 
 def test_a_script_is_warned_once_if_it_has_read_batches_in_another_order(capsys: Any) -> None:

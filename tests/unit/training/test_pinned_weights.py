@@ -113,7 +113,6 @@ IN_A_THREAD: dict[str, Callable[[Callable[[], None]], Awaitable[object]]] = {
     "executor": lambda call: asyncio.get_running_loop().run_in_executor(None, call),
     "anyio": anyio.to_thread.run_sync,
     "gather": lambda call: asyncio.gather(asyncio.sleep(0), asyncio.to_thread(call)),
-    "shield": lambda call: asyncio.shield(asyncio.to_thread(call)),
     "wait": through_wait,
     "group": through_a_group,
 }
@@ -149,17 +148,18 @@ def test_a_block_may_start_an_update_in_the_background_and_await_another_thread(
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("has_timeout", [False, True])
-def test_a_block_may_wait_for_an_update_if_something_else_can_end_that_wait(has_timeout: bool) -> None:
+@pytest.mark.parametrize("way", ["timeout", "shield", "first completed"])
+def test_a_block_may_wait_for_an_update_if_something_else_can_end_that_wait(way: str) -> None:
     weights = Weights()
 
     async def main() -> None:
         async with weights.pinned():
             background = asyncio.create_task(asyncio.to_thread(weights.update))
-            if has_timeout:
-                while not weights.waits.is_set() and not background.done():
-                    await asyncio.wait([background], timeout=0.5)
-            else:
+            while way != "first completed" and not weights.waits.is_set() and not background.done():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(0.5):
+                        await (asyncio.shield(background) if way == "shield" else asyncio.wait([background], timeout=0.4))
+            if way == "first completed":
                 other = asyncio.create_task(until(weights.waits.is_set))
                 await asyncio.wait([background, other], return_when=asyncio.FIRST_COMPLETED)
         await background

@@ -48,7 +48,7 @@ def test_the_last_lines_name_the_file_of_each_model(tmp_path: Path) -> None:
 def test_the_last_lines_name_a_learner_with_other_samples_and_the_mend(tmp_path: Path) -> None:
     summary = summarise(fold([joined(1, "x"), {"type": "OtherSamples", "unix_s": 2.0, "learners": ["a"]}]), [])
     lines = _closing_lines(summary, tmp_path, RunOptions())
-    (line,) = (line for line in lines if line.startswith("warning: a and the learner that began the run"))
+    (line,) = (line for line in lines if line.startswith("warning: a and the process that began the run"))
     assert "Held-out" in line and "fixed seed" in line
 
 

@@ -150,7 +150,7 @@ def helpers_of(module: ModuleType) -> bytes:
     """
     in_worker, package = module.__name__ in _loaded, getattr(module, "__package__", None) or ""
     own = _loaded[module.__name__].source if in_worker else _read(module.__file__ or "")
-    pending, seen, entries = [package, *_imported_names(own, package)], {"", "__main__"}, []
+    pending, seen, entries = [package, *imported_names(own, package)], {"", "__main__"}, []
     while pending:
         if (name := pending.pop()) in seen:
             continue
@@ -158,7 +158,7 @@ def helpers_of(module: ModuleType) -> bytes:
         pending.append(parent := name.rpartition(".")[0])
         if (file := _loaded.get(name) if in_worker else _find_file(name)) is not None:
             entries.append(_entry(name, file))
-            pending += _imported_names(file.source, name if file.path.endswith("__init__.py") else parent)
+            pending += imported_names(file.source, name if file.path.endswith("__init__.py") else parent)
     return b"".join(entries)
 
 
@@ -210,12 +210,12 @@ def with_imports(names: Iterable[str]) -> dict[str, LoadedFile]:
         pending.append(parent := name.rpartition(".")[0])
         if (file := _loaded.get(name)) is not None:
             found[name] = file
-            pending += _imported_names(file.source, name if file.path.endswith("__init__.py") else parent)
+            pending += imported_names(file.source, name if file.path.endswith("__init__.py") else parent)
     return found
 
 
 @functools.lru_cache(maxsize=4096)
-def _imported_names(source: bytes, package: str) -> list[str]:
+def imported_names(source: bytes, package: str) -> list[str]:
     """Return the absolute names in all import statements of a module, also in those inside of functions."""
     names: list[str] = []
     with contextlib.suppress(SyntaxError, ValueError):  # such a module has imported nothing

@@ -118,8 +118,11 @@ class Arrivals(msgspec.Struct):
 
     def is_due(self, step_s: float, cost_steps: float = 0.0) -> bool:
         """Return whether a delta is due. `step_s`: how long this learner's steps take. See `PushLog.is_due`."""
-        speed = min(1.0, self.fastest_s / step_s) if self.fastest_s and step_s else 1.0
-        return self.push_log.is_due(self.strategy(), cost_steps, speed)
+        return self.push_log.is_due(self.strategy(), cost_steps, self.speed(step_s))
+
+    def speed(self, step_s: float) -> float:
+        """Return the speed of a learner with such steps, relative to the fastest one; 1 if that is unknown."""
+        return min(1.0, self.fastest_s / step_s) if self.fastest_s and step_s else 1.0
 
     def codec(self) -> str:
         """Return the codec for the next push."""

@@ -13,8 +13,10 @@ from plesio.training.core import effects as e
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
 from plesio.training.core.transaction import RunTransaction
+from plesio.training.core.units import SLOW_SPEED
 
 MAX_UNITS_PER_REQUEST = 1024
+SLOWEST = 1e-6  # a lower speed could round a learner's share to 0
 
 
 def on_request(tx: RunTransaction, stimulus: s.AskUnits) -> None:
@@ -94,7 +96,17 @@ def grant_waiting(tx: RunTransaction) -> None:
 
 def _choose(tx: RunTransaction, asked: s.AskUnits) -> tuple[Span, ...]:
     held = len(tx.durable.unit_table.leased_to(asked.name, asked.generation)) if asked.group > 1 else 0
-    return ledger.next_units(tx.durable, asked.count, asked.until_epoch, asked.group, held, _most_units(tx, asked))
+    most, speed = _most_units(tx, asked), _speed(tx, asked.name)
+    return ledger.next_units(tx.durable, asked.count, asked.until_epoch, asked.group, held, most, speed)
+
+
+def _speed(tx: RunTransaction, name: str) -> float:
+    """Return a slow learner's speed, relative to the fastest one; 1 for other learners, and in synchronous rounds."""
+    durable, own_s = tx.durable, tx.heartbeats(name).step_s
+    if not own_s or durable.timeline.schedule.phases[len(durable.ends)].strategy.kind == "replicated":
+        return 1.0
+    speed = min(tx.heartbeats(x.name).step_s or own_s for x in durable.live_members) / own_s
+    return max(SLOWEST, speed) if speed < SLOW_SPEED else 1.0
 
 
 def _most_units(tx: RunTransaction, asked: s.AskUnits) -> float:

@@ -18,18 +18,19 @@ MAX_SPANS = 1 << 14  # how many spans of units one push may name
 
 
 def next_units(
-    state: DurableRun, count: int, until_epoch: int | None = None, group: int = 1, held: int = 0, most: float = math.inf
-) -> tuple[Span, ...]:
+    state: DurableRun, count: int, until_epoch: int | None = None, group: int = 1, held: int = 0, most: float = math.inf,
+    speed: float = 1.0,
+) -> tuple[Span, ...]:  # fmt: skip
     """Choose about `count` units that no learner holds: returned units first, then new ones.
 
     `until_epoch`: the last data epoch from which to choose; None: any. Near the end of the data or of this epoch, a learner
-    gets fewer units than it asks for, so that all learners finish together.
+    gets fewer units than it asks for, so that all learners finish together. `speed`: relative to the fastest learner.
     The number is then rounded up, so that these units and the `held` units of the learner make whole groups of `group`.
     But it is never above `most`.
     """
     assert state.dataset is not None
     until = math.inf if until_epoch is None else until_epoch
-    count = min(count, _half_share(state, until) or count)
+    count = min(count, math.ceil(_half_share(state, until) * speed) or count)
     count = int(min(most, count + -(held + count) % group))
     ready = [unit.id for unit in state.unit_table.in_state(TaskState.READY) if unit.id[0] <= until]
     chosen = ready[:count]

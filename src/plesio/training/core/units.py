@@ -14,6 +14,7 @@ from plesio.core.task_states import TaskState, check_move
 from plesio.records import Span
 
 UnitId = tuple[int, int]  # (data epoch, index of the unit in this epoch)
+SLOW_SPEED = 0.75  # below this share of the fastest speed, a learner gets fewer units, so that no learner waits long for it
 
 
 class UnitRecord(msgspec.Struct, array_like=True):

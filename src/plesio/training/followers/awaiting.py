@@ -59,8 +59,8 @@ def _completed_by(callback: Any) -> list[object]:
     if not (inspect.isfunction(callback) and str(callback.__module__).startswith("asyncio.")):
         return []
     cells = dict(zip(callback.__code__.co_freevars, (x.cell_contents for x in callback.__closure__ or ()), strict=True))
-    if cells.get("timeout_handle") is not None:
-        return []
+    if cells.get("timeout_handle") is not None or callback.__qualname__.startswith("shield."):
+        return []  # a program uses `shield` so that a timeout can end its wait
     if cells.get("return_when") == asyncio.FIRST_COMPLETED and cells.get("counter") != 1:
         return []  # another future can end this `asyncio.wait`
     return [value for name, value in cells.items() if name in ("destination", "outer", "waiter")]

@@ -130,7 +130,7 @@ class Joiner(ProcessGroup):
         """Let the learners send their last work, and say why this command ends. Raises PlesioError if the run failed."""
         several = self.coordinators is not None and len(self.coordinators.all()) > 1
         host = self.channel.peer if several and self.channel is not None else self.joining.coordinator[0]
-        end = f"the run is finished; its model is on {host}, in the run's folder"
+        end = f"the run is finished; its model is in the run's folder on {host}, or in its --dir"
         if self.stop_requested.is_set():
             self.say("leaving the run after sending finished work; press Ctrl-C again to leave at once")
             await self.leave(GRACE_S)

@@ -175,9 +175,8 @@ class LearnerEngine:
 
     def _request_ahead(self, dataset: Dataset, steps: int, until_epoch: int | None) -> None:
         """Request units before the learner needs them, so that it can continue for a while without the coordinator."""
-        units = self.participant.units
         ahead = units_ahead(self.arrivals.strategy(), steps)
-        if len(units.waiting) <= ahead // 2 and units.open_request is None and units.over is None:
+        if self.participant.units.runs_low(ahead, self.arrivals.speed(self.meter.step_s)):
             self.participant.request_units(dataset, ahead, until_epoch)
 
     def _contains_all(self) -> bool:

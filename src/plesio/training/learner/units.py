@@ -8,7 +8,7 @@ from plesio.records import Dataset, Version
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.push_log import PATIENCE
-from plesio.training.core.units import UnitId, ids_in
+from plesio.training.core.units import SLOW_SPEED, UnitId, ids_in
 from plesio.training.strategies.base import Strategy
 
 MIN_UNITS = 8  # fewest units in one request
@@ -38,13 +38,18 @@ class LeasedUnits:
         self.group = 1  # see AskUnits
         self.capped = False  # whether this learner or another one is capped; see AskUnits
         self.open_request: int | None = None
-        self._requests = 0
+        self._requests = self._granted = 0  # `_granted`: how many units the newest grant had
         self._until_epoch: int | None = None  # of the newest request
 
     @property
     def ahead(self) -> int:
         """How many units wait. An unanswered request counts as one, because it can bring a dead learner's units."""
         return len(self.waiting) + (self.open_request is not None and not self.none_free)
+
+    def runs_low(self, wanted: int, speed: float) -> bool:
+        """Return whether to request `wanted` units. A slow learner first uses half of its last grant, however small."""
+        enough = min(wanted, self._granted) if speed < SLOW_SPEED else wanted
+        return len(self.waiting) <= enough // 2 and self.open_request is None and self.over is None
 
     def request(self, name: str, generation: int, count: int, dataset: Dataset, until_epoch: int | None) -> s.AskUnits:
         """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""
@@ -66,7 +71,8 @@ class LeasedUnits:
         if self.none_free and self.over is None:
             return False
         self.open_request = None
-        self.waiting.extend(ids_in(message.spans))
+        self.waiting.extend(granted := list(ids_in(message.spans)))
+        self._granted = len(granted)
         return True
 
     def begin(self, unit: UnitId, batches: int = 1) -> None:

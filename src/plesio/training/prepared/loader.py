@@ -9,19 +9,19 @@ import math
 import sys
 from collections.abc import Callable, Generator
 from contextlib import closing
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
-from plesio.processes import logs
 from plesio.training.learner.position import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
 from plesio.training.prepared.order import BatchOrder, is_in_order
 from plesio.training.prepared.overruns import ScheduleOvershoot
 from plesio.training.prepared.place import ScriptPlace, is_library
+from plesio.training.prepared.sampling import lengths
 from plesio.training.prepared.sampling.copies import is_endless
 from plesio.training.prepared.script import PreparedScript
 
@@ -29,15 +29,6 @@ from plesio.training.prepared.script import PreparedScript
 ENDED = (
     "this learner has no further batch in this epoch. A slow or restarted learner gets fewer batches than len(loader), so "
     "loop with `for batch in loader`, or catch StopIteration and call iter(loader) again"
-)
-REORDERED = (
-    "a loop has read a prepared DataLoader without training. plesio had expected it to train, so the loop got all samples, "
-    "but not in the DataLoader's order. If that order matters, put `with torch.no_grad():` around the whole loop"
-)
-SHORT_LENGTH = (
-    "the script has asked for the length of a prepared DataLoader or its data set, and has got one learner's share. But its "
-    "loop only reads, so it has got all samples. A mean that divides by that length is too high. Do not give a DataLoader "
-    "with held-out data to run.prepare(...)"
 )
 
 
@@ -70,6 +61,11 @@ class LoaderProxy:
         # SpeechBrain does not rebuild a DataLoader, and treats any other object as a data set.
         is_speechbrain = str(caller.f_globals.get("__name__")).startswith("speechbrain.")
         return type(self) if is_library(caller) and not is_speechbrain else self._loader.__class__
+
+
+def _is_wrapped(value: object, loader: PreparedLoader) -> bool:
+    """Return whether a script's value is this loader, or a proxy of it."""
+    return value is loader or (issubclass(type(value), LoaderProxy) and vars(value).get("divided") is loader)
 
 
 class LoaderIterator(map):  # type: ignore[type-arg]
@@ -108,8 +104,8 @@ class PreparedLoader(LoaderProxy):
         # Whether learners shared the last pass's batches; None: there was no pass yet.
         self._divided: bool | None = None
         self._has_trained = False  # whether the script has trained during a pass
-        self._told_of_order = self._told_of_length = False
-        self._gave_share = False  # whether the script has got a share as the length, before it has trained with it
+        self._read_in: CodeType | None = None  # the function whose loop has only read the last pass, with gradients on
+        self._warnings = lengths.ReadingWarnings()
         self._passing = False  # whether the script loops over this loader now
         self._got = 0, 0  # how many batches and samples the script got in the last pass in which it trained
         self._at_batch = -1, -1  # the script's `activity` and `own_steps` when it got its newest batch
@@ -138,14 +134,15 @@ class PreparedLoader(LoaderProxy):
             return self._share
         if not is_library(caller):
             self._script.step_reads.on_length((caller.f_code, caller.f_lineno), self._script.own_steps)
-        before_loop = not self._passing and self._ended_at is not None and self._ended_at.is_ahead()
-        return self._length(len(self._loader), 0 if self._script.equal_parts or before_loop else self._got[0])
+        if self._is_whole(of_data=False):
+            return len(self._loader)
+        return self._length(len(self._loader), 0 if self._script.equal_parts or self._is_before_loop() else self._got[0])
 
     @property
     def planned(self) -> int:
         """How many batches a new pass has, if all learners are equally fast."""
-        trains = self._divided or self._in_training_mode()
-        return self._length(len(self._loader), 0) if trains and torch.is_grad_enabled() else len(self._loader)
+        trains = self._divided or (self._divided is None and self._in_training_mode())
+        return self._share if trains and torch.is_grad_enabled() else len(self._loader)
 
     @property
     def _share(self) -> int:
@@ -163,7 +160,7 @@ class PreparedLoader(LoaderProxy):
     def dataset(self) -> Any:
         """The data, but with the length of this learner's part. A loss, such as an ELBO, gets the whole length."""
         data, in_loss = self._loader.dataset, self._passing and self._is_loss(sys._getframe(1))
-        if in_loss or self._is_whole() or self._script.learners == 1 or not hasattr(data, "__len__"):
+        if in_loss or self._script.learners == 1 or not hasattr(data, "__len__") or self._is_whole(of_data=True):
             return data
         return PartOf(data, self._length(len(data), self._got[1]))
 
@@ -189,9 +186,6 @@ class PreparedLoader(LoaderProxy):
         compute averages.
         If the script then makes an optimizer, return the part again, because the script plans its next loop.
         """
-        if self._is_whole():
-            return whole
-        self._gave_share = self._script.learners > 1 and self._is_unproven()
         after_pass = not self._passing and self._optimizers_made == self._script.new_optimizers.count
         return got if got and after_pass else -(-whole // self._script.learners)
 
@@ -200,14 +194,30 @@ class PreparedLoader(LoaderProxy):
         main = self._script.main
         return not (self.trains or self._has_trained or main is self or (main is None and self._number == 1))
 
-    def _is_whole(self) -> bool:
-        """Return whether the last pass had all batches. Before the first pass, guess whether the data are held out."""
-        if self._divided is not None or not self._is_unproven():
+    def _is_whole(self, *, of_data: bool) -> bool:
+        """Return whether the script wants the length of all data, for a loop that only reads. `of_data`: of the data set."""
+        if self.trains or self._script.learners == 1:
             return self._divided is False
-        main = self._script.main
-        if not torch.is_grad_enabled() or (self._script.own_steps and not self._in_training_mode()):
+        code, is_unproven = (frame := lengths.asking_frame()).f_code, self._is_unproven()
+        evaluates = not is_library(frame) and lengths.evaluates(code, torch.is_grad_enabled())
+        if evaluates and (is_unproven or any(_is_wrapped(x, self) for x in lengths.arguments(frame))):
             return True
-        return is_in_order(self._loader) and isinstance(main, PreparedLoader) and not is_in_order(main._loader)
+        if self._divided is False:
+            return is_unproven or not (lengths.trains(code) and self._is_before_loop() and torch.is_grad_enabled())
+        if self._read_in is not None and not self._passing:
+            is_mean = code is self._read_in and lengths.divides(code, frame.f_lasti)
+            return is_mean or (is_unproven and not (self._shuffles() and self._in_training_mode()))
+        if is_unproven and self._divided is None:
+            main = self._script.main
+            is_held_out = is_in_order(self._loader) and isinstance(main, PreparedLoader) and not is_in_order(main._loader)
+            if not torch.is_grad_enabled() or (of_data and is_held_out and not lengths.trains(code)):
+                return True
+        may_evaluate = is_unproven or not self._in_training_mode()
+        self._warnings.gave_share |= may_evaluate and not (is_library(frame) or lengths.trains(code))
+        return False
+
+    def _is_before_loop(self) -> bool:
+        return not self._passing and self._ended_at is not None and self._ended_at.is_ahead()
 
     def __iter__(self) -> LoaderIterator:
         batches = self._batches_for_caller()
@@ -258,7 +268,7 @@ class PreparedLoader(LoaderProxy):
         if not torch.is_grad_enabled():
             self._divided = False
             yield from self._loader
-            self._warn_of_length()
+            self._warnings.after_reading()
             return None
         if self._passing and self._open is not None:  # a loop within the loop, e.g. to show some samples
             self._script.resumption.begin_second_pass()
@@ -296,11 +306,12 @@ class PreparedLoader(LoaderProxy):
                         self._overshoot.check()
                     if not self._script.replaying:
                         position.after_batch(self._number, steps, self._script.own_steps)
-                if not self.trains and self._script.activity == before:  # the script may now divide a sum by the length
-                    former = False, former[1]
-                    self._warn_of_length()
+                if not self.trains and self._script.activity == before:
+                    self._read_in = lengths.asking_frame().f_code
+                    self._warnings.after_reading()
             finally:
-                self._has_trained |= self._script.activity != before
+                if self._script.activity != before:
+                    self._has_trained, self._read_in, self._warnings.gave_share = True, None, False
                 self._script.sources.discard(self)
                 self._optimizers_made = self._script.new_optimizers.count
                 self._passing, self._ended_at, self._ended_steps = False, ScriptPlace(), self._script.optimizer_steps
@@ -310,15 +321,8 @@ class PreparedLoader(LoaderProxy):
 
     def _warn_of_order(self) -> None:
         """Call this after a pass that has only read, if it began with this learner's part."""
-        if not self._told_of_order and not self._shuffles() and self._script.learners > 1:
-            self._told_of_order = True
-            logs.warn(REORDERED)
-
-    def _warn_of_length(self) -> None:
-        """Call this after a pass that has only read."""
-        if self._gave_share and self._is_unproven() and not self._told_of_length:
-            self._told_of_length = True
-            logs.warn(SHORT_LENGTH)
+        if not self._shuffles() and self._script.learners > 1:
+            self._warnings.warn_once(lengths.REORDERED)
 
     def _in_training_mode(self) -> bool:
         return any(model.training for model in self._script.models)

@@ -34,14 +34,15 @@ OWN_EPOCHS = (
 )
 COUNTS_ANEW = (
     "a counter ends the loops of the script or of its library, and this learner was restarted or joined late. Unless the "
-    f"script restores that counter, it may {TOO_LONG}, and repeat its schedule. End the training by `run.step`, or "
-    "start the run with `--epochs`"
+    f"script restores that counter, it may {TOO_LONG}, and repeat its schedule. Let `for batch in loader` end each epoch, "
+    "end the training by `run.step`, or start the run with `--epochs`"
 )
 NOT_MADE_UP = (
     "a fault has set the run back by about {} steps. `break`, `zip` or a counter ends the script's loops, so they did not "
     f"get longer, and the run has had fewer batches than planned. {NOT_TRAINED}. "
     "Let the DataLoader end the loop, or end the training by `run.step`"
 )
+BY_STEP = ". Ignore this warning if `run.step` ends it already"
 TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
     "reads a table at `epoch * len(loader) + i`, read it at `min(run.step, len(table) - 1)` instead"
@@ -122,8 +123,9 @@ class ReturnedBatches:
             self._undone, self._has_repeated = 0, False
 
     def warn_at_exit(self) -> None:
-        if self._has_repeated and not self._script.follows_steps:
-            logs.warn(NOT_MADE_UP.format(self._undone))
+        script = self._script
+        if self._has_repeated and 2 * script.step_reads.count <= script.own_steps:  # otherwise `run.step` ends the loop
+            logs.warn(NOT_MADE_UP.format(self._undone) + (BY_STEP if script.counts_steps else ""))
 
 
 def announce_cap(script: PreparedScript, epoch: int, *, overran: bool) -> None:

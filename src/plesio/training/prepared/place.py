@@ -66,13 +66,13 @@ def loop_counters() -> list[tuple[str, int]]:
     for frame in frames:
         for n, (name, body, unpacks) in reversed(list(enumerate(_loops(frame.f_code)))):
             if frame.f_lasti in body:
-                (several if unpacks else single).append((f"{frame.f_code.co_name} {n} {name}", _variable(frame, name)))
+                (several if unpacks else single).append((f"{frame.f_code.co_name} {n} {name}", variable(frame, name)))
     return _integers(single) or _integers(_epochs(frames)) or _integers(several)
 
 
 def _epochs(frames: list[FrameType]) -> list[tuple[str, Any]]:
-    found = [("epoch", _variable(frame, "epoch")) for frame in frames]
-    return found + [("self.epoch", getattr(_variable(frame, "self"), "__dict__", {}).get("epoch")) for frame in frames]
+    found = [("epoch", variable(frame, "epoch")) for frame in frames]
+    return found + [("self.epoch", getattr(variable(frame, "self"), "__dict__", {}).get("epoch")) for frame in frames]
 
 
 def _integers(found: list[tuple[str, Any]]) -> list[tuple[str, int]]:
@@ -85,7 +85,7 @@ def call_path() -> str:
     They tell the phases of a script apart, if these use the same loop.
     """
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if not is_library(frame)]
-    values = (_variable(frame, name) for frame in frames for name, body, _ in _loops(frame.f_code) if frame.f_lasti in body)
+    values = (variable(frame, name) for frame in frames for name, body, _ in _loops(frame.f_code) if frame.f_lasti in body)
     return f"{crc32(repr([*(x.f_lineno for x in frames), *(x for x in values if type(x) is str)]).encode()):x}"
 
 
@@ -101,7 +101,8 @@ def _loops(code: CodeType) -> list[tuple[str, range, bool]]:
     return found
 
 
-def _variable(frame: FrameType, name: str) -> Any:
+def variable(frame: FrameType, name: str) -> Any:
+    """Return the value of a variable in this frame, or None."""
     variables = frame.f_locals
     value = variables.get(name, frame.f_globals.get(name))
     if type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and frame.f_trace is None:

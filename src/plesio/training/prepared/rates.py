@@ -44,7 +44,8 @@ UNFINISHED = (
 DEVIATES = (
     "this learner was restarted or joined late. Its learning rate is {:.3g}, but the run's was {:.3g} at about this step. "
     "That is right only if your schedule changes here, or if you have edited it. Otherwise the rate depends on steps that "
-    "this learner has not taken. Then compute it from `run.step` in every step, or use one scheduler, such as SequentialLR"
+    "this learner has not taken. If the script loads a checkpoint, load the optimizer's and the scheduler's state, too. "
+    "Otherwise compute the rate from `run.step` in every step, or use one scheduler, such as SequentialLR"
 )
 CHANGE, TOLERANCE, TINY = 1.1, 1.3, 0.03  # see RateCheck; rates below TINY times the highest one are not compared
 NEAR = 16  # steps of one learner

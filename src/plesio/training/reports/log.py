@@ -50,7 +50,7 @@ def identical_updates(learners: Sequence[str]) -> str:
 def other_samples(learners: Sequence[str]) -> str:
     """Return the warning about learners whose data set differs from that of the first learner."""
     return (
-        f"{', '.join(learners)} and the learner that began the run have different samples under the same numbers, so some "
+        f"{', '.join(learners)} and the process that began the run have different samples under the same numbers, so some "
         "data may be trained twice, and some not at all. Held-out data may be trained, too. "
         "Split and shuffle the data with a fixed seed, as in `random_split(data, sizes, torch.Generator().manual_seed(0))`. "
         "Ignore this warning if only random parts of the samples differ, such as negative examples"

@@ -1,1 +1,1 @@
-"""Reads the epochs of a user's sampler from copies of it, so that all learners get the same batches."""
+"""The order and the lengths of a script's data. It reads a sampler from copies, so all learners get the same batches."""
