@@ -48,6 +48,7 @@ class MapStage(msgspec.Struct, frozen=True):
     form: str = "jsonl"
     requires: dict[str, float] = {}
     versions: work.Versions = {}  # of the code that the function has used; grows if it imports more modules later
+    expected: work.Versions = {}  # of this machine's files, also of those that the function may import later
 
 
 class MapCall(msgspec.Struct, frozen=True):
@@ -138,8 +139,8 @@ class TasksInFlight:
         payload = records.pack(stage.form, batch.raws)
         batch.future = self.client.submit(
             work.APPLY[batch.stage], stage.fn, stage.batched, stage.form, call.batch, payload, batch.index(),
-            stage.versions, [call.id, call.queue, self._busy], queue=call.queue, priority=priority, retries=RETRIES,
-            requires=stage.requires,
+            stage.expected | stage.versions, [call.id, call.queue, self._busy], queue=call.queue, priority=priority,
+            retries=RETRIES, requires=stage.requires,
         )  # fmt: skip
         self.batches.append(batch)
 
@@ -152,6 +153,7 @@ class TasksInFlight:
             error, future, batch.future = batch.future.exception(), batch.future, None
             if error is None:
                 *results, versions = future.result()
+                work.pin(dict(self.call.stages[batch.stage].expected), versions)
                 work.pin(self.call.stages[batch.stage].versions, versions)
                 self._add_results(batch, *results)
             else:

@@ -150,7 +150,7 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
     Return the versions of the function's code. If this machine has that code, too, the worker must have the same.
     `waiting`: called repeatedly until the result arrives. Its argument is what `missing_tags` returns.
     """
-    run, own = [call.id, call.queue, busy_maps(client)], versions_here(stage.fn)
+    run, own = [call.id, call.queue, busy_maps(client)], stage.expected
     work.pin(dict(stage.versions), own)
     future = client.submit(work.CHECK, stage.fn, stage.batched, stage.form, run, own, requires=stage.requires)
     try:
@@ -170,7 +170,7 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
         raise UserError(problem)
     if warning:
         say(warning)
-    return own | dict(versions)
+    return dict(versions)
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:
@@ -209,7 +209,10 @@ class _Run:
 
     def checked(self, call: MapCall, pinned: tuple[work.Versions, ...]) -> MapCall:
         """Check the functions, and return the call with the versions of their code. `pinned`: the versions used so far."""
-        stages = [msgspec.structs.replace(stage, versions=pinned[n]) for n, stage in enumerate(call.stages)]
+        stages = [
+            msgspec.structs.replace(stage, versions=pinned[n], expected=versions_here(stage.fn))
+            for n, stage in enumerate(call.stages)
+        ]
         for stage in stages:
             work.pin(stage.versions, check(self.client, call, stage, self.report))
         return msgspec.structs.replace(call, stages=tuple(stages))

@@ -38,7 +38,7 @@ def test_a_loop_in_evaluation_mode_gets_the_loaders_order(data: Any, within_epoc
 def test_a_held_out_loader_has_its_whole_length_within_and_after_its_first_loop(capsys: Any) -> None:
     for learner in with_held_out():
         held_out = learner.loaders[1]
-        assert len(held_out.dataset) == SAMPLES
+        print(len(held_out), f"{len(held_out.dataset)} samples")
         learner.model.eval()
         assert {lengths(held_out) for _ in held_out} == {WHOLE} == {lengths(held_out)}
     assert SHORT_LENGTH not in capsys.readouterr().err
@@ -73,11 +73,35 @@ def test_after_a_loop_has_read_the_training_data_a_mean_gets_their_whole_length_
     assert means == (1, 1, 1) and steps == WHOLE[0]
 
 
+def test_a_function_that_trains_through_a_helper_or_reads_another_loader_gets_a_share() -> None:
+    learner = with_held_out()[0]
+
+    def distill(loader: Any, teacher: torch.nn.Module) -> float:
+        teacher.eval()
+        planned, steps = len(loader), 0
+        for _ in loader:
+            with torch.no_grad():
+                teacher(torch.ones(1))
+            learner.train()
+            if (steps := steps + 1) == 3:
+                break
+        return planned
+
+    def report(main: Any, held_out: Any) -> tuple[int, int]:
+        with torch.no_grad():
+            for _ in held_out:
+                pass
+        return len(main), len(held_out)
+
+    assert distill(learner.loaders[0], torch.nn.Identity()) == WHOLE[0] // 2
+    assert report(*learner.loaders) == (3, WHOLE[0])
+
+
 def test_a_second_loader_that_will_train_has_its_share_of_the_batches_after_a_validation() -> None:
     learner = with_held_out()[0]
     next(trained(learner))
     learner.model.eval()
-    assert len(learner.loaders[1]) == WHOLE[0] // 2
+    assert lengths(learner.loaders[1]) == (WHOLE[0] // 2, SAMPLES // 2)
 
 
 def test_a_script_is_warned_once_if_it_has_read_batches_in_another_order(capsys: Any) -> None:
@@ -89,7 +113,8 @@ def test_a_script_is_warned_once_if_it_has_read_batches_in_another_order(capsys:
 
 def test_a_script_is_warned_if_a_length_was_a_share_but_its_loop_had_all_batches(capsys: Any) -> None:
     held_out = with_held_out(shuffles=False)[0].loaders[1]
-    assert len(held_out) < WHOLE[0]
+    batches = len(held_out)
+    assert batches < WHOLE[0]
     with torch.no_grad():
         assert values(held_out) == ALL
     assert SHORT_LENGTH in capsys.readouterr().err

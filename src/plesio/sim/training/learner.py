@@ -50,7 +50,7 @@ class SimLearner(Process):
         self.upload: tuple[m.StateUpload, Content] | None = None  # the newest upload; sent again on each new connection
         self.units: deque[UnitId] = deque()
         self.done_steps: dict[UnitId, set[int]] = {}  # unfinished unit -> the numbers of its steps that are done
-        self.request = 0
+        self.request = self.granted = 0  # `granted`: how many units the newest grant had
         self.asked: s.AskUnits | None = None  # the unanswered request for units; None: there is none
         self.nothing_left = False  # did the last answer contain no units?
         self.stepping = 0  # number of the running step; 0: none
@@ -235,7 +235,7 @@ class SimLearner(Process):
             return
         self.nothing_left = not message.spans
         if message.spans:
-            self.asked = None
+            self.asked, self.granted = None, sum(span.stop - span.start for span in message.spans)
             self.units.extend(ids_in(message.spans))
 
     def _donate(self, message: e.DonateState) -> None:

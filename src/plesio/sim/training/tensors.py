@@ -28,7 +28,7 @@ from plesio.training.core.arrivals import Advance, LoadVersion
 from plesio.training.core.units import UnitId
 from plesio.training.learner.feedback import UpdateEncoder
 from plesio.training.learner.replica import Replica
-from plesio.training.learner.units import units_ahead
+from plesio.training.learner.units import refill_level, units_ahead
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors.flat import unpack_state
@@ -78,7 +78,7 @@ class TensorLearner(SimLearner):
 
     def _units_wanted(self) -> tuple[int, int]:
         ahead = units_ahead(self.arrivals.strategy(), self.steps_per_unit)
-        return ahead, ahead // 2
+        return ahead, refill_level(ahead, self.granted, self.arrivals.speed(self.step_s))
 
     def _train(self, unit: UnitId, step: int) -> float | None:
         return self.script.train(self.replica.models, self.replica.optimizers.optimizers, unit)

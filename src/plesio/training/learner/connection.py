@@ -278,7 +278,7 @@ class LearnerConnection:
         bulk = self._bulk
         connection = keep_connected(
             *self._synchronizer, self.token, "learner", bulk.on_connected, bulk.on_frame, "bulk", bulk.on_lost, self.tls,
-            ticket=lambda: self._bulk_ticket, accepted=True, say=logs.warn,
+            ticket=lambda: self._bulk_ticket, accepted=not self.identity.ticket, say=logs.warn,
         )  # fmt: skip
         self._bulk_task = asyncio.create_task(connection)
         self._bulk_task.add_done_callback(self._on_bulk_ended)

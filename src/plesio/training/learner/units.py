@@ -20,6 +20,14 @@ def units_ahead(strategy: Strategy, steps: int) -> int:
     return max(MIN_UNITS, -(-2 * every // steps))
 
 
+def refill_level(wanted: int, granted: int, speed: float) -> int:
+    """Return with how many waiting units a learner asks for `wanted` more. `granted`: the size of its newest grant.
+
+    A slow learner first uses half of that grant. Otherwise it would collect many small grants near an epoch's end.
+    """
+    return (min(wanted, granted) if speed < SLOW_SPEED else wanted) // 2
+
+
 class LeasedUnits:
     """The learner's units and its open request for more. Owned by the main thread."""
 
@@ -47,9 +55,9 @@ class LeasedUnits:
         return len(self.waiting) + (self.open_request is not None and not self.none_free)
 
     def runs_low(self, wanted: int, speed: float) -> bool:
-        """Return whether to request `wanted` units. A slow learner first uses half of its last grant, however small."""
-        enough = min(wanted, self._granted) if speed < SLOW_SPEED else wanted
-        return len(self.waiting) <= enough // 2 and self.open_request is None and self.over is None
+        """Return whether to request `wanted` units now. `speed`: relative to the fastest learner."""
+        is_low = len(self.waiting) <= refill_level(wanted, self._granted, speed)
+        return is_low and self.open_request is None and self.over is None
 
     def request(self, name: str, generation: int, count: int, dataset: Dataset, until_epoch: int | None) -> s.AskUnits:
         """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, RandomSampler
 from plesio.training.learner.position import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
-from plesio.training.prepared.order import BatchOrder, is_in_order
+from plesio.training.prepared.order import BatchOrder
 from plesio.training.prepared.overruns import ScheduleOvershoot
 from plesio.training.prepared.place import ScriptPlace, is_library
 from plesio.training.prepared.sampling import lengths
@@ -134,7 +134,7 @@ class PreparedLoader(LoaderProxy):
             return self._share
         if not is_library(caller):
             self._script.step_reads.on_length((caller.f_code, caller.f_lineno), self._script.own_steps)
-        if self._is_whole(of_data=False):
+        if self._is_whole():
             return len(self._loader)
         return self._length(len(self._loader), 0 if self._script.equal_parts or self._is_before_loop() else self._got[0])
 
@@ -160,7 +160,7 @@ class PreparedLoader(LoaderProxy):
     def dataset(self) -> Any:
         """The data, but with the length of this learner's part. A loss, such as an ELBO, gets the whole length."""
         data, in_loss = self._loader.dataset, self._passing and self._is_loss(sys._getframe(1))
-        if in_loss or self._script.learners == 1 or not hasattr(data, "__len__") or self._is_whole(of_data=True):
+        if in_loss or self._script.learners == 1 or not hasattr(data, "__len__") or self._is_whole():
             return data
         return PartOf(data, self._length(len(data), self._got[1]))
 
@@ -194,26 +194,22 @@ class PreparedLoader(LoaderProxy):
         main = self._script.main
         return not (self.trains or self._has_trained or main is self or (main is None and self._number == 1))
 
-    def _is_whole(self, *, of_data: bool) -> bool:
-        """Return whether the script wants the length of all data, for a loop that only reads. `of_data`: of the data set."""
+    def _is_whole(self) -> bool:
+        """Return whether the script wants the length of all data, for a loop that only reads."""
         if self.trains or self._script.learners == 1:
             return self._divided is False
         code, is_unproven = (frame := lengths.asking_frame()).f_code, self._is_unproven()
-        evaluates = not is_library(frame) and lengths.evaluates(code, torch.is_grad_enabled())
-        if evaluates and (is_unproven or any(_is_wrapped(x, self) for x in lengths.arguments(frame))):
+        if not is_library(frame) and any(_is_wrapped(x, self) for x in lengths.evaluated(frame, self._in_training_mode())):
             return True
         if self._divided is False:
             return is_unproven or not (lengths.trains(code) and self._is_before_loop() and torch.is_grad_enabled())
         if self._read_in is not None and not self._passing:
             is_mean = code is self._read_in and lengths.divides(code, frame.f_lasti)
             return is_mean or (is_unproven and not (self._shuffles() and self._in_training_mode()))
-        if is_unproven and self._divided is None:
-            main = self._script.main
-            is_held_out = is_in_order(self._loader) and isinstance(main, PreparedLoader) and not is_in_order(main._loader)
-            if not torch.is_grad_enabled() or (of_data and is_held_out and not lengths.trains(code)):
-                return True
-        may_evaluate = is_unproven or not self._in_training_mode()
-        self._warnings.gave_share |= may_evaluate and not (is_library(frame) or lengths.trains(code))
+        if is_unproven and self._divided is None and not torch.is_grad_enabled():
+            return True
+        is_harmless = is_library(frame) or lengths.trains(code) or lengths.is_only_shown(code, frame.f_lasti)
+        self._warnings.gave_share |= not is_harmless and (is_unproven or not self._in_training_mode())
         return False
 
     def _is_before_loop(self) -> bool:

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import dis
 import functools
+import itertools
 import re
 import sys
 from types import CodeType, FrameType
+
+import torch
 
 from plesio.processes import logs
 from plesio.training.prepared.place import variable
@@ -23,8 +26,10 @@ SHORT_LENGTH = (
     "all samples without training. If a mean divides by that length, it is too high; ask for the length after the loop, "
     "or evaluate on a DataLoader that run.prepare(...) has not got"
 )
-PLANS = re.compile(r"backward|^step$|optim|sched|LR|^train.|^fit$")  # names in a function that trains, or prepares that
-EVALUATES = frozenset({"eval", "no_grad", "inference_mode"})
+# Names in a function that trains, or prepares that.
+PLANS = re.compile(r"backward|^step$|optim|sched|LR|^_?train(?!$|ing$)|_train$|^fit$")
+NO_GRADIENTS = frozenset({"no_grad", "inference_mode"})
+VARIABLES = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL")
 
 
 class ReadingWarnings:
@@ -57,21 +62,41 @@ def trains(code: CodeType) -> bool:
     return code.co_name != "<module>" and "backward" in code.co_names
 
 
+def evaluated(frame: FrameType, in_training_mode: bool) -> list[object]:
+    """Return the values of the variables over which this function loops only to evaluate; [] if it has no such loop."""
+    return [variable(frame, name) for name in _evaluated(frame.f_code, torch.is_grad_enabled(), in_training_mode)]
+
+
 @functools.lru_cache(maxsize=256)
-def evaluates(code: CodeType, has_gradients: bool) -> bool:
-    """Return whether this is a function with a loop that evaluates, and with no sign of training."""
+def _evaluated(code: CodeType, has_gradients: bool, in_training_mode: bool) -> tuple[str, ...]:
     if code.co_name == "<module>" or any(map(PLANS.search, code.co_names)):
-        return False
-    steps = list(dis.get_instructions(code))
-    if any(x.opname == "LOAD_GLOBAL" and x.argval == "train" for x in steps):
-        return False
-    return any(x.opname == "FOR_ITER" for x in steps) and not (has_gradients and EVALUATES.isdisjoint(code.co_names))
+        return ()
+    steps, found = [x for x in dis.get_instructions(code) if x.opname != "EXTENDED_ARG"], list[str]()
+    for at, (head, loop) in enumerate(itertools.pairwise(steps)):
+        if loop.opname != "FOR_ITER":
+            continue
+        before = {x.argval for x in steps[:at] if x.opname.startswith("LOAD_") and x.opname != "LOAD_CONST"}
+        if "train" in before:
+            break
+        is_inside = not (in_training_mode or NO_GRADIENTS.isdisjoint(code.co_names))
+        if not has_gradients or before & NO_GRADIENTS or is_inside:
+            header = (x for x in steps[:at] if _line(x) >= _line(head))
+            found += (x.argval for x in header if x.opname.startswith(VARIABLES) and isinstance(x.argval, str))
+    return tuple(found)
 
 
-def arguments(frame: FrameType) -> list[object]:
-    """Return the present values of a function's parameters."""
-    code = frame.f_code
-    return [variable(frame, name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]
+def _line(step: dis.Instruction) -> int:
+    return (step.positions and step.positions.lineno) or 0
+
+
+@functools.lru_cache(maxsize=256)
+def is_only_shown(code: CodeType, offset: int) -> bool:
+    """Return whether the statement at `offset` neither stores nor divides, as in `print(len(loader))`."""
+    for step in (x for x in dis.get_instructions(code) if x.offset > offset):
+        is_division = step.opname == "BINARY_OP" and step.argrepr.startswith("/")
+        if is_division or step.opname.startswith(("POP_TOP", "STORE_", "RETURN_", "FOR_ITER")):
+            return step.opname == "POP_TOP"
+    return False
 
 
 @functools.lru_cache(maxsize=256)
