@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from plesio.training.prepared.sampling.lengths import REORDERED, SHORT_LENGTH
+from plesio.training.prepared.split import NOT_HELD_OUT
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Learner, learners, numbers, trained, values
 from tests.unit.training.test_split_loader import Stream, restored_constructors  # noqa: F401
 
@@ -120,9 +122,21 @@ def test_a_script_is_warned_if_a_length_was_a_share_but_its_loop_had_all_batches
     assert SHORT_LENGTH in capsys.readouterr().err
 
 
-def test_a_loader_that_seems_held_out_but_trains_loses_no_batch_and_repeats_only_its_first_one() -> None:
+def test_a_loader_that_seems_held_out_but_trains_loses_no_batch_and_repeats_only_its_first_one(capsys: Any) -> None:
     both = with_held_out()
     for learner in both:
         learner.model.eval()
     first, second = (sorted(value for learner in both for value in trained(learner, 1)) for _ in range(2))
     assert first == sorted(ALL + ALL[:BATCH] * len(both)) and second == ALL
+    assert capsys.readouterr().err.count(NOT_HELD_OUT) == len(both)
+
+
+def test_an_iterator_of_held_out_data_that_is_kept_during_the_training_causes_no_warning(capsys: Any) -> None:
+    learner = with_held_out()[0]
+    kept, epoch = iter(learner.loaders[1]), trained(learner)
+    for _ in range(3):
+        learner.model.eval()
+        next(kept)
+        learner.model.train()
+        list(islice(epoch, BATCH))
+    assert NOT_HELD_OUT not in capsys.readouterr().err

@@ -199,7 +199,10 @@ class PreparedLoader(LoaderProxy):
         if self.trains or self._script.learners == 1:
             return self._divided is False
         code, is_unproven = (frame := lengths.asking_frame()).f_code, self._is_unproven()
-        if not is_library(frame) and any(_is_wrapped(x, self) for x in lengths.evaluated(frame, self._in_training_mode())):
+        read = [] if is_library(frame) else lengths.evaluated(frame, self._in_training_mode())
+        if is_unproven and not (is_library(frame) or self._in_training_mode()):
+            read += lengths.evaluated_next(frame)
+        if any(_is_wrapped(x, self) for x in read):
             return True
         if self._divided is False:
             return is_unproven or not (lengths.trains(code) and self._is_before_loop() and torch.is_grad_enabled())

@@ -49,6 +49,11 @@ IGNORES_EPOCHS = (
     "`--epochs` does not end this run, because the run cannot count the epochs of a stream. Let the script end the "
     "training, or use `--until-tokens`"
 )
+NOT_HELD_OUT = (
+    "plesio has taken a further DataLoader for held-out data, but the script computes gradients while it reads that one. "
+    "So each learner has got its first batch once more, and gets only a part of the others. To train on it, call "
+    "`model.train()` before its loop. To evaluate on it, use a DataLoader that run.prepare(...) has not got"
+)
 BREAKS = (
     "the script leaves its loop before its DataLoader ends, so this restarted learner cannot tell which epochs are over. It "
     f"may {TOO_LONG}. Let the data set end each epoch, or end the training by `run.step`"
@@ -119,11 +124,13 @@ class SplitLoader(PreparedLoader):
         if script.passes == 1 or is_for_loop():  # in each worker, a part can have one batch more than another part
             script.position.slack += max(1, self._loader.num_workers)
         if self._probably_reads():
-            self._divided = False
+            self._divided, batches = False, script.own_batches
             for batch in self._loader:
                 yield batch
                 if script.activity != before:
                     self._divided = True
+                    if script.own_batches == batches:  # otherwise it has only kept this iterator during its training
+                        self._warnings.warn_once(NOT_HELD_OUT)
                     break
             else:
                 return

@@ -10,6 +10,7 @@ import functools
 import itertools
 import re
 import sys
+from collections.abc import Iterable
 from types import CodeType, FrameType
 
 import torch
@@ -29,7 +30,7 @@ SHORT_LENGTH = (
 # Names in a function that trains, or prepares that.
 PLANS = re.compile(r"backward|^step$|optim|sched|LR|^_?train(?!$|ing$)|_train$|^fit$")
 NO_GRADIENTS = frozenset({"no_grad", "inference_mode"})
-VARIABLES = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL")
+VARIABLES = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
 
 
 class ReadingWarnings:
@@ -75,14 +76,39 @@ def _evaluated(code: CodeType, has_gradients: bool, in_training_mode: bool) -> t
     for at, (head, loop) in enumerate(itertools.pairwise(steps)):
         if loop.opname != "FOR_ITER":
             continue
-        before = {x.argval for x in steps[:at] if x.opname.startswith("LOAD_") and x.opname != "LOAD_CONST"}
-        if "train" in before:
+        if "train" in (before := _names(steps[:at])):
             break
         is_inside = not (in_training_mode or NO_GRADIENTS.isdisjoint(code.co_names))
         if not has_gradients or before & NO_GRADIENTS or is_inside:
-            header = (x for x in steps[:at] if _line(x) >= _line(head))
-            found += (x.argval for x in header if x.opname.startswith(VARIABLES) and isinstance(x.argval, str))
+            found += _header(steps[:at], head)
     return tuple(found)
+
+
+def evaluated_next(frame: FrameType) -> list[object]:
+    """Return the values of the variables over which the frame's next loop runs, if that loop only evaluates."""
+    return [variable(frame, name) for name in _evaluated_next(frame.f_code, frame.f_lasti)]
+
+
+@functools.lru_cache(maxsize=256)
+def _evaluated_next(code: CodeType, offset: int) -> tuple[str, ...]:
+    steps = [x for x in dis.get_instructions(code) if x.offset > offset and x.opname != "EXTENDED_ARG"]
+    for at, (head, loop) in enumerate(itertools.pairwise(steps)):
+        if loop.opname == "FOR_ITER":
+            names = _names(x for x in steps if x.offset < loop.argval)  # up to the loop's end
+            evaluates = names & NO_GRADIENTS and "train" not in names and not any(map(PLANS.search, names))
+            return _header(steps[:at], head) if evaluates else ()
+    return ()
+
+
+def _names(steps: Iterable[dis.Instruction]) -> set[str]:
+    """Return the global names and the attributes that these instructions read."""
+    return {x.argval for x in steps if x.opcode in dis.hasname and x.opname.startswith("LOAD_")}
+
+
+def _header(before: list[dis.Instruction], head: dis.Instruction) -> tuple[str, ...]:
+    """Return the variables in the header of a `for` statement. `head`: its last instruction, which follows `before`."""
+    found = (x for x in before if _line(x) >= _line(head) and x.opname.startswith(VARIABLES))
+    return tuple(x.argval for x in found if isinstance(x.argval, str))
 
 
 def _line(step: dis.Instruction) -> int:
