@@ -1,7 +1,8 @@
 # run: plesio run --learners 2 FILE
 # prints: epoch 0: accuracy 1.0, in order: True
 # prints: epoch 1: accuracy 1.0, in order: True
-# never: warning
+# never: not in the DataLoader's order
+# never: one learner's share
 """As in transformers' examples: the held-out loader is prepared, `no_grad` is inside its loop, and positions matter."""
 
 import torch

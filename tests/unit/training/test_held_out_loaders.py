@@ -116,6 +116,7 @@ def test_a_script_is_warned_once_if_it_has_read_batches_in_another_order(capsys:
 def test_a_script_is_warned_if_a_length_was_a_share_but_its_loop_had_all_batches(capsys: Any) -> None:
     held_out = with_held_out(shuffles=False)[0].loaders[1]
     batches = len(held_out)
+    torch.ones((), requires_grad=True).backward()  # as in a `main` that both trains and evaluates
     assert batches < WHOLE[0]
     with torch.no_grad():
         assert values(held_out) == ALL

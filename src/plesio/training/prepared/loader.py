@@ -211,8 +211,8 @@ class PreparedLoader(LoaderProxy):
             return is_mean or (is_unproven and not (self._shuffles() and self._in_training_mode()))
         if is_unproven and self._divided is None and not torch.is_grad_enabled():
             return True
-        is_harmless = is_library(frame) or lengths.trains(code) or lengths.is_only_shown(code, frame.f_lasti)
-        self._warnings.gave_share |= not is_harmless and (is_unproven or not self._in_training_mode())
+        may_evaluate = is_unproven or not (self._in_training_mode() or lengths.trains(code))
+        self._warnings.gave_share |= may_evaluate and not (is_library(frame) or lengths.is_only_shown(code, frame.f_lasti))
         return False
 
     def _is_before_loop(self) -> bool:
