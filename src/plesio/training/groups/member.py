@@ -140,6 +140,9 @@ class GroupEngine(LearnerEngine):
 
         self._unchecked = CHECKED_BATCHES if self.data_part[1] == 1 else 0
 
+    def _speed(self) -> float:
+        return 1.0  # each rank measures another time, but all must request units at the same step
+
     def check_batch(self, batch: Any) -> None:
         if self._unchecked:
             equal = all_equal(self.ranks.gather("batch", batch_checksum(batch)))

@@ -176,8 +176,11 @@ class LearnerEngine:
     def _request_ahead(self, dataset: Dataset, steps: int, until_epoch: int | None) -> None:
         """Request units before the learner needs them, so that it can continue for a while without the coordinator."""
         ahead = units_ahead(self.arrivals.strategy(), steps)
-        if self.participant.units.runs_low(ahead, self.arrivals.speed(self.meter.step_s)):
+        if self.participant.units.runs_low(ahead, self._speed()):
             self.participant.request_units(dataset, ahead, until_epoch)
+
+    def _speed(self) -> float:
+        return self.arrivals.speed(self.meter.step_s)
 
     def _contains_all(self) -> bool:
         """Return whether the learner's base was trained on all units up to the epoch that the learner requested."""
