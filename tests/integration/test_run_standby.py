@@ -37,6 +37,7 @@ from plesio.training.learner.connection import LearnerConnection, LearnerIdentit
 from plesio.training.learner.meter import Meter
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.reports.events import read_events
+from plesio.training.reports.files import replace
 from plesio.training.reports.history import fold
 from plesio.training.strategies.text import parse
 from plesio.wire import channel as wire
@@ -126,8 +127,9 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     resume = f"resume shared/two --runs c --store {postgres.url}"
     assert "is still running" in typed_in(tmp_path, *resume.split(), code=2)
 
-    spec = tmp_path / "shared/two/run.json"
-    spec.write_text(json.dumps(json.loads(spec.read_text()) | {"used_tls": True}))
+    spec = tmp_path / "runs/two/run.json"  # not the shared file, because the leader's next upload would replace it
+    replace(spec, json.dumps(json.loads(spec.read_text()) | {"used_tls": True}).encode())
+    wait_for(lambda: json.loads((tmp_path / "shared/two/run.json").read_text()).get("used_tls"), "the upload", WAIT_S)
     standby = start("standby", f"run --standby --listen 127.0.0.1:{free_port()} {options}")
     says(standby, "this run has used --tls before")
     wait_for(lambda: len({event["name"] for event in events.of("MemberJoined")}) == 2, "the standby trains", WAIT_S)
