@@ -96,6 +96,13 @@ def test_a_fragment_synchronizer_may_die_before_the_run_has_a_model(tmp_path: Pa
 
 
 @slow
+def test_ranks_that_measure_different_speeds_stay_in_step(tmp_path: Path) -> None:
+    options = "--learners 1 --ranks 2 --strategy 'localsgd(every=40)' --start-rounds 0 --codec none"
+    run(tmp_path, f"run --name r {options} {SCRIPT} fsdp --mistake speeds")
+    assert_as_alone(tmp_path, "alone")
+
+
+@slow
 def test_a_script_that_does_not_divide_its_model_gets_a_warning(tmp_path: Path) -> None:
     assert "all ranks do the same work" in run(tmp_path, f"run --name r --learners 1 --ranks 2 {SCRIPT} alone")
 

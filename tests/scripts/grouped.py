@@ -106,6 +106,8 @@ def ends_before(epoch: int) -> bool:
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 evaluate = None if args.form == "torch-pipeline" else held_out
 model, optimizer, loader = run.prepare(model, optimizer, loader, evaluate=evaluate)
+if args.mistake == "speeds":  # a busy machine causes this at random
+    type(run._engine.arrivals).speed = lambda *_: 0.1**run.rank
 for epoch in range(args.epochs):
     if args.epochs > 100:  # the test says when to end; all ranks must see that in the same epoch
         dist.broadcast(enough := torch.tensor(ends_before(epoch)), 0, group=run.group)

@@ -45,7 +45,10 @@ def read_url(url: str) -> Any:
 
 
 class RabbitIngress:
-    """Consumes one queue until `stopping` is set. It must outlive its client, or the pool would forget keys early."""
+    """Consumes one queue until `stopping` is set.
+
+    Keep it until its client is closed. It holds the tasks' futures, and the pool forgets a task's key with its future.
+    """
 
     def __init__(self, route: IngressRoute, parameters: Any, say: Callable[[str], None]) -> None:
         self.route = route

@@ -1,1 +1,1 @@
-"""Lets other libraries take part in a run, or use a pool. Each module needs the library with the same name."""
+"""Lets other libraries take part in a run, or use a pool. Each module needs the library that its name begins with."""

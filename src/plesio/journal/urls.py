@@ -113,7 +113,8 @@ def url_of(folder: Path) -> str:
     except (FileNotFoundError, NotADirectoryError):
         return ""
     except OSError as error:
-        raise UserError(f"cannot read {folder / POINTER}: {error.strerror}; run the command as its owner") from error
+        advice = "run the command as its owner" if isinstance(error, PermissionError) else "it must be a file with a URL"
+        raise UserError(f"cannot read {folder / POINTER}: {error.strerror}; {advice}") from error
 
 
 def remember_store(folder: Path, url: str, name: str) -> None:

@@ -242,7 +242,7 @@ class PoolCoordinator:
             await self._handle_next()
 
     def _end_batch(self, channel: wire.Channel) -> None:
-        """Begin a new batch with a message of this channel. The channel is no longer muted after the earlier batches."""
+        """Queue the inbox as a finished batch, and empty it. If `channel` is muted, it is unmuted after that batch."""
         self.earlier.append((self.inbox, channel))
         self.inbox, self.inbox_bytes = [], 0
 

@@ -21,7 +21,7 @@ def _is_stuck(state: PoolState, waiter: Waiter, owner: Owner) -> bool:
 
 
 def explain_deadlock(state: PoolState, id: int, owner: Owner) -> str:
-    """Return why a task cannot end while `owner` keeps its locks. Return '' unless that is certain."""
+    """Return an explanation if the task certainly cannot end until `owner` releases a lock. Otherwise return ''."""
     records = state.durable.tasks.records
     stuck = {waiter.task: waiter for waiter in state.volatile.waits.by_owner.values() if _is_stuck(state, waiter, owner)}
     pending, seen = [id] if stuck else [], {id}

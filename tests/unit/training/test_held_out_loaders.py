@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from itertools import islice
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from plesio.training.prepared.sampling.lengths import REORDERED, SHORT_LENGTH
+from plesio.training.launch.supervisor import Supervisor
+from plesio.training.prepared.sampling.lengths import REORDERED, SHORT_LENGTH, WHOLE_SIZE
 from plesio.training.prepared.split import NOT_HELD_OUT
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Learner, learners, numbers, trained, values
 from tests.unit.training.test_split_loader import Stream, restored_constructors  # noqa: F401
@@ -103,7 +105,29 @@ def test_a_second_loader_that_will_train_has_its_share_of_the_batches_after_a_va
     learner = with_held_out()[0]
     next(trained(learner))
     learner.model.eval()
-    assert lengths(learner.loaders[1]) == (WHOLE[0] // 2, SAMPLES // 2)
+    assert len(learner.loaders[1]) == WHOLE[0] // 2
+
+
+def test_a_held_out_loaders_size_may_be_stored_before_the_training(capsys: Any) -> None:
+    learner = with_held_out()[0]
+    size = len(learner.loaders[1].dataset)
+    next(trained(learner))
+    with torch.no_grad():
+        assert len(values(learner.loaders[1])) == size
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("stores", [False, True])
+def test_a_script_is_warned_if_it_stores_the_whole_size_but_trains_on_a_share(stores: bool, capsys: Any) -> None:
+    learner = with_held_out()[0]
+    second = learner.loaders[1]
+    tensors = second.dataset.tensors
+    print(len(second.dataset), len(tensors))
+    if stores:
+        size = len(second.dataset)
+        assert size == SAMPLES
+    assert len(list(trained(learner, 1))) == len(second.dataset) == SAMPLES // 2
+    assert (WHOLE_SIZE in capsys.readouterr().err) == stores
 
 
 def test_a_script_is_warned_once_if_it_has_read_batches_in_another_order(capsys: Any) -> None:
@@ -121,6 +145,8 @@ def test_a_script_is_warned_if_a_length_was_a_share_but_its_loop_had_all_batches
     with torch.no_grad():
         assert values(held_out) == ALL
     assert SHORT_LENGTH in capsys.readouterr().err
+    command: Any = SimpleNamespace(learners=[SimpleNamespace(name="learner-0", warnings=[SHORT_LENGTH])])
+    assert Supervisor.lasting_warnings(command) == [SHORT_LENGTH], "the run's summary repeats it"
 
 
 def test_a_loader_that_seems_held_out_but_trains_loses_no_batch_and_repeats_only_its_first_one(capsys: Any) -> None:

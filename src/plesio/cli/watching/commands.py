@@ -51,7 +51,7 @@ def log(
 
 
 def report(folder: Annotated[str, typer.Argument(help="Folder or URL of the run.")]) -> None:
-    """Write summary.json, trace.json and report.html of a run again. For a URL, they go to a temporary folder."""
+    """Rebuild a run's summary.json, trace.json and report.html. For a URL, write them to a temporary folder."""
     from plesio.training.remote.commands import fetch_history
     from plesio.training.reports.report import write_results
 

@@ -172,7 +172,7 @@ class TaskTable:
     def room(self, name: str, depth: int = 0) -> int:
         """Return how many more tasks of this `Recipe.depth` a queue can take. Does not create the queue.
 
-        Ready tasks of a lower depth do not count. Otherwise they could fill the queue while all slots wait for children.
+        Ready tasks with fewer ancestors do not count. If they filled the queue, running tasks could not submit children.
         """
         if (queue := self.queues.get(name)) is None:
             return QueueSettings().capacity

@@ -94,7 +94,7 @@ class Supervisor(ProcessGroup):
         marks = (
             "run.first", m.NOT_IN_MODEL, m.NOT_TRAINED, m.WRONG_EPSILON, m.OTHER_COPY, m.MODELS_DIFFER, m.TOO_EARLY,
             m.TRAINS_REST, m.TRAINED_TWICE, m.TOO_LONG, m.WRONG_SCORES, m.LOST_CHANGE, m.ENDED_IN_REPLAY, *m.WRONG_RATE,
-            m.WRONG_SAMPLES,
+            m.WRONG_SAMPLES, m.WRONG_MEAN,
         )  # fmt: skip
         senders = dict[str, list[str]]()
         for child in self.learners:

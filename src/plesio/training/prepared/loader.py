@@ -160,9 +160,12 @@ class PreparedLoader(LoaderProxy):
     def dataset(self) -> Any:
         """The data, but with the length of this learner's part. A loss, such as an ELBO, gets the whole length."""
         data, in_loss = self._loader.dataset, self._passing and self._is_loss(sys._getframe(1))
-        if in_loss or self._script.learners == 1 or not hasattr(data, "__len__") or self._is_whole():
+        if in_loss or self._script.learners == 1 or not hasattr(data, "__len__"):
             return data
-        return PartOf(data, self._length(len(data), self._got[1]))
+        if self._is_unproven() and not (self._passing or self._shuffles()):  # probably held-out data
+            self._warnings.gave_whole |= lengths.is_size_kept(sys._getframe(1))
+            return data
+        return data if self._is_whole() else PartOf(data, self._length(len(data), self._got[1]))
 
     def _is_loss(self, caller: FrameType) -> bool:
         """Return whether this line of a loop can compute a loss. With accumulation, most batches have no step.
@@ -310,7 +313,8 @@ class PreparedLoader(LoaderProxy):
                     self._warnings.after_reading()
             finally:
                 if self._script.activity != before:
-                    self._has_trained, self._read_in, self._warnings.gave_share = True, None, False
+                    self._has_trained, self._read_in = True, None
+                    self._warnings.after_training()
                 self._script.sources.discard(self)
                 self._optimizers_made = self._script.new_optimizers.count
                 self._passing, self._ended_at, self._ended_steps = False, ScriptPlace(), self._script.optimizer_steps

@@ -16,7 +16,8 @@ from types import CodeType, FrameType
 import torch
 
 from plesio.processes import logs
-from plesio.training.prepared.place import variable
+from plesio.training.prepared.place import is_library, variable
+from plesio.training.protocol import WRONG_MEAN
 
 REORDERED = (
     "a loop has read a prepared DataLoader without training. plesio had expected it to train, so the loop got all samples, "
@@ -24,8 +25,13 @@ REORDERED = (
 )
 SHORT_LENGTH = (
     "the script has got one learner's share as the length of a prepared DataLoader or of its data set. Then a loop has read "
-    "all samples without training. If a mean divides by that length, it is too high; ask for the length after the loop, "
+    f"all samples without training. If a mean divides by that length, {WRONG_MEAN}; ask for the length after the loop, "
     "or evaluate on a DataLoader that run.prepare(...) has not got"
+)
+WHOLE_SIZE = (
+    "the script has got the size of all data as `len(loader.dataset)`, because that further DataLoader does not shuffle and "
+    "looked like held-out data. But each learner trains only on a share of it. If a schedule or a mean uses that size, "
+    "compute it from `len(loader)` instead"
 )
 # Names in a function that trains, or prepares that.
 PLANS = re.compile(r"backward|^step$|optim|sched|LR|^_?train(?!$|ing$)|_train$|^fit$")
@@ -34,11 +40,17 @@ VARIABLES = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
 
 
 class ReadingWarnings:
-    """Warns once of each way in which a loop that only reads may have been misled. Owned by its loader."""
+    """Warns once of each way in which a wrong guess about a loop may have misled the script. Owned by its loader."""
 
     def __init__(self) -> None:
         self.gave_share = False  # whether the script has got a share as the length, perhaps in order to evaluate
+        self.gave_whole = False  # whether it has got the size of all data, because the loader looked held out
         self._told: set[str] = set()
+
+    def after_training(self) -> None:
+        self.gave_share = False
+        if self.gave_whole:
+            self.warn_once(WHOLE_SIZE)
 
     def after_reading(self) -> None:
         if self.gave_share:
@@ -113,6 +125,17 @@ def _header(before: list[dis.Instruction], head: dis.Instruction) -> tuple[str, 
 
 def _line(step: dis.Instruction) -> int:
     return (step.positions and step.positions.lineno) or 0
+
+
+def is_size_kept(frame: FrameType) -> bool:
+    """Return whether a script reads this attribute as in `size = len(loader.dataset)`."""
+    return not is_library(frame) and _is_size_kept(frame.f_code, frame.f_lasti)
+
+
+@functools.lru_cache(maxsize=256)
+def _is_size_kept(code: CodeType, offset: int) -> bool:
+    following = next(x for x in dis.get_instructions(code) if x.offset > offset)
+    return following.opname in ("PRECALL", "CALL") and "len" in code.co_names and not is_only_shown(code, offset)
 
 
 @functools.lru_cache(maxsize=256)
