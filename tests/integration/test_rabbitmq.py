@@ -48,6 +48,8 @@ def work(value):
         os._exit(1)
     if value == "trace":
         return trace.get_current_span().get_span_context().trace_id
+    if value == "escaped":
+        return "\\x7f" * (12 << 20)
     return "x" * (17 << 20) if value == "large" else value
 """
 
@@ -162,6 +164,7 @@ def test_a_publisher_cannot_choose_functions_or_queues_or_stop_the_ingress(pool:
         "garbage": (b"\xff{", odd, "invalid"), "deep": ("[" * 100_000, {}, "invalid"), "huge": ("9" * 30, {}, "invalid"),
         "elsewhere": ("1", {"reply_to": "private"}, "invalid"), None: ("1", {}, "invalid"),
         "raise": ('"raise"', {}, "raised"), "crash": ('"crash"', {}, "crashed"), "large": ('"large"', {}, "unsendable"),
+        "escaped": ('"escaped"', {}, "unsendable"),
     }  # fmt: skip
     broker.publish("hostile", [(body, {"message_id": id, **more}) for id, (body, more, _) in failing.items()])
     with ingress(pool, broker, "hostile jobs:work --reply-to 'mine.*' --window 1") as running:
@@ -198,6 +201,29 @@ def test_a_body_above_the_limit_of_pika_fails_only_its_own_message(pool: Path, b
         stop(running)
     assert replies["0"] == {"result": 0} and "larger than 16 MiB" in replies["huge"]["error"]["message"]
     assert broker.state("huge.failed")[0] == 1
+
+
+class FalseFlags(pika.BasicProperties):  # type: ignore[misc]
+    """Announces a second word of flags. The broker ignores that bit, and pika does not."""
+
+    def encode(self) -> list[bytes]:
+        flags, *rest = super().encode()
+        return [flags[:1] + bytes([flags[1] | 1]), *rest]
+
+
+def test_properties_that_pika_cannot_read_fail_only_their_own_message(pool: Path, broker: Broker) -> None:
+    broker.declare("damaged")
+    with broker.channel() as channel:
+        channel.confirm_delivery()
+        channel.basic_publish("", "damaged", "1", FalseFlags(message_id="m", delivery_mode=2))
+    broker.publish("damaged", numbered(1))
+    with ingress(pool, broker, "damaged jobs:work") as running:
+        wait_for(lambda: broker.state("damaged.replies")[0] == 2 or "connection lost" in running.text(), "both are answered")
+        assert "connection lost" not in running.text()
+        replies = by_id(broker.take("damaged.replies", 2))
+        stop(running)
+    assert replies["0"] == {"result": 0} and "properties are damaged" in replies[None]["error"]["message"]
+    assert [body for _, body in broker.take("damaged.failed", 1)] == [b"1"]
 
 
 class RepeatedHeader(dict[str, Any]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import time
 from collections import deque
@@ -15,7 +14,7 @@ from pika.adapters.utils.connection_workflow import AMQPConnectorException
 from plesio.errors import AccessRefused, UserError
 from plesio.ingress.consumer import AmqpConsumer
 from plesio.ingress.refusals import BrokerRefusals
-from plesio.ingress.route import IngressRoute
+from plesio.ingress.route import UNREADABLE, IngressRoute
 from plesio.pool.client import Client, Future
 
 KEPT = 20_000  # the pool remembers the keys of this many acked messages, because a broker that crashes can forget acks
@@ -44,6 +43,17 @@ def read_url(url: str) -> Any:
     )
 
 
+class TolerantProperties(pika.BasicProperties):
+    """Marks properties that pika cannot read. pika would close the connection, and get the message again for ever."""
+
+    def decode(self, encoded: bytes, offset: int = 0) -> Any:
+        try:
+            return super().decode(encoded, offset)
+        except Exception:  # pika raises many kinds of errors here
+            vars(self).update(vars(pika.BasicProperties()) | {UNREADABLE: True})
+            return self
+
+
 class RabbitIngress:
     """Consumes one queue until `stopping` is set.
 
@@ -61,10 +71,7 @@ class RabbitIngress:
 
     def run(self, client: Client) -> None:
         """Consume, and reconnect after failures. Raises UserError if only the operator can mend the failure."""
-        assert logging.lastResort is not None
-        log = logging.getLogger("pika.channel")  # reports a message whose headers pika cannot read
-        log.setLevel(logging.ERROR)
-        log.addHandler(logging.lastResort)
+        pika.spec.props[TolerantProperties.INDEX] = TolerantProperties
         broker = f"the broker at {self.parameters.host}:{self.parameters.port}"
         while not self.stopping:
             is_first = not self._was_connected  # later, a stranger on the broker's port must not end the ingress

@@ -15,7 +15,9 @@ from plesio.errors import UserError
 from plesio.values.json_values import MAX_JSON_BYTES, TooLarge, from_json, to_json
 
 INVALID = "invalid"  # the kind of failure of a message that cannot become a task
+UNREADABLE = "unreadable"  # the only property of a message whose properties cannot be decoded
 PERSISTENT = 2
+MAX_REPLY_BYTES = 64 << 20  # by default, a reader with pika closes its connection at a larger message
 MAX_TEXT = 1000  # characters in the reason for a failure, and in a header that is copied
 MAX_HEADERS = 20
 MAX_ITEMS = 1_000_000  # the most values in a JSON body; more could delay all other messages for minutes
@@ -69,6 +71,8 @@ class IngressRoute:
 
     def argument(self, message: AmqpMessage) -> Any:
         """Return the function's only argument. Raises UserError if the message cannot become a task."""
+        if message.properties.get(UNREADABLE):
+            raise UserError("the message's properties are damaged, or its headers are nested too deeply; check its sender")
         if not message.properties.get("message_id") and not self.allow_repeats:
             raise UserError("the message has no message_id; set one, or start the ingress with --allow-repeats")
         wanted = message.properties.get("reply_to")
@@ -92,9 +96,12 @@ class IngressRoute:
     def on_result(self, message: AmqpMessage, result: Any) -> list[AmqpMessage]:
         """Return what to publish for a task's result. Raises UserError if JSON cannot hold the result."""
         try:
-            return [self._reply(message, {"result": to_json(result)})]
+            reply = self._reply(message, {"result": to_json(result)})
+            if len(reply.body) > MAX_REPLY_BYTES:  # JSON writes a character with up to 12 bytes
+                raise TooLarge
         except (TooLarge, ValueError) as error:
             raise UserError("the result is too large for a reply; write it to a file and return the path") from error
+        return [reply]
 
     def on_failure(self, message: AmqpMessage, kind: str, reason: str) -> list[AmqpMessage]:
         """Return what to publish for a failure: a copy of the message with the reason, and a reply."""
