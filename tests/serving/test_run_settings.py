@@ -20,7 +20,7 @@ from plesio.serving.messages import ReplicaSettings
 from plesio.training.followers.loading import end_tokens, match_configs
 from plesio.training.synchronizer.state_checks import check_files
 from plesio.training.tensors.configs import UploadedConfigs
-from plesio.training.tensors.models import config_files
+from plesio.training.tensors.models import config_files, tensors_of
 from tests import background
 from tests.pages import WAIT_S
 from tests.serving import tiny
@@ -103,6 +103,44 @@ def test_a_follower_refuses_a_setting_that_changes_the_results(change: dict[str,
 def test_a_server_warns_of_a_tokenizer_with_another_size(tmp_path: Path, size: int, warns: bool) -> None:
     folder = tiny.save(tmp_path, vocab_size=size)
     assert ("check --tokenizer" in loading.load(ReplicaSettings(model=folder, tokenizer=folder)).warning) == warns
+
+
+def test_a_classifier_that_lacks_the_tokenizers_tokens_is_refused_with_both_sizes(tmp_path: Path) -> None:
+    config = transformers.BertConfig(vocab_size=15, hidden_size=12, num_hidden_layers=1, intermediate_size=8)
+    transformers.BertForSequenceClassification(config).save_pretrained(tmp_path / "model")
+    with pytest.raises(UserError, match="257 tokens, but the model has 15; check --tokenizer"):
+        loading.load(ReplicaSettings(model=str(tmp_path / "model"), tokenizer=tiny.save(tmp_path / "other")))
+
+
+TWINS = """
+from torch import nn
+
+class Served:
+    def setup(self):
+        self.net = nn.Linear(2, 2)
+        self.by_language = {{"en": {}}}
+
+    def batch(self, records):
+        return records
+"""
+
+
+@pytest.mark.parametrize(
+    ("inner", "follow", "warns"),
+    [("nn.Linear(2, 2)", "run", True), ("nn.Linear(2, 2)", "", False), ("self.net", "run", False),
+     ("nn.Embedding(2, 2)", "run", False)],
+)  # fmt: skip
+def test_a_server_warns_of_a_models_twin_that_gets_no_weights(tmp_path: Path, inner: str, follow: str, warns: bool) -> None:
+    (file := tmp_path / f"{tmp_path.name}.py").write_text(TWINS.format(inner))
+    warning = loading.load(ReplicaSettings(model=f"{file}:Served", follow=follow)).warning
+    assert ("self.by_language['en'] has the same layers as self.net" in warning) == warns
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
+def test_a_quantized_layer_is_refused_with_the_option_that_quantizes() -> None:
+    model = torch.ao.quantization.quantize_dynamic(torch.nn.Sequential(torch.nn.Linear(2, 2)))
+    with pytest.raises(UserError, match=r"'0' is a quantized layer.*--int8"):
+        tensors_of([model], ())
 
 
 @pytest.mark.parametrize(

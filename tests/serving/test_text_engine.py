@@ -178,10 +178,11 @@ def test_a_request_with_nan_fails_and_does_not_spoil_later_ones(tmp_path: Path) 
         ("", 1, "at least one"),
         ([999], 1, "from 0 to 256"),
         ("a", 512, "lower max_tokens"),
+        ("a" * 600, 1, "together; shorten the prompt$"),
         ("a" * 40_000, 1, "far longer"),
         ("a" * 20_000, 1, "far longer"),
     ],
-    ids=range(5),
+    ids=range(6),
 )
 def test_a_prompt_that_does_not_fit_is_refused(tmp_path: Path, prompt: Any, count: int, hint: str) -> None:
     with pytest.raises(InvalidRequest, match=hint):

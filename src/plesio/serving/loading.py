@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import inspect
+import itertools
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,6 +36,10 @@ NO_MODULES = (
 NO_POOLING = (
     "warning: a run does not save its pooling method, so the server uses mean pooling without normalization. "
     "To use the pooling of a model from sentence-transformers, write `plesio serve MODEL --follow {}`"
+)
+TWIN = (
+    "warning: {0} has the same layers as {1}, but only {1} gets the run's weights. If answers come from {0}, "
+    "they name a wrong version; let both be the same module"
 )
 SAMPLES = (
     "The committee met on Tuesday to discuss the budget, and it agreed to postpone the new bridge until spring.",
@@ -105,11 +110,22 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
         return [plain_values(model(x)) if callable(model) else list(map(plain_values, model.stream(x))) for x in records]
 
     file = getattr(inspect.getmodule(model if inspect.isroutine(model) else type(model)), "__file__", None)
-    code = Path(file).read_bytes() if file else b""
+    code, inner = Path(file).read_bytes() if file else b"", torch_modules.inner(model)
+    warnings = work.warning_for(settings.model, model), _twin_warning(named, inner) if settings.follow else ""
     return LoadedModel(
         modules, run_samples, lambda name: RecordEngine(model, modules, name, settings), code,
-        list(torch_modules.inner(model).values()), list(named), work.warning_for(settings.model, model),
+        list(inner.values()), list(named), "\n".join(filter(None, warnings)),
     )  # fmt: skip
+
+
+def _twin_warning(followed: torch_modules.Named, inner: torch_modules.Named) -> str:
+    """Return a warning if an inner module has the parameters' names of a followed one, but parameters of its own."""
+    updated = {id(x) for module in followed.values() for x in module.parameters()}
+    for (name, module), (twin, other) in itertools.product(followed.items(), inner.items()):
+        own = dict(other.named_parameters())
+        if own and own.keys() == dict(module.named_parameters()).keys() and updated.isdisjoint(map(id, own.values())):
+            return TWIN.format(twin, name)
+    return ""
 
 
 def follow_run(settings: ReplicaSettings, *modules: torch.nn.Module) -> Follower:
@@ -164,7 +180,12 @@ def _load_pretrained(folder: str, settings: ReplicaSettings) -> LoadedModel:
     longest = min(x for x in (*limits, getattr(config, "max_position_embeddings", None), 1 << 17) if x and x > 0)
     encoder = TextEncoder(model, tokenizer, longest, read_recipe(folder, classifies=bool(kind)))
     texts = [text[: longest // 2] for text in SAMPLES]
-    encoder.check_padding(texts)
+    try:
+        encoder.check_padding(texts)
+    except IndexError as error:  # from an embedding that lacks a token
+        if misfit := _tokenizer_warning(tokenizer, config, settings):
+            raise UserError(misfit.removeprefix("warning: ")) from error
+        raise
 
     def engine(version: str) -> RecordEngine:  # it checks each version, because untrained weights can hide the padding
         if settings.follow:  # the first version has replaced the weights by now

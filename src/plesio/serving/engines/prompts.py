@@ -93,7 +93,12 @@ class Vocabulary:
         prompt = self._encode(prompt) if isinstance(prompt, str) else prompt
         if not prompt or not 0 <= min(prompt) <= max(prompt) < self.size:
             raise InvalidRequest(f"the prompt needs at least one token, and only tokens from 0 to {self.size - 1}")
-        limit = len(prompt) + (request.sampling.max_tokens or max(1, self.context - len(prompt)))
+        limit = len(prompt) + (request.sampling.max_tokens or self.context - len(prompt))
+        if len(prompt) >= self.context:
+            raise InvalidRequest(
+                f"the prompt has {len(prompt)} tokens, but this server's context has {self.context} for the prompt and the "
+                "answer together; shorten the prompt"
+            )
         if limit > self.context:
             raise InvalidRequest(
                 f"the prompt has {len(prompt)} tokens, and the answer may have {limit - len(prompt)}, but this server's "

@@ -66,6 +66,11 @@ def tensors_of(models: Iterable[torch.nn.Module], optimized: Iterable[Tensor]) -
         sparse = {id(table.weight) for table in tables if table.sparse}
         for raw, tensor in model.state_dict(keep_vars=True).items():
             name = full_name(number, raw)
+            if "_packed_params" in raw:
+                raise UserError(
+                    f"{raw.partition('._packed_params')[0]!r} is a quantized layer, which cannot take a run's weights; "
+                    "use the model without quantization. `plesio serve --int8` quantizes each version of a followed run"
+                )
             if not isinstance(tensor, Tensor):
                 raise UserError(
                     f"the model's state {raw!r} has the type {type(tensor).__name__}, but learners exchange only tensors; "
