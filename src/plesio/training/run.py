@@ -133,7 +133,7 @@ class Run(StateKeeper):
         from plesio.training.prepared.checkpoints import find_loaded, save_whole_files
         from plesio.training.prepared.objects import is_loader, prepare_loaders, sort
         from plesio.training.prepared.script import PreparedScript
-        from plesio.training.prepared.step_numbers import StepsAlone
+        from plesio.training.prepared.step_numbers import PeriodicSaves, StepsAlone
         from plesio.training.tensors.seeds import separate
 
         models, optimizers, loaders = sort(objects, first=not self._prepared, alone=self.alone)
@@ -148,7 +148,7 @@ class Run(StateKeeper):
             self.script = PreparedScript(engine, models, optimizers, self.index, bool(loaders), *loaded)
             self.script.plateaus.install(self.script.resumption.run)
             atexit.register(self.script.at_exit)
-            save_whole_files(engine.participant.first.keep_copy)
+            save_whole_files(engine.participant.first.keep_copy, PeriodicSaves(self.script).on_save)
             separate(self.index, engine.push_log.base.number if engine.push_log.base is not None else 0)
             engine.participant.first.on_change = lambda held: number_process(self.index, held and not self.rank)
             number_process(self.index, not self.rank and engine.participant.first.held)
@@ -164,8 +164,8 @@ class Run(StateKeeper):
         """The number of all learners' optimizer steps, divided by `learners`. It is an estimate, and learners can differ.
 
         Use it instead of your own counter, so that a restarted learner continues at the run's step. A fast learner repeats
-        some numbers, and a slow one skips some. If you read it in every step, none skips a multiple of 5, so save there.
-        Optimizers that step in turn take one step together. In a run, so do all steps on one batch of a prepared loader.
+        some numbers, and a slow one skips some. If you read it in every step, none skips a multiple of 5. So save there,
+        and after the loop. Optimizers that step in turn take one step. In a run, so do all steps on one prepared batch.
         """
         return self.script.step if self.script is not None else self._steps_alone.read() if self._steps_alone else 0
 

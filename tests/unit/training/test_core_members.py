@@ -67,6 +67,19 @@ def test_the_learner_that_saves_is_the_one_that_has_seen_most_of_the_run() -> No
     assert (members.first["learner-0"], members.first["laptop-7"]) == (True, False)
 
 
+def test_a_resumed_learner_does_not_seize_the_role_if_the_roll_back_falls_between_the_joins() -> None:
+    members = Members()
+    members.give(s.SnapshotWritten("y", Version(1, 1), "file", "digest"))
+    for name in members.first:
+        members.give(s.PushArrived("y", Contribution("r", name, 1, 2, (Version(1, 1),), 8, 1)))
+    members.give(s.Merged("y", Version(1, 2)))
+    members.join("learner-1", "x2")
+    members.give(s.SynchronizerUp("y2", None))
+    assert members.state.durable.merged == Version(2, 1)
+    effects = core.handle_all(members.state, 1.0, [s.Join("learner-0", "x2", "m", 10)])[1]
+    assert [x.died for x in effects if isinstance(x, e.SetFirst) and x.first] == [False, False]
+
+
 def test_the_learners_of_a_pool_have_numbers_and_one_of_them_saves() -> None:
     members = Members(("pool-0", "pool-1"))
     assert members.first == {"pool-0": True, "pool-1": False}

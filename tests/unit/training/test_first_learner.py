@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
 
 from plesio.cli.script_output import FirstLearnerOutput
+from plesio.processes.launcher import succeeded
 from plesio.training.core.effects import SetFirst
 from plesio.training.learner.first import TOO_LATE, FirstRole
 from plesio.training.prepared.changes import warn_of_queues
+from plesio.training.prepared.step_numbers import LAST_SAVE, PeriodicSaves, StepReads
 from plesio.training.protocol import TAKES_OVER
 
 
@@ -91,6 +95,30 @@ def test_the_terminal_shows_the_learner_that_is_first_after_a_resume(tmp_path: P
 def test_a_learner_that_restarts_after_the_first_script_has_ended_claims_no_role(capsys: pytest.CaptureFixture[str]) -> None:
     FirstRole("learner-0").on_arrival(SetFirst("learner-0", 2, True, epochs=2), came_late=False, restarted=True)
     assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("last", "total", "saves_after_loop", "warns"),
+    [(179, 400, False, True), (100, 400, False, True), (179, 400, True, False), (200, 400, False, False),
+     (179, 398, False, False)],
+)  # fmt: skip
+def test_a_missed_last_checkpoint_is_reported(
+    last: int, total: int, saves_after_loop: bool, warns: bool, capsys: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("atexit.register", lambda _: None)
+    monkeypatch.setattr(succeeded, "is_set", lambda: True)
+    engine = SimpleNamespace(exit_requested=False, participant=SimpleNamespace(first=FirstRole("learner-0")))
+    script = SimpleNamespace(engine=engine, step_reads=StepReads(), passes=1, steps=total, learners=2)
+    saves = PeriodicSaves(script)
+    for script.own_steps in range(1, last + 1):
+        script.step_reads.read(script.own_steps, script.own_steps)
+        if script.step_reads.shown % 100 == 0:
+            saves.on_save("periodic.pt")
+    script.passes = 0
+    if saves_after_loop:
+        saves.on_save("last.pt")
+    saves.at_exit()
+    assert capsys.readouterr().err == f"plesio: {LAST_SAVE.format(100, last, 200, 100)}\n" * warns
 
 
 def test_a_queue_is_reported_but_no_statistics(capsys: pytest.CaptureFixture[str]) -> None:

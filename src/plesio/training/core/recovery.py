@@ -29,7 +29,8 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
         volatile.donor = ""
     successor = tx.durable.members.get(tx.durable.first)
     if successor is not None and successor.live and successor.name != first:
-        is_new = tx.durable.merged is None or successor.joined == tx.durable.merged.number  # as after `plesio resume`
+        # After `plesio resume`, the role can move again, until all learners have joined.
+        is_new = tx.durable.merged is None or successor.joined >= tx.durable.merged.number  # `>` after a roll-back
         tell_first(tx, successor, died=reason in ("killed", "silent", "replaced") and not is_new)
 
 

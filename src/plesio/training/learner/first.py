@@ -31,6 +31,11 @@ SAVED_AGAIN = (
     "model, a worse one may have replaced the best, because the restarted learner has missed earlier results. "
     "To prevent that, give the best score to `run.register_for_checkpointing`, and save only when it improves"
 )
+TRAINED_ON = (
+    "the script of the first learner (`run.first`) has ended, but this learner's script trained further epochs, and became "
+    "the first. So it may have saved again, and only its log shows its results. If the script stops early, let all "
+    "learners measure the same loss: do not shuffle the held-out data, and use no random numbers in the evaluation"
+)
 
 
 class FirstRole:
@@ -50,6 +55,8 @@ class FirstRole:
         self._told = name in ("learner-0", "pool-0")  # owned by the main thread
         self.took_over = False  # whether the last holder has died; owned by the connection's thread
         self._announced = self._saw_less = self.restores_best = False
+        self.epoch = -1  # of this learner's newest step; -1 unless the DataLoader ends that step's loop
+        self._first_epochs = 0  # see SetFirst.epochs
         self.on_change: Callable[[bool], None] = lambda held: None
         self._saved: set[str] = set()  # the paths that `keep_copy` has handled
         self._copies: Path | None = None  # the folder with its copies, if it has made any
@@ -59,8 +66,12 @@ class FirstRole:
         return self._told or self.took_over
 
     @property
+    def _has_trained_on(self) -> bool:
+        return self._told and 0 < self._first_epochs <= self.epoch
+
+    @property
     def _may_replace_best(self) -> bool:
-        return self.held and self._saw_less and not self.restores_best
+        return (self.held and self._saw_less and not self.restores_best) or self._has_trained_on
 
     def on_arrival(self, message: SetFirst, came_late: bool, restarted: bool) -> None:
         """Take the role if its holder has died. Called on the connection's thread."""
@@ -78,6 +89,7 @@ class FirstRole:
         self._told = _gives_role(message, came_late)
         self.on_change(self.held)
         self._saw_less |= message.saw_less
+        self._first_epochs = message.epochs or self._first_epochs
         if message.first and not self._told and self._unsaved_from is None:
             self._unsaved_from = self._steps()
 
@@ -109,10 +121,9 @@ class FirstRole:
             logs.warn(TOO_LATE)
         elif self._unsaved_from is not None and (unsaved := self._steps() - self._unsaved_from):
             logs.warn(NOT_SAVED.format(unsaved))
-        elif self._copies is not None:
-            logs.warn(f"{SAVED_AGAIN}. The files that `torch.save` has replaced are in {self._copies}")
-        elif last_seen and self._may_replace_best:
-            logs.warn(SAVED_AGAIN)
+        elif self._has_trained_on or self._copies is not None or (last_seen and self._may_replace_best):
+            copies = f". The files that `torch.save` has replaced are in {self._copies}" if self._copies else ""
+            logs.warn((TRAINED_ON if self._has_trained_on else SAVED_AGAIN) + copies)
 
 
 def _gives_role(message: SetFirst, came_late: bool) -> bool:

@@ -76,11 +76,10 @@ class ScriptPosition(Protocol):
     equal_parts: bool
 
 
-def save_whole_files(before_replacing: Callable[[str], None] = lambda path: None) -> None:
+def save_whole_files(*before_replacing: Callable[[str], None]) -> None:
     """Make `torch.save` replace a file atomically, because other learners may save or load it at the same time."""
-    save = torch.save  # replaced, because torch has no hook for it
 
-    @functools.wraps(save)
+    @functools.wraps(save := torch.save)  # replaced, because torch has no hook for it
     def save_and_rename(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         path = os.path.realpath(f) if isinstance(f, (str, os.PathLike)) else None
         if path is None or (os.path.exists(path) and (not os.path.isfile(path) or _is_open(path))):
@@ -92,7 +91,8 @@ def save_whole_files(before_replacing: Callable[[str], None] = lambda path: None
             save(obj, part, *args, **kwargs)
             with suppress(OSError):  # the umask may have removed some permissions
                 shutil.copymode(path, part)
-            before_replacing(path)
+            for hook in before_replacing:
+                hook(path)
             os.replace(part, path)
         finally:
             with suppress(FileNotFoundError):

@@ -102,7 +102,7 @@ class DealtLoader(PreparedLoader):
 
     def at_exit(self) -> None:
         """If the script has ended by itself, tell the engine how far it has trained, or warn that it has only replayed."""
-        script, engine = self._script, self._script.engine
+        script, engine, units = self._script, self._script.engine, self._script.engine.participant.units
         if not succeeded.is_set():
             overran = script.learners > 1 and self._left_after > self._share
             overruns.explain_error(script, overran=overran, replays=self._replays)
@@ -113,7 +113,6 @@ class DealtLoader(PreparedLoader):
         if not (script.replaying or script.equal_parts or script.ends_alone):
             # If the script has left a pass early, the others may need a few steps of the next epoch to end by `run.step`.
             engine.epochs_trained = self._epoch + (2 if self._left_after else 0)
-        units = engine.participant.units
         fewest = 2 if script.counts_steps else 1  # `run.step` can end a script in its first pass, and rightly so
         if script.replaying and self._epoch >= fewest and not 0 < units.epochs <= self._epoch:
             share = -(-self._dataset().units // script.learners)
@@ -122,8 +121,9 @@ class DealtLoader(PreparedLoader):
 
     def check_step(self) -> None:
         """End a late learner's script if it trains for longer than the first learner's script has."""
-        script = self._script
-        if self._passing and 0 < script.engine.participant.units.epochs <= self._epoch and not script.equal_parts:
+        participant, is_tracked = self._script.engine.participant, self._passing and not self._script.equal_parts
+        participant.first.epoch = self._epoch if is_tracked else -1
+        if is_tracked and 0 < participant.units.epochs <= self._epoch:
             print(f"plesio: {FIRST_ENDED}", file=sys.stderr)
             raise SystemExit(0)
 

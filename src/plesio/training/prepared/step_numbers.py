@@ -1,6 +1,8 @@
 """The step numbers that a script sees, although its learner does not know the newest steps of the others."""
 
+import atexit
 import contextlib
+import math
 import weakref
 from collections import Counter
 from collections.abc import Collection
@@ -12,6 +14,7 @@ from torch.utils.hooks import RemovableHandle
 
 from plesio.errors import UserError
 from plesio.processes import logs
+from plesio.processes.launcher import succeeded
 from plesio.training.learner.optimizer_objects import hookable, with_inner
 from plesio.training.prepared.schedules import parameters_of
 
@@ -39,6 +42,11 @@ EVER_NEW = (
 ALONE = (
     "the script's optimizers do not step equally often. Without `plesio run`, `run.step` counts the steps of the last one "
     "that run.prepare(...) has got. So the last one should be an optimizer that steps once in each iteration"
+)
+LAST_SAVE = (
+    "the script saves when `run.step` is a multiple of {}. But the first learner (`run.first`) took its last step at {}, "
+    "and other learners took the run to {}. So the script's newest checkpoint is from step {}; also save after the loop. "
+    "model.safetensors in the run's folder has all steps"
 )
 
 
@@ -228,6 +236,34 @@ class StepReads:
             if self._uneven == 2:
                 logs.warn(UNEVEN)
         self.count, self.own_steps, self.stepped = self.count + 1, own_steps, Counter()
+
+
+class PeriodicSaves:
+    """Warns at the end if the first learner has not seen the step number of its last periodic save.
+
+    `script`: the PreparedScript.
+    """
+
+    def __init__(self, script: Any) -> None:
+        self._script = script
+        self._period = self._newest = 0  # the greatest common divisor of the saved step numbers, and the newest of them
+        self._saved_at = -1  # the learner's own steps at its newest other save, such as one after the loop
+        atexit.register(self.at_exit)
+
+    def on_save(self, path: str) -> None:
+        script, reads = self._script, self._script.step_reads
+        if script.passes and reads.own_steps == script.own_steps and reads.shown % 5 == 0:
+            self._period, self._newest = math.gcd(self._period, reads.shown), reads.shown
+        else:
+            self._saved_at = script.own_steps
+
+    def at_exit(self) -> None:
+        script, engine = self._script, self._script.engine
+        if self._period and succeeded.is_set() and engine.participant.first.held and not engine.exit_requested:
+            shown, reached = script.step_reads.shown, script.steps // script.learners
+            is_missed = reached // self._period > shown // self._period and script.step_reads.own_steps == script.own_steps
+            if is_missed and self._saved_at != script.own_steps:
+                logs.warn(LAST_SAVE.format(self._period, shown, reached, self._newest))
 
 
 def _ends_later(state: dict[str, Any], learners: int) -> bool:
