@@ -118,7 +118,7 @@ def test_a_missed_last_checkpoint_is_reported(
     if saves_after_loop:
         saves.on_save("last.pt")
     saves.at_exit()
-    assert capsys.readouterr().err == f"plesio: {LAST_SAVE.format(100, last, 200, 100)}\n" * warns
+    assert capsys.readouterr().err == f"plesio: {LAST_SAVE.format(last, 200, 100)}\n" * warns
 
 
 def test_a_queue_is_reported_but_no_statistics(capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, RandomSampler
 from plesio.training.learner.position import BatchesPerStep
 from plesio.training.prepared.batches import size_of, tokens_in
 from plesio.training.prepared.ignite_epochs import as_epoch, engine_in
-from plesio.training.prepared.order import BatchOrder
+from plesio.training.prepared.order import BatchOrder, is_in_order
 from plesio.training.prepared.overruns import ScheduleOvershoot
 from plesio.training.prepared.place import ScriptPlace, is_library
 from plesio.training.prepared.sampling import lengths
@@ -162,7 +162,7 @@ class PreparedLoader(LoaderProxy):
         data, in_loss = self._loader.dataset, self._passing and self._is_loss(sys._getframe(1))
         if in_loss or self._script.learners == 1 or not hasattr(data, "__len__"):
             return data
-        if self._is_unproven() and not (self._passing or self._shuffles()):  # probably held-out data
+        if self._is_unproven() and not self._passing and is_in_order(self._loader):  # probably held-out data
             self._warnings.gave_whole |= lengths.is_size_kept(sys._getframe(1))
             return data
         return data if self._is_whole() else PartOf(data, self._length(len(data), self._got[1]))

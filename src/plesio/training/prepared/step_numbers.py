@@ -44,8 +44,8 @@ ALONE = (
     "that run.prepare(...) has got. So the last one should be an optimizer that steps once in each iteration"
 )
 LAST_SAVE = (
-    "the script saves when `run.step` is a multiple of {}. But the first learner (`run.first`) took its last step at {}, "
-    "and other learners took the run to {}. So the script's newest checkpoint is from step {}; also save after the loop. "
+    "the first learner (`run.first`) took its last step when `run.step` was {}, but other learners took the run to step {}. "
+    "If the script saves only at multiples of {}, its last checkpoint is missing; then also save after the loop. "
     "model.safetensors in the run's folder has all steps"
 )
 
@@ -246,14 +246,14 @@ class PeriodicSaves:
 
     def __init__(self, script: Any) -> None:
         self._script = script
-        self._period = self._newest = 0  # the greatest common divisor of the saved step numbers, and the newest of them
+        self._period = 0  # the greatest common divisor of the saved step numbers
         self._saved_at = -1  # the learner's own steps at its newest other save, such as one after the loop
         atexit.register(self.at_exit)
 
     def on_save(self, path: str) -> None:
         script, reads = self._script, self._script.step_reads
         if script.passes and reads.own_steps == script.own_steps and reads.shown % 5 == 0:
-            self._period, self._newest = math.gcd(self._period, reads.shown), reads.shown
+            self._period = math.gcd(self._period, reads.shown)
         else:
             self._saved_at = script.own_steps
 
@@ -263,7 +263,7 @@ class PeriodicSaves:
             shown, reached = script.step_reads.shown, script.steps // script.learners
             is_missed = reached // self._period > shown // self._period and script.step_reads.own_steps == script.own_steps
             if is_missed and self._saved_at != script.own_steps:
-                logs.warn(LAST_SAVE.format(self._period, shown, reached, self._newest))
+                logs.warn(LAST_SAVE.format(shown, reached, self._period))
 
 
 def _ends_later(state: dict[str, Any], learners: int) -> bool:
