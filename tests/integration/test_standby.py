@@ -300,6 +300,17 @@ def test_a_host_that_starts_again_waits_for_its_database(postgres: Postgres, tmp
         wait_for(lambda: "leads the pool (epoch 2)" in (tmp_path / "a.out").read_text(), "the host leads", WAIT_S)
 
 
+def test_a_host_warns_if_its_database_comes_back_empty(postgres: Postgres, tmp_path: Path) -> None:
+    for number, (name, warns) in enumerate([("before", False), ("before", False), ("emptied", True)]):
+        if number != 1:
+            postgres.sql(f"CREATE DATABASE {name} OWNER plesio")
+        with host(tmp_path, "a", f"{postgres.url.rpartition('/')[0]}/{name}", "leads the pool") as process:
+            process.terminate()
+            process.wait(WAIT_S)
+        assert ("has seen epoch" in (said := (tmp_path / "a.out").read_text())) == warns
+    assert "the database's journal is empty" in said
+
+
 def test_a_pool_waits_for_a_database_that_hangs_and_says_so(postgres: Postgres, tmp_path: Path) -> None:
     with host(tmp_path, "a", f"{postgres.url}?journal=hangs", "joined the pool"), attach(tmp_path / "a") as client:
         postgres.signal(0, signal.SIGSTOP)

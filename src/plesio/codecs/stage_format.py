@@ -45,7 +45,7 @@ class StageFormat:
         arguments = {field.name: getattr(self, field.name) for field in fields(self)}  # type: ignore[arg-type]
         for name, value in arguments.items():
             if type(value) is not int:
-                raise UserError(f"codec {self.name!r}: the argument `{name}` must be a whole number (an int), not {value}")
+                raise UserError(f"codec {self.name!r}: the argument `{name}` must be a whole number (an int), not {value!r}")
         return self.name, tuple(arguments.values())
 
     @classmethod
@@ -152,7 +152,7 @@ class StageFormat:
         )
 
     def add_piece(self, side: Payload, inner: Tensor, start: int, piece: Tensor, weight: float) -> None:
-        """Add k values of the tensor, from index `start` on, to piece: (k,). `start`: a multiple of `unit`. See `add`."""
+        """Like `add`, but only for len(piece) values from index `start` on. `start` is a multiple of `unit`."""
         raise NotImplementedError(
             f"codec {self!r} has a `unit` above 0, but no method add_piece; define add_piece, or let `unit` return 0"
         )

@@ -12,7 +12,7 @@ UNTOUCHED_S = 60.0  # a lease ends if its leader writes nothing for this long, e
 
 @dataclass(frozen=True)
 class Head:
-    """A journal's leader (`holder`), and how far its blobs and its snapshot go. `epoch` 0: there was no leader yet."""
+    """A journal's leader (`holder`), and the numbers of its last blobs. `epoch` is 0 until the first leader is elected."""
 
     epoch: int = 0
     holder: str = ""

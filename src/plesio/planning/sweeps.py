@@ -62,7 +62,7 @@ def sweep(formula: Callable[..., float], **arguments: Any) -> Sweep:
     """
     varied = {name: list(x) for name, x in arguments.items() if isinstance(x, Iterable) and not isinstance(x, str | tuple)}
     if not varied:
-        raise UserError("sweep needs an argument with several values, such as nodes=[2, 4, 8]")
+        raise UserError("sweep needs an argument with several values, such as nodes=[2, 4, 8]; a tuple counts as one value")
     points = (dict(zip(varied, values, strict=True)) for values in itertools.product(*varied.values()))
     rows = [point | {formula.__name__: formula(**arguments | point)} for point in points]
     return Sweep(formula.__name__, list(varied), rows)

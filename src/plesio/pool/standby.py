@@ -51,7 +51,7 @@ def wait_for_database(url: str, say: Callable[[str], None]) -> None:
 def prepare(folder: Path, url: str, token_path: Path, standby: bool, say: Callable[[str], None]) -> None:
     """Check the database and the token, and record the URL in the folder. Raises UserError or StoreError."""
 
-    async def check() -> str:
+    async def check() -> tuple[str, int]:
         store = open_store(url, JOURNAL)
         try:
             await store.open()
@@ -62,13 +62,20 @@ def prepare(folder: Path, url: str, token_path: Path, standby: bool, say: Callab
                         "For a separate pool, omit --standby, and add ?journal=NAME to the URL"
                     )
                 await check_token(store, token_file.read(token_path))
-            return await store.risk()
+            return await store.risk(), (await store.head()).epoch
         finally:
             await store.close()
 
-    risk = asyncio.run(check())
+    seen = (leader := LeaderFile(folder / LEADER)).epoch()
+    risk, epoch = asyncio.run(check())
     remember_store(folder, url, JOURNAL)
-    LeaderFile(folder / LEADER).write(0, ":0")  # later, the disk may have no room for a new file
+    leader.write(0, ":0")  # later, the disk may have no room for a new file
+    if epoch < seen:
+        say(
+            f"warning: this host has seen epoch {seen} of the pool, but the database's journal "
+            f"{f'ends at epoch {epoch}' if epoch else 'is empty'}. So the pool lacks later tasks and messages. If you did "
+            "not intend that, end all hosts now, and check the URL or restore a backup"
+        )
     if risk:
         say(f"warning: {risk}")
     warn_of_visible_password(url, say)

@@ -286,7 +286,7 @@ class RequestRouter:
         replica.silent_s = 0.0
 
     def _patience_s(self, replica: ReadyReplica) -> float:
-        """Return how long a replica may be silent. A request that is merely slow gets more time after each loss."""
+        """Return how long a replica may be silent. A request that has lost a replica gets more time: it may be slow."""
         usual_s = max(SILENT_S, SILENT_FACTOR * self._longest_silence_s)
         if not replica.has_answered:
             first_s = self._first_silence_s

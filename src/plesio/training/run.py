@@ -163,9 +163,9 @@ class Run(StateKeeper):
     def step(self) -> int:
         """The number of all learners' optimizer steps, divided by `learners`. It is an estimate, and learners can differ.
 
-        Use it instead of your own counter, so that a restarted learner continues at the run's step. A fast learner repeats
-        some numbers, and a slow one skips some. If you read it in every step, none skips a multiple of 5. So save there,
-        and after the loop. Optimizers that step in turn take one step. In a run, so do all steps on one prepared batch.
+        Unlike your own counter, it survives a restart. Learners can skip or repeat numbers, but a learner that reads it in
+        every step skips no multiple of 5. So save at such steps, and after the loop. Several optimizers that step in turn
+        count as one step. Under `plesio run`, all optimizer steps on one batch of a prepared loader also count as one.
         """
         return self.script.step if self.script is not None else self._steps_alone.read() if self._steps_alone else 0
 

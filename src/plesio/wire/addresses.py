@@ -224,6 +224,13 @@ class LeaderFile:
             with self._path.open("r+b", buffering=0) as file:
                 file.write(line.ljust(self._path.stat().st_size))
 
+    def epoch(self) -> int:
+        """Return the epoch of the named leader; 0 if the file is missing or damaged."""
+        try:
+            return self._read()[0]
+        except (OSError, ValueError):
+            return 0
+
     def find(self) -> HostPort:
         """Return the leader's address. Raises WireError if there is no leader yet."""
         epoch, address = self._read()

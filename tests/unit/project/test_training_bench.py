@@ -45,7 +45,7 @@ def test_strategies_are_separated_by_commas_outside_parentheses() -> None:
         ("default --learners 3", "--learners cannot be compared"),
         ("default --every x", "whole number"),
         ("ddp:int8", "ddp:powersgd4"),
-        ("ddp --every 3", "ddp:powersgd4"),
+        ("ddp --every 3", "ddp takes no options; remove --every 3"),
         ("script:averaging", "script:averaging30"),
         ("sync@1.2.3", "not a rate"),
     ],

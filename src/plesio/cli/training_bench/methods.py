@@ -52,10 +52,10 @@ def parse_method(text: str) -> TrainingMethod:
     except ValueError:
         raise UserError(f"--strategies: {found['mbps']!r} in {text!r} is not a rate in Mbit/s, e.g. ddp@20") from None
     if strategy == "ddp" or ":" in strategy:
-        if words or not PEER.fullmatch(strategy):
-            raise UserError(
-                f"--strategies: {text!r} is unknown; give a strategy, or one of these, which take no options: {PEERS}"
-            )
+        if not PEER.fullmatch(strategy):
+            raise UserError(f"--strategies: {text!r} is unknown; give a strategy, or a baseline such as {PEERS}")
+        if words:
+            raise UserError(f"--strategies: {strategy} takes no options; remove {shlex.join(words)}")
         return TrainingMethod(name=strategy, peer=strategy, mbps=mbps)
     _check(strategy, dict(zip(words[::2], words[1::2], strict=True)))
     chosen = () if strategy == DEFAULT else ("--strategy", strategy)

@@ -76,7 +76,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return list(map(_plain, value))
     if not isinstance(value, int | float) and not hasattr(value, "shape"):
-        raise UserError(f"average takes numbers, arrays, tensors, and dicts or lists of them, not a {type(value).__name__}")
+        raise UserError(f"average takes numbers, arrays, tensors, and dicts or lists of them, not {type(value).__name__!r}")
     return value.detach().cpu() if hasattr(value, "detach") else value
 
 

@@ -156,7 +156,7 @@ class RunHunt(Cluster):
         return True
 
     def _jump_clock(self) -> bool:
-        """The core's clock is monotonic, so it can only leap forward. The wall clock may be set in both directions."""
+        """Move the coordinator's wall clock forward or back. Its monotonic clock follows only the forward jumps."""
         if (process := self.coordinator) is None:
             return False
         by_s = self.world.rng.choice((-3600.0, -1.0, 0.5, 5.0, 3600.0))

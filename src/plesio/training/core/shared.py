@@ -1,4 +1,4 @@
-"""Decides about the tensors that learners share by name. Pure; a tensor is only bytes here.
+"""Handles the tensors of `run.shared`, whose `consistency` is strong or eventual. Pure; a tensor is only bytes here.
 
 A strong tensor is journaled, so its reads and writes are linearizable. An eventual tensor has one entry for each learner
 that has written it. Learners and the coordinator pass on the newest entries, so any of them can restore the others.
