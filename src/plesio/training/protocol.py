@@ -319,7 +319,7 @@ OTHER_COPY = "its copy has the run's trained weights, and not the initial ones" 
 WRONG_SAMPLES = "the run may miss samples"  # likewise
 TRAINED_TWICE = "some samples were trained twice"  # likewise
 WRONG_SCORES = "return wrong scores"  # likewise
-WRONG_MEAN = "that mean is too high"  # likewise
+WRONG_MEAN = "If a mean divides by that length"  # likewise
 NEW_ESTIMATE = "estimates its step size anew"  # likewise
 WRONG_RATE = (  # likewise
     "the schedule has run past its end",

@@ -15,7 +15,7 @@ import plesio
 if sys.argv[1:]:
     print(output := Path("out").read_text())
     is_missing = Path("10.pt").exists() and not Path("150.pt").exists()
-    print("the warning fits the missing checkpoint:", is_missing == ("also save after the loop" in output))
+    print("the warning fits the missing checkpoint:", is_missing == ("a multiple of 10 is missing" in output))
     sys.exit()
 
 model = torch.nn.Linear(1, 1)

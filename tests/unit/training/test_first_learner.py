@@ -102,16 +102,18 @@ def test_a_learner_that_restarts_after_the_first_script_has_ended_claims_no_role
     [(179, 400, False, True), (100, 400, False, True), (179, 400, True, False), (200, 400, False, False),
      (179, 398, False, False)],
 )  # fmt: skip
+@pytest.mark.parametrize("reads_early", [0, 1])
 def test_a_missed_last_checkpoint_is_reported(
-    last: int, total: int, saves_after_loop: bool, warns: bool, capsys: Any, monkeypatch: pytest.MonkeyPatch
+    last: int, total: int, saves_after_loop: bool, warns: bool, reads_early: int, capsys: Any, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr("atexit.register", lambda _: None)
     monkeypatch.setattr(succeeded, "is_set", lambda: True)
     engine = SimpleNamespace(exit_requested=False, participant=SimpleNamespace(first=FirstRole("learner-0")))
-    script = SimpleNamespace(engine=engine, step_reads=StepReads(), passes=1, steps=total, learners=2)
+    script = SimpleNamespace(engine=engine, step_reads=StepReads(), passes=1, steps=total + 2 * reads_early, learners=2)
     saves = PeriodicSaves(script)
-    for script.own_steps in range(1, last + 1):
-        script.step_reads.read(script.own_steps, script.own_steps)
+    for step in range(1, last + 1):
+        script.step_reads.read(step, step)
+        script.own_steps = step + reads_early
         if script.step_reads.shown % 100 == 0:
             saves.on_save("periodic.pt")
     script.passes = 0

@@ -105,7 +105,7 @@ def test_a_second_loader_that_will_train_has_its_share_of_the_batches_after_a_va
     learner = with_held_out()[0]
     next(trained(learner))
     learner.model.eval()
-    assert len(learner.loaders[1]) == WHOLE[0] // 2
+    assert lengths(learner.loaders[1]) == (WHOLE[0] // 2, SAMPLES // 2)
 
 
 def test_a_held_out_loaders_size_may_be_stored_before_the_training(capsys: Any) -> None:
@@ -121,11 +121,10 @@ def test_a_held_out_loaders_size_may_be_stored_before_the_training(capsys: Any) 
 def test_a_script_is_warned_if_it_stores_the_whole_size_but_trains_on_a_share(stores: bool, capsys: Any) -> None:
     learner = with_held_out()[0]
     second = learner.loaders[1]
-    tensors = second.dataset.tensors
-    print(len(second.dataset), len(tensors))
+    print(len(second.dataset))
     if stores:
-        size = len(second.dataset)
-        assert size == SAMPLES
+        data = second.dataset
+        assert len(data) == SAMPLES
     assert len(list(trained(learner, 1))) == len(second.dataset) == SAMPLES // 2
     assert (WHOLE_SIZE in capsys.readouterr().err) == stores
 

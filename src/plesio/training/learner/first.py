@@ -33,8 +33,8 @@ SAVED_AGAIN = (
 )
 TRAINED_ON = (
     "the script of the first learner (`run.first`) has ended, but this learner's script trained further epochs, and became "
-    "the first. So it may have saved again, and only its log shows its results. If the script stops early, let all "
-    "learners measure the same loss: do not shuffle the held-out data, and use no random numbers in the evaluation"
+    "the first. So it may have saved again, and only its log shows its results. To end all scripts after the same epoch, "
+    "count epochs, not `run.step`. For early stopping, do not shuffle the held-out data, and evaluate without random numbers"
 )
 
 

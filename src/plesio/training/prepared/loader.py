@@ -162,8 +162,8 @@ class PreparedLoader(LoaderProxy):
         data, in_loss = self._loader.dataset, self._passing and self._is_loss(sys._getframe(1))
         if in_loss or self._script.learners == 1 or not hasattr(data, "__len__"):
             return data
-        if self._is_unproven() and not self._passing and is_in_order(self._loader):  # probably held-out data
-            self._warnings.gave_whole |= lengths.is_size_kept(sys._getframe(1))
+        if not (self._script.activity or self._passing) and self._is_unproven() and is_in_order(self._loader):
+            self._warnings.gave_whole |= lengths.may_keep(sys._getframe(1))  # probably the size of held-out data
             return data
         return data if self._is_whole() else PartOf(data, self._length(len(data), self._got[1]))
 
@@ -215,7 +215,7 @@ class PreparedLoader(LoaderProxy):
         if is_unproven and self._divided is None and not torch.is_grad_enabled():
             return True
         may_evaluate = is_unproven or not (self._in_training_mode() or lengths.trains(code))
-        self._warnings.gave_share |= may_evaluate and not (is_library(frame) or lengths.is_only_shown(code, frame.f_lasti))
+        self._warnings.gave_share |= may_evaluate and lengths.may_keep(frame)
         return False
 
     def _is_before_loop(self) -> bool:

@@ -45,8 +45,8 @@ ALONE = (
 )
 LAST_SAVE = (
     "the first learner (`run.first`) took its last step when `run.step` was {}, but other learners took the run to step {}. "
-    "If the script saves only at multiples of {}, its last checkpoint is missing; then also save after the loop. "
-    "model.safetensors in the run's folder has all steps"
+    "So a checkpoint at a multiple of {} is missing. That is harmless if the script saves after its loop; otherwise add "
+    "such a save. model.safetensors in the run's folder has all steps"
 )
 
 
@@ -252,7 +252,7 @@ class PeriodicSaves:
 
     def on_save(self, path: str) -> None:
         script, reads = self._script, self._script.step_reads
-        if script.passes and reads.own_steps == script.own_steps and reads.shown % 5 == 0:
+        if script.passes and reads.own_steps >= script.own_steps - 1 and reads.shown % 5 == 0:
             self._period = math.gcd(self._period, reads.shown)
         else:
             self._saved_at = script.own_steps
@@ -260,9 +260,9 @@ class PeriodicSaves:
     def at_exit(self) -> None:
         script, engine = self._script, self._script.engine
         if self._period and succeeded.is_set() and engine.participant.first.held and not engine.exit_requested:
-            shown, reached = script.step_reads.shown, script.steps // script.learners
-            is_missed = reached // self._period > shown // self._period and script.step_reads.own_steps == script.own_steps
-            if is_missed and self._saved_at != script.own_steps:
+            unread = script.own_steps - script.step_reads.own_steps  # 1 if the script reads the number before its step
+            shown, reached = script.step_reads.shown, script.steps // script.learners - unread
+            if unread <= 1 and reached // self._period > shown // self._period and self._saved_at != script.own_steps:
                 logs.warn(LAST_SAVE.format(shown, reached, self._period))
 
 

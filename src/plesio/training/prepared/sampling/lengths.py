@@ -25,13 +25,13 @@ REORDERED = (
 )
 SHORT_LENGTH = (
     "the script has got one learner's share as the length of a prepared DataLoader or of its data set. Then a loop has read "
-    f"all samples without training. If a mean divides by that length, {WRONG_MEAN}; ask for the length after the loop, "
+    f"all samples without training. {WRONG_MEAN}, it is too high; ask for the length after the loop, "
     "or evaluate on a DataLoader that run.prepare(...) has not got"
 )
 WHOLE_SIZE = (
-    "the script has got the size of all data as `len(loader.dataset)`, because that further DataLoader does not shuffle and "
-    "looked like held-out data. But each learner trains only on a share of it. If a schedule or a mean uses that size, "
-    "compute it from `len(loader)` instead"
+    "before the training, `len(loader.dataset)` of a further DataLoader was the size of all its data, because it looked "
+    f"like held-out data. But each learner trains only on a share of it. {WRONG_MEAN}, it is too low; ask for the length "
+    "after the loop. Compute a schedule from `len(loader)`"
 )
 # Names in a function that trains, or prepares that.
 PLANS = re.compile(r"backward|^step$|optim|sched|LR|^_?train(?!$|ing$)|_train$|^fit$")
@@ -127,19 +127,13 @@ def _line(step: dis.Instruction) -> int:
     return (step.positions and step.positions.lineno) or 0
 
 
-def is_size_kept(frame: FrameType) -> bool:
-    """Return whether a script reads this attribute as in `size = len(loader.dataset)`."""
-    return not is_library(frame) and _is_size_kept(frame.f_code, frame.f_lasti)
+def may_keep(frame: FrameType) -> bool:
+    """Return whether the frame is a script's, and may store the value that it reads now, or divide by it."""
+    return not (is_library(frame) or _is_only_shown(frame.f_code, frame.f_lasti))
 
 
 @functools.lru_cache(maxsize=256)
-def _is_size_kept(code: CodeType, offset: int) -> bool:
-    following = next(x for x in dis.get_instructions(code) if x.offset > offset)
-    return following.opname in ("PRECALL", "CALL") and "len" in code.co_names and not is_only_shown(code, offset)
-
-
-@functools.lru_cache(maxsize=256)
-def is_only_shown(code: CodeType, offset: int) -> bool:
+def _is_only_shown(code: CodeType, offset: int) -> bool:
     """Return whether the statement at `offset` neither stores nor divides, as in `print(len(loader))`."""
     for step in (x for x in dis.get_instructions(code) if x.offset > offset):
         is_division = step.opname == "BINARY_OP" and step.argrepr.startswith("/")
