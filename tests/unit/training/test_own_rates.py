@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import re
@@ -161,6 +162,32 @@ def test_a_schedule_that_ends_halfway_gets_a_warning(
             else:
                 scheduler.step()
     assert sum("after run.prepare(...), not before" in x for x in final_warnings(learner, monkeypatch, capsys)) == warnings
+
+
+@pytest.mark.parametrize("form", ["complex", "negative", "raises"])
+@pytest.mark.filterwarnings("ignore:Detected call of")  # `Learner.train` calls only the hooks of a step
+def test_a_schedule_keeps_its_last_rate_for_a_few_steps_after_its_end(form: str, capsys: Any) -> None:
+    learner, total = Learner(Dealer(), 0, loader()), 40
+    engine: Any = learner.script.engine
+    factors = {
+        "complex": lambda step: (1 - step / total) ** 0.9, "negative": lambda step: 1 - step / total,
+        "raises": lambda step: max((1 - step / total) ** 0.9, 0.0),
+    }  # fmt: skip
+    scheduler = LambdaLR(learner.optimizer, factors[form])
+
+    def train_until(step: int) -> None:
+        while engine.arrivals.steps < 2 * step:
+            for _ in learner.loaders[0]:
+                learner.train()
+                engine.arrivals.steps += 1
+                scheduler.step()
+
+    train_until(total + 2)
+    assert (scheduler.last_epoch, learner.optimizer.param_groups[0]["lr"]) == (total, 0)
+    assert "has run past its end" not in (said := capsys.readouterr().err) and "the last rate holds" in said
+    with contextlib.suppress(TypeError):
+        train_until(2 * total)
+    assert "has run past its end" in capsys.readouterr().err and scheduler.last_epoch > total
 
 
 def test_a_replayed_batch_does_not_lower_a_loaded_rate_again() -> None:

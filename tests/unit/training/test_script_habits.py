@@ -5,7 +5,9 @@ from __future__ import annotations
 import copy
 import itertools
 import pickle
+from collections import UserDict
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -141,6 +143,18 @@ def test_the_checksum_asks_a_data_set_only_in_ways_that_it_supports() -> None:
 
     assert BatchOrder(DataLoader({("file", 3): 1.0}, batch_size=None, sampler=[("file", 3)])).checksum()
     assert BatchOrder(DataLoader(Batched(), batch_sampler=[[0, 1]])).checksum() == 0
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [UserDict, lambda x: SimpleNamespace(**x), lambda x: SimpleNamespace(_store=SimpleNamespace(_mapping=x))],
+    ids=["BatchEncoding", "dataclass", "PyTorch Geometric"],
+)
+def test_the_checksum_sees_the_tensors_of_a_sample_that_is_an_object(wrap: Any) -> None:
+    def checksum(first: float, pid: int) -> int:
+        return BatchOrder(DataLoader([wrap({"x": torch.tensor([first]), "pid": pid})])).checksum()
+
+    assert checksum(1, pid=1) == checksum(1, pid=2) != checksum(2, pid=1)
 
 
 def test_a_resumed_script_may_list_its_batches_in_a_later_epochs_order() -> None:

@@ -17,6 +17,7 @@ from torch.utils.data import (
     BatchSampler,
     ConcatDataset,
     DataLoader,
+    Dataset,
     IterableDataset,
     SequentialSampler,
     Subset,
@@ -33,6 +34,8 @@ from plesio.training.tensors.seeds import restored, separated, shared
 
 COMPUTING = ("BINARY", "BUILD", "COMPARE", "INPLACE", "UNARY", "UNPACK")  # instructions with which a loop can change a batch
 COMPARED = 32  # how many batches of an epoch the learners compare
+COMPARED_NUMBERS = 4096  # of a large tensor
+OBJECT_DEPTH = 2  # PyTorch Geometric keeps a sample's tensors in an object inside of an object
 OTHER_ORDER = (
     "this learner's DataLoader has had other batches than another learner's in the same epoch. So some samples were trained "
     "twice, and others not at all. Each learner has its own random numbers. If the script shuffles or draws its data "
@@ -267,7 +270,27 @@ def describe(samples: list[Any]) -> str:
             words.append(f"{leaf.sum(dtype=complex):.3g}")
         elif isinstance(leaf, (int, float, str)):
             words.append(str(leaf))
+        elif tensors := _tensors_in(leaf, OBJECT_DEPTH):
+            words.append(describe(list(map(thinned, tensors))))
     return " ".join(words)
+
+
+def _tensors_in(value: Any, depth: int) -> list[torch.Tensor]:
+    """Return the plain tensors in an object such as PyTorch Geometric's Data. Its other values can differ by process."""
+    if isinstance(value, torch.Tensor):
+        is_plain = value.layout == torch.strided and not (value.is_meta or value.is_nested or value.is_quantized)
+        return [value.detach()] if is_plain and type(value) is torch.Tensor else []
+    if not depth or isinstance(value, torch.nn.Module | Dataset):
+        return []
+    parts = []
+    with suppress(RecursionError):  # a dict can contain itself
+        parts = tree_leaves(list(getattr(value, "__dict__", {}).values()))
+    return [tensor for part in parts for tensor in _tensors_in(part, depth - 1)]
+
+
+def thinned(tensor: torch.Tensor) -> torch.Tensor:
+    """Return at most COMPARED_NUMBERS elements, because `describe` makes a copy with 16 bytes for each."""
+    return tensor.flatten()[:: tensor.numel() // COMPARED_NUMBERS + 1]
 
 
 def load(loader: DataLoader[Any], samples: Any) -> DataLoader[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import weakref
 from collections.abc import Callable
@@ -81,7 +82,7 @@ class Following:
         self.early = 0
         self.anchor = -1, 0  # (the script's `own_steps`, `calls`) at the first call after the newest step that counted
         self.done = 0  # how many steps the scheduler has taken to follow the run
-        self._last_rate = LastRate()
+        self.last_rate = LastRate()
         self.warned = self.used = False  # `used`: whether the script has stepped the scheduler outside of a replay
         self.origin = script.moment if script.own_steps else Moment()  # where the schedule's phase of the training began
         self.late, self.rhythm = script.replaying, Rhythm(script.own_steps)
@@ -166,7 +167,7 @@ class Following:
         """
         if self.scale >= self.script.learners or not self.calls:
             return None
-        since = self._last_rate.since(scheduler.optimizer, self.done, self.calls, self.script.follows_steps)
+        since = self.last_rate.since(scheduler.optimizer, self.done, self.calls, self.script.follows_steps)
         end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None) or since
         if not end or self.calls >= end:
             return None
@@ -327,16 +328,18 @@ def catch_up() -> None:
 
 def _step(scheduler: Any, times: int) -> None:
     """Step a scheduler `times` times. OneCycleLR would refuse steps after its end, and a cosine would rise again."""
-    if times < 0:
-        times = _following[scheduler].done if _start_again(scheduler) else 0
-    last, end = getattr(scheduler, "total_steps", None), _following[scheduler].early_end(scheduler)
+    step, following = _classes[type(scheduler)].step, _following[scheduler]
+    times = times if times >= 0 else following.done if _start_again(scheduler) else 0
+    last, end = getattr(scheduler, "total_steps", None), following.early_end(scheduler)
     if last is None and end is not None and hasattr(scheduler, "T_max"):
         last = end + 1
+    if following.calls and following.epoch_now is None:  # otherwise it counts epochs, whose number is exact
+        step = functools.partial(following.last_rate.advance, step=step)
     _stepping.append(scheduler)
     try:
         for _ in range(times):
             if last is None or scheduler.last_epoch + 1 < last:
-                _classes[type(scheduler)].step(scheduler)
+                step(scheduler)
     finally:
         _stepping.pop()
 

@@ -20,7 +20,7 @@ from plesio.processes import logs
 from plesio.records import NO_PART
 from plesio.training.prepared.drawn import MeanSize
 from plesio.training.prepared.loader import PreparedLoader
-from plesio.training.prepared.order import BatchOrder, describe, load
+from plesio.training.prepared.order import BatchOrder, describe, load, thinned
 from plesio.training.prepared.place import is_for_loop, loop_counters
 from plesio.training.prepared.sampling.copies import is_endless
 from plesio.training.prepared.script import PreparedScript
@@ -35,7 +35,7 @@ SHARES_PART = (
     "learners on all machines. If this learner is meant to replace a lost one, run its command again"
 )
 READ_AHEAD = 4  # how many batches a script may hold beyond those of its step; see `_until_counted`
-COMPARED_RECORDS, COMPARED_NUMBERS = 8, 4096  # for a stream's checksum
+COMPARED_RECORDS = 8  # for a stream's checksum
 OTHER_STREAM = (
     "this learner's stream has begun with other records than another learner's, but each learner takes every n-th record. "
     f"If the stream shuffles, {TRAINED_TWICE}, and others not at all. Each learner has its own random numbers, so "
@@ -340,11 +340,6 @@ def _copied(batch: Any) -> Any:
     return batch
 
 
-def _thinned(tensor: torch.Tensor) -> torch.Tensor:
-    """Return at most COMPARED_NUMBERS elements, because `describe` makes a copy with 16 bytes for each."""
-    return tensor.flatten()[:: tensor.numel() // COMPARED_NUMBERS + 1]
-
-
 class EveryNth(IterableDataset[Any]):
     """Every `count`-th record of a dataset, beginning at `index`. Other attributes come from the dataset.
 
@@ -365,7 +360,7 @@ class EveryNth(IterableDataset[Any]):
         for number, record in enumerate(records):
             if number < COMPARED_RECORDS:
                 with suppress(RuntimeError, TypeError, ValueError):  # some values have no sum, or no text
-                    text = describe([_thinned(x) if isinstance(x, torch.Tensor) else x for x in tree_leaves(record)])
+                    text = describe([thinned(x) if isinstance(x, torch.Tensor) else x for x in tree_leaves(record)])
                     self._checksum.fill_(checksum := crc32(text.encode(), checksum))
             yield record
 
