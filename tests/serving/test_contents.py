@@ -7,11 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import torch
 
-from plesio.serving import loading
+from plesio.serving import contents, loading
 from plesio.serving.messages import ReplicaSettings
 from tests.pages import WAIT_S
+from tests.serving import tiny
 
 READS = """
 import json, os
@@ -25,6 +27,13 @@ with contents.recorded(files=True) as found:
 open("later.txt").read()
 print(json.dumps(list(found)))
 """
+LOADS = """
+import json, transformers
+from plesio.serving import contents
+with contents.recorded(files=True) as found:
+    transformers.AutoConfig.from_pretrained("./lm")
+print(json.dumps(found))
+"""
 
 
 class Nested:
@@ -33,6 +42,15 @@ class Nested:
 
     def __call__(self, record: object) -> object:
         return record
+
+
+def test_a_workers_model_folder_is_compared_by_its_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    tiny.save(tmp_path / "lm")
+    found = json.loads(subprocess.check_output([sys.executable, "-c", LOADS], timeout=WAIT_S))
+    assert contents.other_code(found, "./lm") == ""
+    tiny.save(tmp_path / "lm", "gpt2")
+    assert contents.other_code(found, "./lm") == "lm/config.json"
 
 
 def test_only_the_data_files_that_a_model_reads_at_its_start_count(tmp_path: Path) -> None:

@@ -127,6 +127,7 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         assert torch.equal(own[1].weight, third.weight) and not unused[-1]
         follow(model=own[0], heads={"other": own[1]})
         assert "updates only self.model, and not 1 of the run's models" in unused[-1]
+        assert "self.model is model 1; assign them in the order of `run.prepare`" in unused[-1]
         with pytest.raises(ModelMismatch, match=r"lacks weight of model 2;.* self.model is model 1, self.head is model 2"):
             follow(act=nn.Sigmoid(), model=own[0], head=nn.Linear(1, 1))
         with pytest.raises(UserError, match="found no model"):

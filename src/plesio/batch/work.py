@@ -330,6 +330,8 @@ def _to_plain(value: Any) -> Any:
         value = value.astype(_in_microseconds(value.dtype))
     if hasattr(value, "tolist"):
         return value.tolist()
+    if isinstance(value, tuple):  # as a value, it would have become a list
+        raise TypeError("a tuple cannot be a key in JSON; use texts as the keys of a dict")
     raise TypeError(f"a {type(value).__name__} cannot be written as JSON; return plain values, such as a dict")
 
 

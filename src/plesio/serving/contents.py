@@ -82,6 +82,8 @@ def _checksum(path: str) -> str:
 
 def other_code(contents: Contents, model: str) -> str:
     """Name this machine's files of `model` that a replica with these contents has loaded in another version."""
+    if (config := os.path.normpath(f"{model}/config.json")) in contents and os.path.isfile(config):
+        return config if contents[config] != _checksum(config) else ""
     own, file = copies.versions_here(model), model.rpartition(":")[0]
     is_missing = file.endswith(".py") and own and modules.file_digest(file) not in contents.values()
     return file if is_missing else copies.differing(own, contents)

@@ -115,7 +115,8 @@ class NewVersions:
             return ""
         return (
             f"warning: --follow updates only {', '.join(self.loaded.names)}, and not {len(unused)} of the run's models."
-            " If your class uses them, let `setup` assign each one to its own attribute, not to a dict or a list"
+            " If your class uses them, let `setup` assign each one to its own attribute, not to a dict or a list. "
+            f"{self._order()}, and leave out only the last ones"
         )
 
     def _order(self) -> str:
