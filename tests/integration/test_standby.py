@@ -177,6 +177,29 @@ def test_a_host_follows_no_leader_until_it_has_checked_the_token(
     assert not (tmp_path / LEADER).exists()
 
 
+def test_a_restarted_host_does_not_send_its_slots_to_its_former_process(postgres: Postgres, tmp_path: Path) -> None:
+    remember_store(tmp_path, f"{postgres.url}?journal=restarted", hosts.JOURNAL)
+
+    async def main() -> None:
+        await (store := hosts.store_of(tmp_path)).open()
+        said: asyncio.Queue[str] = asyncio.Queue()
+        await store.elect("here:1 (former)", 0.0)
+        await store.put_note(1, hosts.TOKEN_NOTE, hosts.derived("token", hosts.TOKEN_NOTE).encode())
+        own = Candidate("here:1 (new)", False)
+        tracking = asyncio.create_task(hosts.track_leader(tmp_path, "token", own, "127.0.0.1:1", said.put_nowait))
+        while "the lease of here:1" not in await said.get():
+            pass
+        assert not (tmp_path / LEADER).exists()
+        await store.elect(own.name, 60.0)
+        while "leads the pool" not in await said.get():
+            pass
+        tracking.cancel()
+        await store.close()
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+    assert (tmp_path / LEADER).read_text() == "2 127.0.0.1:1\n"
+
+
 def test_a_host_that_has_missed_a_change_of_the_token_ends(postgres: Postgres, tmp_path: Path) -> None:
     remember_store(tmp_path, f"{postgres.url}?journal=changed", hosts.JOURNAL)
 

@@ -20,6 +20,6 @@ for epoch in itertools.count():
         model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    if run.first and epoch > 0:
+    if run.first and epoch > run.index:
         torch.save(f"saved by learner {run.index}", "best.pt")
         break

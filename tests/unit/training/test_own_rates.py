@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 
 from plesio.processes.logs import LOG_VARIABLE
 from plesio.training.launch.supervisor import Supervisor
+from plesio.training.learner.last_rate import LastRate
 from plesio.training.prepared import dealt, schedules, script
 from tests.unit.training.test_bookmarks import BATCHES, loader
 from tests.unit.training.test_prepared_loader import Dealer, Learner, numbers, trained
@@ -188,6 +189,15 @@ def test_a_schedule_keeps_its_last_rate_for_a_few_steps_after_its_end(form: str,
     with contextlib.suppress(TypeError):
         train_until(2 * total)
     assert "has run past its end" in capsys.readouterr().err and scheduler.last_epoch > total
+
+
+def test_a_rate_that_is_negative_only_by_rounding_does_not_stop_a_schedule() -> None:
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
+    scheduler, last = LambdaLR(optimizer, lambda step: abs(step - 20) / 20 - 1e-17), LastRate()
+    optimizer.step()
+    for _ in range(30):
+        last.advance(scheduler, LambdaLR.step)
+    assert scheduler.get_last_lr() == [0.5]
 
 
 def test_a_replayed_batch_does_not_lower_a_loaded_rate_again() -> None:

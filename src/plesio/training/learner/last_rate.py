@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from plesio.processes import logs
 
+ROUNDING = 1e-12  # a cyclic schedule can be so far below 0 at its lowest point
 HELD = "{} has no valid learning rate after its step {}. The run's step is an estimate, so the last rate holds for a while"
 PAST_END = (
     "{} has no valid learning rate after its step {}, so the schedule has run past its end. A scheduler that is made before "
@@ -44,7 +45,7 @@ class LastRate:
             return step(scheduler)
         with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
             step(scheduler)
-            if all(not isinstance(group["lr"], complex) and group["lr"] >= 0 for group in groups):
+            if all(not isinstance(group["lr"], complex) and group["lr"] > -ROUNDING for group in groups):
                 return None
         if not self._held:
             print(f"plesio: {HELD.format(type(scheduler).__name__, taken)}", file=sys.stderr)

@@ -195,7 +195,7 @@ class EpochRates:
             self._found = rates, bool(shared) or not self._set  # after a resume, the user may have edited the schedule
 
     def before_step(self) -> None:
-        """Apply the run's rates, or warn that they differ; record the epoch's rates. Skipped steps must not call this."""
+        """Apply the run's rates, or warn that they differ; record the epoch's rates. Call it if the step counts."""
         (rates, replaces), self._found = self._found, ((), False)
         if rates and not replaces:
             logs.warn(DIFFERENT.format(_text(self._at_start), _text(rates)))
