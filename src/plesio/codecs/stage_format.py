@@ -45,7 +45,8 @@ class StageFormat:
         arguments = {field.name: getattr(self, field.name) for field in fields(self)}  # type: ignore[arg-type]
         for name, value in arguments.items():
             if type(value) is not int:
-                raise UserError(f"codec {self.name!r}: the argument `{name}` must be a whole number (an int), not {value!r}")
+                shown = repr(value) if isinstance(value, str) else value
+                raise UserError(f"codec {self.name!r}: the argument `{name}` must be a whole number (an int), not {shown}")
         return self.name, tuple(arguments.values())
 
     @classmethod

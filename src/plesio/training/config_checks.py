@@ -38,7 +38,7 @@ def _refuse_settings(pairs: list[tuple[str, object]]) -> object:
                 "would run; remove this setting, or rename it if it is your own"
             )
         if WEIGHTS in key or WEIGHTS in repr(value):  # `attribute_map` can give the setting another name
-            raise CodecError(f"the model's configuration has {WEIGHTS}, which can name other weights; remove it")
+            raise CodecError(f"the model's configuration has {WEIGHTS}, which can load another folder's weights; remove it")
     return tuple(pairs)
 
 

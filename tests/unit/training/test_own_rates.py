@@ -165,7 +165,7 @@ def test_a_schedule_that_ends_halfway_gets_a_warning(
     assert sum("after run.prepare(...), not before" in x for x in final_warnings(learner, monkeypatch, capsys)) == warnings
 
 
-@pytest.mark.parametrize("form", ["complex", "negative", "raises"])
+@pytest.mark.parametrize("form", ["complex", "negative", "raises", "chained"])
 @pytest.mark.filterwarnings("ignore:Detected call of")  # `Learner.train` calls only the hooks of a step
 def test_a_schedule_keeps_its_last_rate_for_a_few_steps_after_its_end(form: str, capsys: Any) -> None:
     learner, total = Learner(Dealer(), 0, loader()), 40
@@ -174,7 +174,8 @@ def test_a_schedule_keeps_its_last_rate_for_a_few_steps_after_its_end(form: str,
         "complex": lambda step: (1 - step / total) ** 0.9, "negative": lambda step: 1 - step / total,
         "raises": lambda step: max((1 - step / total) ** 0.9, 0.0),
     }  # fmt: skip
-    scheduler = LambdaLR(learner.optimizer, factors[form])
+    inner = LambdaLR(learner.optimizer, factors.get(form, factors["complex"]))
+    scheduler = lr_scheduler.ChainedScheduler([inner]) if form == "chained" else inner
 
     def train_until(step: int) -> None:
         while engine.arrivals.steps < 2 * step:
@@ -184,20 +185,31 @@ def test_a_schedule_keeps_its_last_rate_for_a_few_steps_after_its_end(form: str,
                 scheduler.step()
 
     train_until(total + 2)
-    assert (scheduler.last_epoch, learner.optimizer.param_groups[0]["lr"]) == (total, 0)
+    assert scheduler.get_last_lr() == [learner.optimizer.param_groups[0]["lr"]] == [0]
     assert "has run past its end" not in (said := capsys.readouterr().err) and "the last rate holds" in said
     with contextlib.suppress(TypeError):
         train_until(2 * total)
-    assert "has run past its end" in capsys.readouterr().err and scheduler.last_epoch > total
+    assert "has run past its end" in capsys.readouterr().err and inner.last_epoch > total
 
 
-def test_a_rate_that_is_negative_only_by_rounding_does_not_stop_a_schedule() -> None:
-    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
-    scheduler, last = LambdaLR(optimizer, lambda step: abs(step - 20) / 20 - 1e-17), LastRate()
+def advanced(factor: Schedule, *rates: float) -> list[Any]:
+    """Return the rates after 30 steps of a schedule."""
+    optimizer = torch.optim.SGD([{"params": [torch.zeros(1)], "lr": rate} for rate in rates])
+    scheduler, last = LambdaLR(optimizer, factor), LastRate()
     optimizer.step()
     for _ in range(30):
         last.advance(scheduler, LambdaLR.step)
-    assert scheduler.get_last_lr() == [0.5]
+    return scheduler.get_last_lr()
+
+
+def test_a_rate_that_is_negative_on_purpose_or_by_rounding_does_not_stop_a_schedule() -> None:
+    assert advanced(lambda step: abs(step - 20) / 20 - 1e-17, 1.0) == [0.5]
+    assert advanced(lambda step: 1 - step / 40, 2.0, -1.0) == [0.5, -0.25]
+
+
+def test_an_error_in_a_schedule_that_has_not_decayed_is_not_hidden() -> None:
+    with pytest.raises(ZeroDivisionError):
+        advanced(lambda step: 1.0 if step < 25 else 1 / 0, 1.0)
 
 
 def test_a_replayed_batch_does_not_lower_a_loaded_rate_again() -> None:

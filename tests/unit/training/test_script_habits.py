@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 import pickle
 from collections import UserDict
@@ -155,6 +156,16 @@ def test_the_checksum_sees_the_tensors_of_a_sample_that_is_an_object(wrap: Any) 
         return BatchOrder(DataLoader([wrap({"x": torch.tensor([first]), "pid": pid})])).checksum()
 
     assert checksum(1, pid=1) == checksum(1, pid=2) != checksum(2, pid=1)
+
+
+def test_the_checksum_ignores_what_a_sample_has_cached() -> None:
+    class Sample:
+        @functools.cached_property
+        def mask(self) -> torch.Tensor:
+            return torch.ones(2)
+
+    before = (order := BatchOrder(DataLoader([sample := Sample()]))).checksum()
+    assert sample.mask.any() and order.checksum() == before
 
 
 def test_a_resumed_script_may_list_its_batches_in_a_later_epochs_order() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -12,7 +11,7 @@ from torch.optim import Optimizer
 from plesio.processes import logs
 
 ROUNDING = 1e-12  # a cyclic schedule can be so far below 0 at its lowest point
-HELD = "{} has no valid learning rate after its step {}. The run's step is an estimate, so the last rate holds for a while"
+HELD = "after its step {1}, {0} has given {2}. A run can pass a schedule's end by a few steps, so the last rate holds"
 PAST_END = (
     "{} has no valid learning rate after its step {}, so the schedule has run past its end. A scheduler that is made before "
     "run.prepare(...) counts the steps of all learners; if your script counts its own steps, make the scheduler afterwards"
@@ -30,30 +29,36 @@ class LastRate:
         self._falls = 0  # how often the rate has fallen without a pause
         self._done = self._calls = 0  # at the last change of the rate
         self._held = 0  # how many steps `advance` has undone; -1 after it has given up
+        self._taken, self._peak = 0, 0.0  # how many steps it has kept, and the highest sum of the rates before one
 
     def advance(self, scheduler: Any, step: Callable[[Any], None]) -> None:
-        """Call `step`. Undo it if it fails, or gives no real rate of at least 0, as `(1 - step / total) ** 0.9` can.
+        """Call `step`. After a decay, undo it if it fails or gives an invalid rate, as `(1 - step / total) ** 0.9` can.
 
         The run's step is an estimate, and can pass the schedule's end by a few steps. Far beyond the end, undo nothing.
         """
-        before, groups = dict(vars(scheduler)), scheduler.optimizer.param_groups
-        rates, taken = [group["lr"] for group in groups], before.get("last_epoch", 0)
+        before, groups, name = dict(vars(scheduler)), scheduler.optimizer.param_groups, type(scheduler).__name__
+        rates, taken = [group["lr"] for group in groups], max(self._taken, before.get("last_epoch", 0))
         if self._held > self.STEADY + taken // 20:
             self._held = -1
-            logs.warn(PAST_END.format(type(scheduler).__name__, taken))
-        if self._held < 0 or taken < self.STEADY or not all(isinstance(x, float) for x in rates):
-            return step(scheduler)
-        with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
+            logs.warn(PAST_END.format(name, taken))
+        if self._held < 0 or not self._has_decayed(rates):
             step(scheduler)
-            if all(not isinstance(group["lr"], complex) and group["lr"] > -ROUNDING for group in groups):
-                return None
-        if not self._held:
-            print(f"plesio: {HELD.format(type(scheduler).__name__, taken)}", file=sys.stderr)
-        self._held += 1
-        vars(scheduler).update(before)
-        for group, rate in zip(groups, rates, strict=True):
-            group["lr"] = rate
-        return None
+        elif problem := _problem_of(step, scheduler):
+            if not self._held:
+                print(f"plesio: {HELD.format(name, taken, problem)}", file=sys.stderr)
+            self._held += 1
+            vars(scheduler).update(before)
+            for group, rate in zip(groups, rates, strict=True):
+                group["lr"] = rate
+            return
+        self._taken += 1
+
+    def _has_decayed(self, rates: list[Any]) -> bool:
+        """Record the rates. Return whether they are valid floats, and have lost more than half of their highest sum."""
+        if not all(isinstance(rate, float) and rate > -ROUNDING for rate in rates):
+            return False
+        self._peak = max(self._peak, sum(rates))
+        return bool(sum(rates) < self._peak / 2)
 
     def since(self, optimizer: Optimizer, done: int, calls: int, follows_steps: bool) -> int | None:
         """Return the step at which the schedule reached its final rate, or None if it does not seem to have ended.
@@ -68,3 +73,13 @@ class LastRate:
             self._rate, self._done, self._calls = rate, done, calls
         is_constant = follows_steps and min(self._falls, calls - self._calls) >= self.STEADY
         return self._zero_since or (self._done if is_constant else None)
+
+
+def _problem_of(step: Callable[[Any], None], scheduler: Any) -> str:
+    """Step the scheduler. Return its error or its invalid rate as a text, or ''."""
+    try:
+        step(scheduler)
+    except Exception as error:
+        return repr(error)
+    rates = (group["lr"] for group in scheduler.optimizer.param_groups)
+    return next((f"the rate {x}" for x in rates if isinstance(x, complex) or not x > -ROUNDING), "")

@@ -7,6 +7,7 @@ import dis
 import itertools
 from collections.abc import Collection, Iterator, Sized
 from contextlib import suppress
+from functools import cached_property
 from typing import Any
 from zlib import crc32
 
@@ -282,9 +283,9 @@ def _tensors_in(value: Any, depth: int) -> list[torch.Tensor]:
         return [value.detach()] if is_plain and type(value) is torch.Tensor else []
     if not depth or isinstance(value, torch.nn.Module | Dataset):
         return []
-    parts = []
+    fields, parts = getattr(value, "__dict__", {}).items(), []
     with suppress(RecursionError):  # a dict can contain itself
-        parts = tree_leaves(list(getattr(value, "__dict__", {}).values()))
+        parts = tree_leaves([x for name, x in fields if not isinstance(getattr(type(value), name, None), cached_property)])
     return [tensor for part in parts for tensor in _tensors_in(part, depth - 1)]
 
 
