@@ -202,7 +202,7 @@ async def _track(store: Store, folder: Path, token: str, own: Candidate, local: 
                         f"{address} leads the pool, but other machines could not reach this host if it took over; "
                         "add --listen, e.g. --listen 0.0.0.0:7710"
                     )
-                # A former process of this host is dead. Slots that used its address would later take it for a relay.
+                # Do not name this host's dead process. Slots would reach the new one there, and later leave it as a relay.
                 if address != own.name.partition(" ")[0]:
                     LeaderFile(folder / LEADER).write(epoch, address)
                 say(f"this machine is a standby; it takes over when the lease of {address} ends (epoch {epoch})")

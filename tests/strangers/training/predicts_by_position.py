@@ -1,6 +1,7 @@
 # run: plesio run --learners 2 FILE
 # prints: epoch 0: accuracy 1.0, in order: True
 # prints: epoch 1: accuracy 1.0, in order: True
+# never: warning
 # never: not in the DataLoader's order
 # never: one learner's share
 """As in transformers' examples: the held-out loader is prepared, `no_grad` is inside its loop, and positions matter."""
@@ -12,7 +13,8 @@ import plesio
 
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-train, held_out = DataLoader(torch.ones(32, 1), 4, shuffle=True), DataLoader(torch.arange(12.0)[:, None], 2)
+train = DataLoader(torch.linspace(0, 1, 32)[:, None], 4, shuffle=True)
+held_out = DataLoader(torch.arange(12.0)[:, None], 2)
 model, optimizer, train, held_out = plesio.join().prepare(model, optimizer, train, held_out)
 for epoch in range(2):
     model.train()

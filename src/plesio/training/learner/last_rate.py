@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from plesio.processes import logs
 
 ROUNDING = 1e-12  # a cyclic schedule can be so far below 0 at its lowest point
+HELD_STEPS, HELD_SHARE = 16, 0.05  # the last rate holds for so many steps, plus this share of the schedule
 HELD = "after its step {1}, {0} has given {2}. A run can pass a schedule's end by a few steps, so the last rate holds"
 PAST_END = (
     "{} has no valid learning rate after its step {}, so the schedule has run past its end. A scheduler that is made before "
@@ -29,7 +30,8 @@ class LastRate:
         self._falls = 0  # how often the rate has fallen without a pause
         self._done = self._calls = 0  # at the last change of the rate
         self._held = 0  # how many steps `advance` has undone; -1 after it has given up
-        self._taken, self._peak = 0, 0.0  # how many steps it has kept, and the highest sum of the rates before one
+        self._taken = 0  # how many steps `advance` has kept; some schedulers have no `last_epoch`
+        self._peak = 0.0  # the highest sum of the rates so far
 
     def advance(self, scheduler: Any, step: Callable[[Any], None]) -> None:
         """Call `step`. After a decay, undo it if it fails or gives an invalid rate, as `(1 - step / total) ** 0.9` can.
@@ -38,7 +40,7 @@ class LastRate:
         """
         before, groups, name = dict(vars(scheduler)), scheduler.optimizer.param_groups, type(scheduler).__name__
         rates, taken = [group["lr"] for group in groups], max(self._taken, before.get("last_epoch", 0))
-        if self._held > self.STEADY + taken // 20:
+        if self._held > HELD_STEPS + HELD_SHARE * taken:
             self._held = -1
             logs.warn(PAST_END.format(name, taken))
         if self._held < 0 or not self._has_decayed(rates):
@@ -79,7 +81,7 @@ def _problem_of(step: Callable[[Any], None], scheduler: Any) -> str:
     """Step the scheduler. Return its error or its invalid rate as a text, or ''."""
     try:
         step(scheduler)
-    except Exception as error:
+    except Exception as error:  # the script's formula can raise anything
         return repr(error)
     rates = (group["lr"] for group in scheduler.optimizer.param_groups)
     return next((f"the rate {x}" for x in rates if isinstance(x, complex) or not x > -ROUNDING), "")
