@@ -55,8 +55,7 @@ from plesio.wire.tls import load as load_tls
 SPEC_FILE, MODEL, INDEX = "run.json", "model.safetensors", "model.safetensors.index.json"  # INDEX: of a model in parts
 MODEL_FILES = (MODEL, INDEX, "model-?.safetensors", "model-??.safetensors")  # the last two: of a run with several models
 UNUSUAL = {  # key of `units` in summary.json -> words to print after its count, if the count is not 0
-    "reissued": "were handed out again", "partial": "were only partly merged", "lost": "were lost",
-    "duplicated": "were merged twice",
+    "reissued": "handed out again", "partial": "only partly merged", "lost": "lost", "duplicated": "merged twice",
 }  # fmt: skip
 
 
@@ -370,7 +369,8 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) 
     if summary["faults"]:
         slowest = f"; slowest recovery {max(summary['recovery_s']):.1f} s" if summary["recovery_s"] else ""
         lines.append(f"{plural(summary['faults'], 'fault')} survived{slowest}")
-    if odd := ", ".join(f"{summary['units'][key]} {what}" for key, what in UNUSUAL.items() if summary["units"][key]):
+    counts = [(summary["units"][key], what) for key, what in UNUSUAL.items()]
+    if odd := ", ".join(f"{count} {'was' if count == 1 else 'were'} {what}" for count, what in counts if count):
         lines.append(f"{summary['units']['applied']} units of data were merged; {odd}")
     of_data = data_warnings(summary["identical_learners"], summary["learners_with_other_samples"])
     lines += [f"warning: {x}" for x in (*of_data, *summary["incidents"][-1:], *[UNSAVED] * summary["first_learner_died"])]

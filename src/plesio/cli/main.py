@@ -53,7 +53,7 @@ CODEC_HELP = (
 )
 EVERY_HELP = "Local steps between two pushes. 'auto': steps and codec follow the link. Default: see `plesio strategies`."
 TOTAL_HELP = "How many learners all machines will have together. An IterableDataset is divided into this many parts."
-START_HELP = "Synchronous rounds before the local steps. Default: up to 60 for decoupled and streaming."
+START_HELP = "Synchronous rounds before the local steps. By default, the strategies decoupled and streaming take up to 60."
 TENSORBOARD_HELP = "Write TensorBoard event files to RUN/tensorboard. Needs `pip install 'plesio\\[tensorboard]'`."
 KEEP_HELP = "How many of the newest snapshots to keep. A few older ones, spread over the run, are also kept."
 TOKEN_HELP = "File with the run's token; created if missing. Default with --listen: RUN/token."

@@ -23,7 +23,8 @@ ERRORS = ("invalid", "failed", "unavailable")
 class ReplicaSettings(WireMessage, frozen=True, kw_only=True):
     """The first message to a replica. The fields are the options of `plesio serve`. `samples`: records as JSON.
 
-    `stage`: which of the `stages` this process is. `folders`: `model` and `tokenizer`, if the command has such folders.
+    `stage`: this process's number among the `stages`. `folders`: the values of `model` and `tokenizer` that are folders on
+    the machine of `plesio serve`.
     """
 
     model: str

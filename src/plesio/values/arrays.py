@@ -124,7 +124,7 @@ def _dtype(np: Any, spec: DtypeSpec) -> Any:
         return np.dtype((_dtype(np, base), tuple(shape)))
     names, specs, offsets, size_bytes, titles = spec
     if not {str, type(None)}.issuperset(map(type, titles)):
-        raise ValueError("the title of a field is not text")
+        raise ValueError("a field of a structured numpy dtype has a title that is not a string")
     formats = [_dtype(np, part) for part in specs]
     for offset, field in zip(offsets, formats, strict=True):  # numpy's own check overflows near 2 GiB
         if not 0 <= offset <= size_bytes - field.itemsize:

@@ -5,7 +5,7 @@
 # prints: the last epoch is 9
 # prints: ...the run is finished...
 # prints: 5120 tokens in...
-# never: were handed out again
+# never: handed out again
 import os
 import signal
 from pathlib import Path

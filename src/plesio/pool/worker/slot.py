@@ -217,7 +217,7 @@ class WorkerSlot:
                     )
 
     def _return_tasks(self, ids: tuple[int, ...], requeued: bool = False) -> None:
-        """Drop these tasks if queued, and give them back unless the pool has `requeued` them. Cancel concurrent ones."""
+        """Remove these tasks from the queue, and cancel concurrent ones. Tell the pool, unless it has `requeued` them."""
         unwanted = set(ids)
         if self.concurrent is not None:
             self.concurrent.cancel(unwanted)

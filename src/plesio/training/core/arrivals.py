@@ -112,7 +112,7 @@ class Arrivals(msgspec.Struct):
         return None if self.welcome is None else self.welcome.part
 
     def pull(self) -> float:
-        """Return `Strategy.pull` for the next push."""
+        """Return which fraction of its distance from the run's model the learner pushes next; see `Strategy.pull`."""
         assert self.spec is not None
         return self.strategy().pull(self.live or self.spec.learners)
 

@@ -39,7 +39,7 @@ class Evaluation(msgspec.Struct):
 
 
 class PartAnswers:
-    """The answers that a learner has got: the last one, and the values of each name that begins with NEWEST."""
+    """Keeps the last answer to this learner, and the latest values of each evaluation whose name has the prefix `NEWEST`."""
 
     def __init__(self) -> None:
         self.last: e.EvaluatePart | None = None

@@ -130,16 +130,16 @@ def units_after_roll_back(state: DurableRun) -> tuple[tuple[Span, ...], tuple[Sp
     because their version is lost. A unit is partial if a committed push contains a part of it.
     """
     back = [unit.id for unit in state.unit_table.in_state(TaskState.MERGED)]
-    again: list[UnitId] = []
+    kept: list[UnitId] = []
     deltas = state.strategy_after_roll_back.kind == "local"
     for unit in state.unit_table.in_state(TaskState.HELD):
         member = state.members[unit.owner]
         alive = member.live and member.generation == unit.generation
-        (again if alive and deltas and not unit.incomplete else back).append(unit.id)
+        (kept if alive and deltas and not unit.incomplete else back).append(unit.id)
     lost = uncommitted_pushes(state)
     units = [state.unit_table.units[unit_id] for unit_id in back]
     partial = {u.id for u in units if u.begun_seq and (u.owner, u.generation, u.begun_seq) not in lost}
-    return to_spans(set(back) - partial), to_spans(again), to_spans(partial)
+    return to_spans(set(back) - partial), to_spans(kept), to_spans(partial)
 
 
 def lacks_leases(state: DurableRun, push: Contribution) -> bool:

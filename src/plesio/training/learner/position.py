@@ -134,7 +134,7 @@ class BatchesPerStep:
         self._is_guess, self.skipped = not mean, False
 
     def add_batch(self, own_steps: int) -> None:
-        """Record that the script gets a batch after this many steps."""
+        """Count a batch that the script gets now. `own_steps`: this learner's steps since its process started."""
         if self._first_step is None:
             self._first_step = self._last_step = own_steps
         if own_steps != self._last_step:

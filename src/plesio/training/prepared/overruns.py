@@ -33,9 +33,9 @@ OWN_EPOCHS = (
     f"sampler, {TRAINED_TWICE} in an epoch, and others not at all. Let the DataLoader end the loop"
 )
 COUNTS_ANEW = (
-    "a counter ends the loops of the script or of its library, and this learner was restarted or joined late. Unless the "
-    f"script restores that counter, it may {TOO_LONG}, and repeat its schedule. Let `for batch in loader` end each epoch, "
-    "end the training by `run.step`, or start the run with `--epochs`"
+    "this learner was restarted or joined late, and the script or its library stops its loops with a counter. Unless the "
+    f"script restores that counter, it may {TOO_LONG}, and repeat its schedule. Do one of these: let `for batch in loader` "
+    "run to its end; stop when `run.step` reaches your limit; or start the run with `--epochs`"
 )
 NOT_MADE_UP = (
     "a fault has set the run back by about {} steps. `break`, `zip` or a counter ends the script's loops, so they did not "

@@ -285,7 +285,7 @@ class PreparedScript:
 
     @contextmanager
     def ignoring_steps(self) -> Iterator[None]:
-        """Ignore all optimizer steps within this block. If a generator is closed here before a step, ignore that step."""
+        """Ignore all optimizer steps within this block. If GeneratorExit ends it before any step, ignore the next one."""
         self._hooked.skipping = self._ignoring = True
         steps, held, self._ignores_since = self.optimizer_steps, 0, self.optimizer_steps
         try:

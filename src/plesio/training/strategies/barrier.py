@@ -49,8 +49,9 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
     """Close a round when enough learners have pushed, and a grace period is over.
 
     At least k learners must have pushed, and all pushes together must contain 55 % or more of the expected tokens.
-    `k`: 0 means half of the expected learners, rounded up. The grace period is `gamma` times the time that remains of
-    `overlap` steps after a merge. If learners must wait for their merges, the wait for the quorum is subtracted, too.
+    `k`: 0 means half of the expected learners, rounded up. The grace period is
+    `gamma * (overlap * the time of a step - the time of a merge)`, and at least 0. If learners must wait for their merges,
+    the wait for the quorum counts as time of the merge. This `overlap` is independent of `Strategy.overlap`.
     """
 
     k: int = 0

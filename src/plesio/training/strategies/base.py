@@ -53,17 +53,17 @@ class Outer(msgspec.Struct, frozen=True):
 class Strategy(msgspec.Struct, frozen=True, kw_only=True):
     """How learners train in one phase of a run. Raises ValueError for settings that are out of range or do not fit together.
 
-    `sends`: what a push contains: a 'gradient'; a 'delta', which is the change of the learner's parameters since its last
-        push; or with 'params', a part of their distance from the run's model.
+    `sends`: what a push contains. 'gradient': a gradient. 'delta': the change of the learner's parameters since its last
+        push. 'params': a fraction of the difference between the learner's model and the run's model.
     `every`: number of steps after which a learner has pushed all parameters once (H in papers).
     `fragments`: into how many parts the model is cut. A learner pushes one after `every / fragments` steps.
     `barrier`: when a round closes: `All()`, `Quorum(k)`, `Bounded(s)` or `Free()`.
-    `merge`: how pushes are weighted: 'mean', 'tokens', 'token-weighted', 'age-weighted', 'radial' or 'each'. A learner's
-        weight is its tokens with 'tokens', and its tokens times its tokens per step with 'token-weighted'. With gradients,
-        'each' makes the synchronizer a parameter server. Otherwise, each learner's optimizer applies the mean gradient.
+    `merge`: how pushes are weighted: 'mean', 'tokens', 'token-weighted', 'age-weighted', 'radial' or 'each'. A push of
+        n tokens has the weight n with 'tokens', and n * n / steps with 'token-weighted'. If the pushes are gradients, 'each'
+        makes the synchronizer a parameter server; with other values, every learner's optimizer applies the mean gradient.
     `outer`: the optimizer that applies the merged delta.
     `overlap`: how many steps a learner may take until its push is merged (tau in papers); None: no limit.
-    `mix`: the share of its difference from a new version that a learner keeps (alpha in papers).
+    `mix`: when a new version arrives, a learner keeps this share of its model's difference from it (alpha in papers).
     `self_paced`: whether `every` is only the smallest number. Each learner then takes as many steps as its link needs.
     `dynamic`: whether a slower learner takes fewer steps, so that all learners push equally often.
     `regional_every`: steps between two exchanges of the learners of one region; 0: none.
