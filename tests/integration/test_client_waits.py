@@ -140,6 +140,18 @@ def test_a_key_with_other_arguments_is_reported(client: Client, capsys: pytest.C
     wait_printed("calls math:gcd with other arguments")
 
 
+def test_a_look_at_a_key_does_not_release_the_task_of_a_held_future(client: Client) -> None:
+    held, dropped = (client.submit("os:urandom", 16, key=key) for key in ("held", "dropped"))
+    assert client.follow_key("held").result(WAIT_S) == held.result(WAIT_S) != dropped.result(WAIT_S)
+    assert client.follow_key("held").result(WAIT_S) == held.result()
+    del dropped
+    for _ in range(10):
+        if client.follow_key("dropped") is not None:
+            assert sum(client.map("operator:neg", [1] * 4000)) == -4000
+    assert client.follow_key("dropped") is None
+    assert client.submit("os:urandom", 16, key="held").result(WAIT_S) == held.result()
+
+
 def test_a_client_that_closes_reports_only_its_unacked_messages(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
     queue = client.queue("mails")
     queue.put_many(["a", "b", "c"])

@@ -31,6 +31,7 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import TOKENS_PER_S
+from plesio.pool.core.retention import DISPLACED
 from plesio.pool.core.state import POOL, DurablePool
 from plesio.pool.core.transaction import Policies, PoolState
 from plesio.pool.outbox import Outbox
@@ -103,6 +104,7 @@ class PoolCoordinator:
         self.inbox_bytes = 0
         self.must_tick = False
         self.listed = False  # whether a client was refused with NO_LISTS
+        self.told_of_letters = False  # whether this coordinator has printed DISPLACED
         self.arrived = asyncio.Event()
         self.outbox = Outbox(self._on_too_large)
         self.failure: Exception | None = None
@@ -262,6 +264,9 @@ class PoolCoordinator:
             self.segments.sync(batch)
         facts, effects = await self.driver.handle(batch, time.time())
         self.segments.update(self.state.durable, batch, facts, effects)
+        if self.state.volatile.displaced_letters and not self.told_of_letters:
+            self.told_of_letters = True
+            self.say(f"warning: {DISPLACED}")
         for effect in effects:
             self._carry_out(effect)
         self.outbox.send()

@@ -9,11 +9,11 @@ import pytest
 
 from plesio.pool.core import retention
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import task_id
+from plesio.pool.core.options import Recipe, task_id
 from plesio.pool.core.retention import segment_bytes
 from plesio.pool.segments import shares_in
 from plesio.values import encode
-from tests.pool_by_hand import ANN, Bench
+from tests.pool_by_hand import ANN, FN, Bench
 
 MB = 1 << 20
 
@@ -137,3 +137,38 @@ def test_the_messages_in_a_chain_of_failures_do_not_grow() -> None:
         pool.submit(number, needs=(task_id(1, number - 1),) if number > 1 else ())
     pool.fail("x", 1)
     assert pool.task(8).message == pool.task(2).message and "needs task 1-1, which failed" in pool.task(8).message
+
+
+def fail_and_drop(pool: Bench, number: int, args: bytes = b"x", needs: tuple[int, ...] = ()) -> None:
+    pool.handle(s.Submit(ANN, number, Recipe(FN), (args,), needs=needs))
+    pool.fail("x", number)
+    pool.handle(s.AckResults(ANN, (task_id(1, number),)))
+
+
+@pytest.fixture
+def forgetful(monkeypatch: pytest.MonkeyPatch) -> Bench:
+    monkeypatch.setattr(retention, "KEPT", 1)
+    monkeypatch.setattr(retention, "BATCH", 1)
+    return Bench("x")
+
+
+def test_successes_do_not_displace_a_dead_letter_or_what_it_needs(forgetful: Bench) -> None:
+    drop(forgetful, 1, b"r")
+    fail_and_drop(forgetful, 2, needs=(task_id(1, 1),))
+    assert [drop(forgetful, n, b"r") for n in range(3, 9)][-1] == [1, 2, 8]
+    forgetful.handle(s.Revive((task_id(1, 2),)))
+    forgetful.finish("x", 2)
+    assert forgetful.task(2).result == b"r" and not forgetful.state.volatile.displaced_letters
+
+
+def test_old_dead_letters_are_bounded_and_large_ones_displace_no_small_one(
+    forgetful: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(retention, "OLD_LETTER_BYTES", 5 * MB, raising=False)
+    for number in range(1, 5):
+        fail_and_drop(forgetful, number, encode(bytes(2 * MB), shares_in(tmp_path)) if number > 1 else b"x")
+    assert not forgetful.state.volatile.displaced_letters
+    assert drop(forgetful, 5, b"r") == [1, 3, 4, 5] and forgetful.state.volatile.displaced_letters
+    for number in range(6, 13):
+        fail_and_drop(forgetful, number, bytes(MB - 2000))
+    assert drop(forgetful, 13, b"r") == [3, 4, 8, 9, 10, 11, 12, 13]

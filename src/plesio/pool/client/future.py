@@ -19,7 +19,7 @@ from plesio.errors import PlesioError, TaskCancelled, TaskFailed, UserError
 from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
 from plesio.pool.client.unread_failures import UnreadFailures
-from plesio.pool.core.options import LARGE_VALUE, check_timeout, name_of
+from plesio.pool.core.options import LARGE_VALUE, check_timeout, client_of, name_of
 from plesio.values import Ref, SegmentStore, decode
 
 _MISSING = object()
@@ -255,6 +255,18 @@ class Future(concurrent.futures.Future[Any]):
         callbacks, self.callbacks = self.callbacks, ()
         for callback in callbacks:
             run_callback(callback, self)
+
+
+class _SecondFuture(Future):
+    """A further Future of one of the client's own tasks. The first Future alone decides how long the result is needed."""
+
+    def __del__(self) -> None:
+        pass
+
+
+def followed(owner: FutureOwner, id: int, client: int) -> Future:
+    """Return a new Future for a task that was submitted earlier. `client`: the number of the owner's client."""
+    return (_SecondFuture if client_of(id) == client else Future)(owner, id)
 
 
 def run_callback(callback: Callable[..., object], *args: object) -> None:

@@ -15,7 +15,7 @@ from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import forks, lock_calls, notices
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.error_texts import BLOCKS_LOOP, FULL, SILENT, TOO_MANY
-from plesio.pool.client.future import Future, in_callback, run_callback
+from plesio.pool.client.future import Future, followed, in_callback, run_callback
 from plesio.pool.client.link import Link
 from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals, describe_group, independent_threads
 from plesio.pool.client.unread_failures import UnreadFailures
@@ -177,8 +177,8 @@ class TaskSubmitter:
         """Return the futures of the tasks with these ids. Any client may have submitted them."""
         self._link.ensure_open()
         with self._lock:
-            futures = [self._futures.setdefault(id, Future(self, id)) for id in ids]
-        self.named.update(ids)
+            self.named.update(self._futures.keys() & ids)
+            futures = [self._futures.setdefault(id, followed(self, id, self.submissions.number)) for id in ids]
         self._link.send(s.AwaitTasks(self._session, tuple(ids)))
         return futures
 

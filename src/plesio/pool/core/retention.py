@@ -3,7 +3,8 @@
 The pool keeps an ended task for at most a day, but always while an unfinished task needs its result. A dead letter
 keeps the results that it needs, too, but large dropped ones only up to DEAD_LETTER_BYTES.
 A value of `Client.put` stays for longer, while its client has the Future.
-Among the tasks whose clients have dropped the results, only the newest KEPT stay.
+Among the tasks whose clients have dropped the results, only the newest KEPT stay. Older dead letters stay, too, until they
+exceed OLD_LETTER_BYTES. Those with large arguments are counted apart, so that a few of them cannot displace all others.
 
 Dropped results without a key also have a limit in bytes, and the oldest go first. The limit is NAMED_BYTES if a program has
 read the task's name, and otherwise UNNAMED_BYTES. So a loop over many results cannot displace the named ones. A large
@@ -16,6 +17,7 @@ from collections import Counter
 
 import msgspec
 
+from plesio.core.task_states import TaskState
 from plesio.pool.core import facts as f
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import LARGE_VALUE, client_of, name_of
@@ -27,10 +29,16 @@ BATCH = 1000  # `forget_delivered` forgets at least this many tasks at once, so 
 NAMED_BYTES = 256 << 20  # the limit for the results of tasks whose names a program knows
 UNNAMED_BYTES = 16 << 20  # the limit for the other results without a key
 DEAD_LETTER_BYTES = 256 << 20  # the limit for large dropped results that only dead letters need
+OLD_LETTER_BYTES = 256 << 20  # the limit for dead letters that are not among the newest KEPT tasks
+RECORD_BYTES = 1 << 10  # what a task costs besides its values and its error
 COUNTED_BYTES = 1 << 10  # smaller results do not count towards these limits, because KEPT bounds them
 RETENTION_S = 86_400.0  # the pool deletes a task this many seconds after its end, even if no client received the result
 RECONNECT_S = 3600.0  # how long an older value of `Client.put` outlasts its client's connection
 PUT = "plesio.pool.noop:identity"  # the function of `Client.put`
+DISPLACED = (
+    f"the pool has more than {OLD_LETTER_BYTES >> 20} MiB of dead letters, so it now deletes the oldest ones; "
+    "see why the tasks fail with `plesio tasks dead`, and run them again with `plesio tasks retry --all`"
+)
 _HEAD_AT = 9  # where the head of an encoded value begins; see values/layout.py, which the core must not import
 
 
@@ -95,10 +103,22 @@ def _count_bytes(volatile: VolatilePool, task: TaskRecord, named: bool) -> None:
 
 
 def forget_delivered(tx: PoolTransaction) -> None:
-    """Forget tasks whose clients no longer need the results, except the newest KEPT."""
-    count = len(tx.volatile.delivered) - KEPT
-    if count >= BATCH:
-        _forget(tx, [tx.volatile.delivered.popleft() for _ in range(count)])
+    """Forget tasks whose clients no longer need the results, except the newest KEPT and the dead letters."""
+    volatile, tasks = tx.volatile, tx.tasks
+    if (count := len(volatile.delivered) - KEPT) < BATCH:
+        return
+    old = []
+    for task in filter(None, [tasks.records.get(volatile.delivered.popleft()) for _ in range(count)]):
+        if task.state is TaskState.DEAD or task.id in tasks.dead_pins:
+            in_segments = segment_bytes(task.args) + segment_bytes(task.result)
+            size_bytes = RECORD_BYTES + in_segments + sum(map(len, (task.args, task.result, task.message, task.exception)))
+            (volatile.old_large_letters if in_segments else volatile.old_letters).add(task.id, size_bytes)
+        else:
+            old.append(task.id)
+    old += volatile.old_letters.trim(OLD_LETTER_BYTES) + volatile.old_large_letters.trim(OLD_LETTER_BYTES)
+    letters = [id for id in old if id in tasks.records and tasks.records[id].state is TaskState.DEAD]
+    _forget(tx, old)
+    volatile.displaced_letters |= any(id not in tasks.records for id in letters)
 
 
 def forget_large(tx: PoolTransaction) -> None:
