@@ -126,6 +126,7 @@ def test_a_secret_reaches_the_process_and_is_not_visible_to_other_users(play, tm
 
     play(scene)
     assert (tmp_path / "logs" / "job.log").read_text() == "a-secret False True\n"
+    assert (tmp_path / "logs" / "job.log").stat().st_mode & 0o077 == 0
 
 
 @either_way

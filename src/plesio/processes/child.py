@@ -81,7 +81,7 @@ def enter(job: ProcessJob) -> None:
     spec = job.spec
     Path(job.log + ".error").unlink(missing_ok=True)  # an earlier process with the same log may have left this file
     logs.take_warnings(Path(job.log))
-    logs.redirect_output(Path(job.log), mode=0o644)
+    logs.redirect_output(Path(job.log))
     os.environ.update(spec.env | spec.secrets | {logs.LOG_VARIABLE: job.log})
     os.environ[SOCKETS_VARIABLE] = ",".join(f"{name}={fd}" for name, fd in spec.sockets.items())
     for descriptor in spec.sockets.values():

@@ -152,7 +152,7 @@ class LocalLauncher:
     async def _spawn(self, id: str, job: ProcessJob) -> None:
         environment = os.environ | job.spec.env
         bare = msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, env={}, secrets={}))
-        with open(job.log, "ab") as log, _readable(msgspec.json.encode(job.spec.secrets)) as secrets:
+        with logs.open_private(job.log) as log, _readable(msgspec.json.encode(job.spec.secrets)) as secrets:
             child = await asyncio.create_subprocess_exec(
                 sys.executable, "-P", "-m", "plesio.processes.child", str(os.getpid()),
                 msgspec.json.encode(bare).decode(), env=environment, stdin=secrets,

@@ -15,7 +15,7 @@ import sys
 import threading
 import traceback
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from plesio.errors import PlesioError
 
@@ -28,10 +28,10 @@ _COPY_BYTES = 1 << 20
 _RECEIVING = ("get", "get_many", "peek", "is_set", "wait", "update", "__iter__", "__aiter__")
 
 
-def redirect_output(log: Path, mode: int = 0o600) -> None:
+def redirect_output(log: Path) -> None:
     """Append this process's stdout and stderr to a log, line by line; stdin becomes empty.
 
-    `print` never fails because of a full disk: the text is lost instead. `mode`: the file permissions of a new log.
+    `print` never fails because of a full disk: the text is lost instead.
     """
     log.parent.mkdir(parents=True, exist_ok=True)
     rotate(log)
@@ -40,11 +40,15 @@ def redirect_output(log: Path, mode: int = 0o600) -> None:
             stream.flush()
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
-    descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, mode)
-    os.dup2(descriptor, 1)
-    os.dup2(descriptor, 2)
-    os.close(descriptor)
+    with open_private(log) as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
     sys.stdout, sys.stderr = _text_stream(1, "strict"), _text_stream(2, "backslashreplace")
+
+
+def open_private(log: Path | str) -> BinaryIO:
+    """Open a log for appending. Only its owner can read a new one, because a script may print a token of its environment."""
+    return open(log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600))
 
 
 def _text_stream(descriptor: int, errors: str) -> io.TextIOWrapper:

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from plesio.errors import PlesioError
+from plesio.processes import logs
 from plesio.processes.child import ProcessJob
 from plesio.processes.launcher import UNKILLABLE_S
 from plesio.processes.zygote import LENGTH_BYTES, ChildExited, Fork, Forked, Notice, Request, Signal, frame
@@ -156,7 +157,7 @@ async def open_link(log: Path, on_ended: Callable[[str, int], None], modules: Se
     """
     ours, theirs = socket.socketpair()
     try:
-        with theirs, log.open("ab") as out:
+        with theirs, logs.open_private(log) as out:
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-P", "-m", "plesio.processes.zygote", str(theirs.fileno()), str(os.getpid()),
                 *modules, stdin=asyncio.subprocess.DEVNULL, stdout=out, stderr=out, pass_fds=[theirs.fileno()],
