@@ -71,7 +71,7 @@ class PlesioStrategy(SingleDeviceStrategy):
     """Use it as `Trainer(strategy=PlesioStrategy())`. Without `plesio run`, the script trains on one device.
 
     The learners divide the training data. Each one validates on all validation data; the first one saves and logs.
-    `run`: the result of `plesio.join()`, if the script has called it.
+    Its attribute `run` is the same as the result of `plesio.join()`.
     """
 
     def __new__(cls, *args: Any, **kwargs: Any) -> PlesioStrategy:
@@ -150,6 +150,8 @@ class PlesioStrategy(SingleDeviceStrategy):
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
+        if self.run.alone and trainer.state.fn == "fit":
+            Run._steps_alone = lambda: trainer.fit_loop.epoch_loop._batches_that_stepped
         if self.run.alone or trainer.state.fn != "fit":
             return
         if len(self.parallel_devices) > 1:
@@ -385,6 +387,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         return closure() if self._trained else super().optimizer_step(optimizer, closure, *args, **kwargs)
 
     def on_train_end(self) -> None:
+        if self.run.alone:
+            Run._steps_alone = self.run.step.__int__  # so that the Trainer's memory can be freed
         if self._callbacks is not None:
             self._callbacks.end()
             self._callbacks = None

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers import EarlyStoppingCallback, Trainer
-from transformers.trainer_callback import DefaultFlowCallback
+from transformers import EarlyStoppingCallback, Trainer, __version__
+from transformers.trainer_callback import DefaultFlowCallback, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from plesio.errors import UserError
@@ -33,14 +33,15 @@ FIRST_STOPPED = (
 
 
 def attach(trainer: Trainer, run: Run | None = None) -> Run:
-    """Let `trainer.train()` take part in the run that started this script. Without `plesio run`, nothing changes.
+    """Let `trainer.train()` take part in the run that started this script. Without `plesio run`, it trains alone.
 
-    The learners divide the training data. The first learner evaluates and saves. `run`: the result of `plesio.join()`, if
-    the script has called it. Raises UserError if a setting of the trainer cannot work with several learners.
+    The learners divide the training data. The first learner evaluates and saves. Returns the same run as `plesio.join()`.
+    Raises UserError if a setting of the trainer cannot work with several learners.
     """
     run = run if run is not None else join()
     run._refuse_group("a Trainer")
     if run.alone:
+        trainer.add_callback(_CountsAlone())
         return run
     _check(trainer)
     number_process(run.index, run.first)
@@ -53,6 +54,8 @@ def attach(trainer: Trainer, run: Run | None = None) -> Run:
 
 
 def _check(trainer: Trainer) -> None:
+    if tuple(map(int, __version__.split(".")[:2])) < (5, 3):
+        raise UserError(f"attach needs transformers 5.3 or newer, not {__version__}; run `pip install -U transformers`")
     if trainer.args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
         raise UserError(
             "this Trainer divides its work among processes of its own, which plesio does not support; "
@@ -65,6 +68,27 @@ def _check(trainer: Trainer) -> None:
         )
 
 
+class _CountsAlone(TrainerCallback):
+    """Makes `run.step` count in a script that plesio did not start."""
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        Run._steps_alone = lambda: state.global_step
+
+
+class _Share(int):
+    """The number of batches that a learner gets in an average epoch. `last`: the number of its newest batch.
+
+    The Trainer takes an extra optimizer step at the batch whose number equals this object. But a learner's last batch can
+    come earlier or later. So this object equals the number of the last batch that was fetched for a step.
+    """
+
+    last = 0
+    __hash__ = int.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return other == self.last
+
+
 class AttachedTrainer(Trainer):
     """Overrides methods that transformers documents for subclasses. `attach` adds this class to the trainer's bases."""
 
@@ -72,6 +96,8 @@ class AttachedTrainer(Trainer):
     _trains = False  # whether the script has called `train`
     _checkpoint: Any = None  # the checkpoint from which the script wants to resume
     _batches_in_epoch: int | None = None  # how many batches an epoch has for all learners together
+    _share: _Share
+    _iterator: object = None  # of the present epoch
     _loss: Any = None  # the loss of the optimizer step under way
     _stepped = True  # whether the last batch ended an optimizer step
 
@@ -105,7 +131,7 @@ class AttachedTrainer(Trainer):
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """Return the Trainer's numbers of epochs and steps. The last, `max_steps`, only counts one learner's steps."""
-        epochs, _, *others, max_steps = super().set_initial_training_values(args, dataloader)
+        epochs, _, *others, share, max_steps = super().set_initial_training_values(args, dataloader)
         batches, script = self._batches_in_epoch, self.run.script
         if batches and script is not None:
             count, accumulated = script.learners, args.gradient_accumulation_steps
@@ -116,7 +142,8 @@ class AttachedTrainer(Trainer):
             else:
                 max_steps = max(1, int(args.num_train_epochs * steps / count))
         steps_in_epoch = sys.maxsize  # only the loader ends an epoch, because a learner can take more than its share
-        return epochs, steps_in_epoch, *others, max_steps
+        self._share = _Share(share)
+        return epochs, steps_in_epoch, *others, self._share, max_steps
 
     def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
         self.state.global_step = self.run.step  # not 0 for a learner that comes back
@@ -128,6 +155,8 @@ class AttachedTrainer(Trainer):
     def get_batch_samples(self, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
         """Return the batches of the next optimizer step: fewer at the end of an epoch."""
         batches, *others = super().get_batch_samples(self._until_last(epoch_iterator), *args, **kwargs)
+        self._share.last = len(batches) + (self._share.last if epoch_iterator is self._iterator else 0)
+        self._iterator = epoch_iterator
         if not batches:
             self.control.should_epoch_stop = True
             self.state.epoch = float(math.ceil(self.state.epoch or 0))  # a slow learner gets fewer batches than expected

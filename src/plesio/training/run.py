@@ -12,7 +12,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 from zlib import crc32
 
 import numpy as np
@@ -72,6 +72,8 @@ class Learner:
 class Run(StateKeeper):
     """The run that this process takes part in. If plesio did not start the script, no other process takes part."""
 
+    _steps_alone: ClassVar[Callable[[], int]] = int  # without `plesio run`: counts the steps of the newest training
+
     def __init__(self, settings: Any | None, first: bool) -> None:
         self._settings = settings
         self._engine: LearnerEngine | None = None
@@ -84,7 +86,6 @@ class Run(StateKeeper):
         self.script: PreparedScript | None = None  # what `prepare` has prepared
         self._prepared = False
         self._evaluations = Counter[tuple[str, str]]()  # see `evaluation.next_name`
-        self._steps_alone: Any = None  # the StepsAlone of a prepared script that plesio did not start
         self._shared: Any = None  # the SharedClient of a script that plesio did not start
         self._first = first
         self._seen_first: bool | None = None  # the last value of `first` that the script has read
@@ -141,7 +142,7 @@ class Run(StateKeeper):
             self._refuse_group("a loader of accelerate")
         if self.alone:
             if optimizers:  # a script that trains alone may train one model after the other
-                self._steps_alone = StepsAlone(optimizers)
+                Run._steps_alone = StepsAlone(optimizers).read
         elif self.script is None:
             loaded = find_loaded(optimizers)
             engine = self._join(models, optimizers, evaluate)
@@ -167,7 +168,7 @@ class Run(StateKeeper):
         every step skips no multiple of 5. So save at such steps, and after the loop. Several optimizers that step in turn
         count as one step. Under `plesio run`, all optimizer steps on one batch of a prepared loader also count as one.
         """
-        return self.script.step if self.script is not None else self._steps_alone.read() if self._steps_alone else 0
+        return self.script.step if self.script is not None else Run._steps_alone() if self.alone else 0
 
     @property
     def version(self) -> int:
@@ -372,17 +373,14 @@ def _order(n_samples: int, seed: int, epoch: int) -> np.ndarray[Any, Any]:
     return np.random.default_rng((seed, epoch)).permutation(n_samples)
 
 
-@functools.cache
-def _secret(variable: str) -> str:
-    """Return a secret, and remove it from the environment, so that the script's child processes do not inherit it."""
-    return os.environ.pop(variable, "")
-
-
 def join() -> Run:
-    """Return the run that started this script. If plesio did not start it, return a run that uses no network."""
+    """Return the run that started this script, from any module. If plesio did not start it, the run uses no network."""
     address = os.environ.get("PLESIO_COORDINATOR")
-    if not address:
-        return Run(None, first=True)
+    return _run_at(address, os.environ["PLESIO_NAME"]) if address else Run(None, first=True)
+
+
+@functools.cache  # a second Run would not know what the first one has prepared
+def _run_at(address: str, name: str) -> Run:
     from plesio.processes.child import handle_sigterm
     from plesio.training.core.names import PROOF_VARIABLE, TICKET_VARIABLE
     from plesio.training.learner.participant import Settings
@@ -390,10 +388,11 @@ def join() -> Run:
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C, and stops all processes in order
     host, _, port = address.rpartition(":")
-    token, name = _secret("PLESIO_TOKEN"), os.environ["PLESIO_NAME"]
+    # The script's child processes must not inherit the secrets.
+    token, proof, ticket = (os.environ.pop(key, "") for key in ("PLESIO_TOKEN", PROOF_VARIABLE, TICKET_VARIABLE))
     settings = Settings(
         (host, int(port)), token, name, os.environ["PLESIO_INCARNATION"], float(os.environ.get("PLESIO_SLOWDOWN", "1")),
-        from_environment(), os.environ.get("PLESIO_REGION", ""), _secret(PROOF_VARIABLE), _secret(TICKET_VARIABLE),
+        from_environment(), os.environ.get("PLESIO_REGION", ""), proof, ticket,
     )  # fmt: skip
     run = Run(settings, first=name in ("learner-0", "pool-0"))
     handle_sigterm(lambda signum, frame: run._on_sigterm())
