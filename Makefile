@@ -1,4 +1,4 @@
-.PHONY: setup demo docs release test test-latest test-stalled test-slow test-more test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
+.PHONY: setup demo docs release test test-latest test-oldest test-stalled test-slow test-more test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
 PYTHON ?= python3
 BIN = .venv/bin
 
@@ -43,7 +43,7 @@ lint: setup
 	$(BIN)/lint-imports
 
 # tests run side by side, so torch's idle threads must sleep; by default, they keep a core busy
-test test-latest test-stalled test-slow test-more test-engines: export OMP_WAIT_POLICY = PASSIVE
+test test-latest test-oldest test-stalled test-slow test-more test-engines: export OMP_WAIT_POLICY = PASSIVE
 
 test: lint
 	$(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --durations 12
@@ -55,6 +55,14 @@ test-latest:
 	.venv-latest/bin/pip install -q --upgrade --upgrade-strategy eager "torch==2.13.0" -e ".[dev]"
 	$(call checkout,.venv-latest)
 	.venv-latest/bin/pytest -m "not slow and not gpu and not network and not engines and not pinned" -n 4 --dist worksteal -rf
+
+# with the oldest minor releases that pyproject.toml allows; this torch is a CUDA build of several GB
+test-oldest:
+	$(PYTHON) -m venv --clear .venv-oldest
+	grep -oE '"[a-z][][a-z0-9.-]*>=[0-9.]+' pyproject.toml | sed -E 's/"|\[.*\]//g; s/>=(.*)/==\1.*/' > .venv-oldest/oldest.txt
+	.venv-oldest/bin/pip install -q -c .venv-oldest/oldest.txt -e ".[dev]"
+	$(call checkout,.venv-oldest)
+	.venv-oldest/bin/pytest -m "not (slow or gpu or network or engines or pinned or newer)" -n 4 --dist worksteal -rfE
 
 # the tests with real processes, which are suspended for a moment again and again; a test that relies on the usual order of
 # events fails

@@ -23,7 +23,6 @@ from transformers import (
     TrainerState,
     TrainingArguments,
 )
-from transformers.optimization import GreedyLR
 
 from plesio.errors import UserError
 from plesio.integrations.lightning import PlesioStrategy
@@ -373,7 +372,10 @@ def test_accelerate_saves_in_the_first_learner_even_if_that_role_moves_after_the
     assert "first: False, saves: False\nfirst: True, saves: True" in log
 
 
+@pytest.mark.newer
 def test_each_trainer_evaluates_for_a_greedy_schedule() -> None:
+    from transformers.optimization import GreedyLR
+
     flow = RunFlow(Mock(first=False), Mock(callback_handler=Mock(callbacks=[])))
     flow.on_train_begin(Mock(), None, None, lr_scheduler=GreedyLR(torch.optim.SGD([torch.zeros(1)], 0.1)))
     assert flow.evaluates

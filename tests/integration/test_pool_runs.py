@@ -38,6 +38,7 @@ from plesio.runs.supervisor import submit_learners
 from plesio.training.core import names
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
+WAIT_S = 150.0
 STRATEGY = ("--strategy", "decoupled(every=8)", "--start-rounds", "4")
 pytestmark = pytest.mark.timeout(480)
 
@@ -277,14 +278,17 @@ def test_no_command_prints_the_control_characters_of_a_task(pool: PoolCommand, t
         assert "?]0;TITLE??" in text and "\x1b" not in text
 
 
-def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) -> None:
+def use_a_bare_coordinator(folder: Path, use: Callable[[Any], None]) -> list[str]:
+    """Call `use` with the client of a coordinator in this process. Return what the coordinator has said."""
+    said: list[str] = []
+
     def check(port: int) -> None:
         with open_client(Address("127.0.0.1", port, "token", None)) as client:
-            assert client.ask("workers") == []
-            requests.check_host(client)
+            use(client)
 
     async def serve(listener: socket.socket) -> None:
-        coordinator = PoolCoordinator(tmp_path, "token", SystemClock(), None, "normal", embedded=False)
+        coordinator = PoolCoordinator(folder, "token", SystemClock(), None, "normal", embedded=False)
+        coordinator.say = said.append
         serving = asyncio.create_task(coordinator.run(listener))
         try:
             await asyncio.to_thread(check, listener.getsockname()[1])
@@ -294,6 +298,26 @@ def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) 
 
     with socket.create_server(("127.0.0.1", 0)) as listener, mock.patch("plesio.pool.coordinator.gc"):
         asyncio.run(serve(listener))
+    return said
+
+
+def test_a_pool_whose_slots_have_not_connected_yet_accepts_runs(tmp_path: Path) -> None:
+    def check(client: Any) -> None:
+        assert client.ask("workers") == []
+        requests.check_host(client)
+
+    use_a_bare_coordinator(tmp_path, check)
+
+
+def test_a_pool_warns_once_that_it_deletes_dead_letters(tmp_path: Path) -> None:
+    def fail(client: Any) -> None:
+        (needed := client.submit("math:gcd", 1)).cancel()
+        assert needed.exception(WAIT_S) is not None
+        for _ in range(1600):  # a client reports 500 dropped futures at once
+            assert client.submit("math:gcd", needed).exception(WAIT_S) is not None
+
+    with mock.patch.multiple("plesio.pool.core.retention", KEPT=0, BATCH=1, OLD_LETTER_BYTES=0):
+        assert sum("now deletes the oldest ones" in text for text in use_a_bare_coordinator(tmp_path, fail)) == 1
 
 
 def test_a_command_keeps_waiting_for_its_run_while_the_pool_does_not_answer(

@@ -273,7 +273,7 @@ def find(name: str, format: str = "") -> Input:
         return Input(None, "-", ["-"], [0], format or "jsonl", "")
     fs, path = _locate(name)
     if fs is None and not os.path.exists(path) or fs is not None and not fs.exists(path):
-        raise UserError(f"the input {name!r} does not exist")
+        raise UserError(f"the input {name!r} does not exist" + "; name a file or a folder, not a pattern" * ("*" in name))
     if fs is None and Path(path).is_fifo():
         raise UserError(f"the input {name!r} is a pipe, which can be read only once; send it to stdin, and name the input -")
     is_folder = os.path.isdir(path) if fs is None else fs.isdir(path)

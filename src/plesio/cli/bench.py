@@ -91,8 +91,8 @@ def training(
 ) -> None:
     """Train a small model with several strategies, and compare how soon each reaches a loss. Each machine has a slow link.
 
-    The machines are network namespaces, which need root or user namespaces. `--mbps 0` needs neither. A training can last
-    --limit-s seconds, and should have this machine for itself.
+    Each simulated machine is a network namespace. Except with `--mbps 0`, you need root or the right to create those.
+    Each training stops after at most --limit-s seconds. Run nothing else on this computer meanwhile.
     Example: plesio bench training --mbps 20 --strategies default,sync,ddp:fp16 --out slow-link
     """
     from plesio.cli.training_bench.cell import Conditions

@@ -94,7 +94,7 @@ class Store(Protocol):
         """Return the sorted keys of the notes that begin with `prefix`. Works without being the leader."""
 
     async def standbys(self) -> list[str]:
-        """Return the sorted names of the coordinators that have just called `elect` in vain; [] unless `shared`."""
+        """Return the sorted names of the standbys, which have recently lost in `elect`. Only a `shared` store has any."""
 
     async def risk(self) -> str:
         """Return a warning if the server's settings can lose blobs when its machine fails; otherwise ''."""

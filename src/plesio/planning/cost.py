@@ -101,7 +101,10 @@ def slowest_normal_s(mean_s: float, deviation_s: float, workers: int) -> float:
 
 @_checked
 def slowest_exponential_s(mean_s: float, workers: int) -> float:
-    """Return mu H_N, the expected maximum of independent exponential times. Real steps have a minimum; these have none."""
+    """Return the expected maximum of independent exponential times: mean_s * (1 + 1/2 + ... + 1/workers).
+
+    Unlike real steps, such times can be close to 0.
+    """
     return mean_s * sum(1 / n for n in range(1, workers + 1))
 
 

@@ -306,22 +306,22 @@ TAKES_OVER = "is the first learner (`run.first`) from here on"
 FIRST_DIED = "the first learner has died"
 # A learner's warning begins with these words if its script has ended before it reached the run's current epoch.
 ENDED_IN_REPLAY = "the script ended while it replayed epochs that the run had finished"
-# A learner's warning contains these words if the run's model lacks tensors of the script. The run's summary repeats it.
+# If a learner's warning contains one of the following phrases, the run's summary repeats that warning.
 NOT_IN_MODEL = "the run's model.safetensors lacks this change"
-NOT_TRAINED = "These batches are not in the model"  # likewise, if a script has not stepped on its last batches
-WRONG_EPSILON = "the epsilon that Opacus reports is not valid for this run"  # likewise
-TOO_EARLY = "end too early"  # likewise, if a restarted script may skip epochs twice
-TOO_LONG = "train more epochs than planned"  # likewise
-MODELS_DIFFER = "their models stay different"  # likewise
-LOST_CHANGE = "the model may lack that change"  # likewise
-TRAINS_REST = "the model is also trained on the later batches"  # likewise
-OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"  # likewise
-WRONG_SAMPLES = "the run may miss samples"  # likewise
-TRAINED_TWICE = "some samples were trained twice"  # likewise
-WRONG_SCORES = "return wrong scores"  # likewise
-WRONG_MEAN = "If a mean divides by that length"  # likewise
-NEW_ESTIMATE = "estimates its step size anew"  # likewise
-WRONG_RATE = (  # likewise
+NOT_TRAINED = "These batches are not in the model"  # if a script has not stepped on its last batches
+WRONG_EPSILON = "the epsilon that Opacus reports is not valid for this run"
+TOO_EARLY = "end too early"  # if a restarted script may skip epochs twice
+TOO_LONG = "train more epochs than planned"
+MODELS_DIFFER = "their models stay different"
+LOST_CHANGE = "the model may lack that change"
+TRAINS_REST = "the model is also trained on the later batches"
+OTHER_COPY = "its copy has the run's trained weights, and not the initial ones"
+WRONG_SAMPLES = "the run may miss samples"
+TRAINED_TWICE = "some samples were trained twice"
+WRONG_SCORES = "return wrong scores"
+WRONG_MEAN = "If a mean divides by that length"
+NEW_ESTIMATE = "estimates its step size anew"
+WRONG_RATE = (
     "the schedule has run past its end",
     "but the run's was", "but the run had", "with the last learning rate", "the learning rate has ended at", NEW_ESTIMATE,
 )  # fmt: skip

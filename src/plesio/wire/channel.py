@@ -343,14 +343,13 @@ async def connect(
             accepted.set_result(None)
 
     def on_lost(channel: Channel, error: Exception | None) -> None:
-        if isinstance(error, ssl.SSLError):
-            fail(explain(server, error))
-        else:
-            fail(WireError(f"{server} closed the connection: {str(error or '') or 'no reason given'}"))
+        closed = WireError(f"{server} closed the connection: {str(error or '') or 'no reason given'}")
+        fail(explain(server, error) if isinstance(error, ssl.SSLError) else closed)
 
     def fail(error: Exception) -> None:
         if not accepted.done():
             accepted.set_exception(error)
+            accepted.exception()  # if `_open` has failed, nobody awaits it, and asyncio would print the error
 
     channel = await _open(host, port, lambda: Channel(on_reply, on_lost, BEFORE_AUTH), tls)
     channel.role, channel.kind = role, kind

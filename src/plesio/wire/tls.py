@@ -75,8 +75,8 @@ class Tls:
         """Compare the server's certificate with the pinned one, if any. Raises TlsRefused."""
         if self.pinned and connection.getpeercert(binary_form=True) != self.pinned:
             raise TlsRefused(
-                "the server's certificate differs from the file in --tls; copy that file from the server again. "
-                "If the server uses a CA, give three files instead: cert,key,ca"
+                "the server's certificate differs from the file in --tls; if the server uses a CA, give three files: "
+                "cert,key,ca. Otherwise copy the server's certificate again"
             )
 
 

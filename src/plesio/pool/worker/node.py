@@ -186,7 +186,7 @@ class WorkerNode:
 
     def _on_refused(self, error: AccessRefused) -> None:
         """Use the token that the file has now. If the token is the same, tell the user once why the node waits."""
-        token, plan = self.settings.token, "trying again, in case its pool returns"
+        token, plan = self.settings.token, "trying again, in case this worker's pool comes back"
         if isinstance(error, TokenRefused):
             token, advice = read_again(self.settings.token_file, token)
             plan += f"; {advice}"

@@ -206,7 +206,7 @@ class ProcessGroup:
         await asyncio.gather(*(self.launcher.stop(c.id, grace_s) for c in children if c.id))
 
     async def leave(self, grace_s: float, uploads: LastUploads | None = None) -> None:
-        """Ask the learners to end. Kill them after `grace_s` seconds, unless they are still sending; see `wait_for`."""
+        """Ask the learners to end, and kill them after `grace_s` seconds. `uploads` extends that time for transfers."""
         self.ending = True
         self.stop_requested.clear()
         uploads = uploads or LastUploads(self.running_scripts())

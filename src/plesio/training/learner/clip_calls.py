@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn.utils import clip_grad
 
-FUNCTIONS = ("clip_grad_norm_", "clip_grad_value_", "get_total_norm", "clip_grads_with_norm_")  # torch 2.4 has only two
+FUNCTIONS = ("clip_grad_norm_", "clip_grad_value_", "get_total_norm", "clip_grads_with_norm_")
 
 
 class ClipListener(Protocol):
@@ -37,9 +37,7 @@ class ClipCalls:
         self._measured: tuple[set[int], float, Any] = set(), 2.0, None  # the last norm: (ids of tensors, type, value)
 
     def replace(self, name: str) -> None:
-        wrapper = getattr(torch.nn.utils, name, None)
-        if wrapper is None:
-            return
+        wrapper = getattr(torch.nn.utils, name)
         wrapper = inspect.unwrap(wrapper, stop=lambda x: getattr(x, "__globals__", None) is vars(clip_grad))
         real = getattr(wrapper, "__wrapped__", None)
         for cell in getattr(wrapper, "__closure__", None) or ():

@@ -290,7 +290,7 @@ class DealtLoader(PreparedLoader):
             yield from self._untrained_batches(1, seen)
 
     def _fillers(self, count: int) -> Iterator[Any]:
-        """Yield batches for `Accumulation.fill`. They count for `len`, because the script adds up their losses."""
+        """Yield batches for `Accumulation.fill`. `len(loader)` includes them, since a script may divide its losses by it."""
         order = list(islice(cycle(self._batches(self._epoch)), count))
         for index, batch in enumerate(load(self._loader, [self._own_part(samples) for samples in order])):
             self._got = self._got[0] + 1, self._got[1] + count_of(order[index])

@@ -156,7 +156,7 @@ _DESCRIPTIONS: dict[str, Callable[[Event], str]] = {
     "Thinned": lambda e: f"{e['left_out']} older lines were removed to keep this log small; all totals include them",
     "CoordinatorStarted": lambda e: f"the coordinator started (process {e['pid']})",
     "RunStarted": lambda e: f"run {e['spec']['run']} started, for {plural(e['spec']['learners'], 'learner')}",
-    "LeaderElected": lambda e: f"the coordinator became the leader (leadership {e['epoch']})",
+    "LeaderElected": lambda e: f"the coordinator became the leader (election {e['epoch']})",
     "MemberJoined": lambda e: f"{e['name']} joined (generation {e['generation']})",
     "MemberEnded": _ended,
     "ModelDeclared": lambda e: f"the model has {e['parameters']} parameters (signature {e['signature'][:12]})",
