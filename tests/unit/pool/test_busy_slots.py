@@ -73,3 +73,15 @@ def test_only_tasks_that_a_slot_has_not_started_are_taken_back() -> None:
     assert revoked(third, 1) == [fourth]
     assert revoked(0, 4) == [second, third], "the slot's process may be stopped"
     assert list(pool.state.volatile.slots["x"].tasks) == [first]
+
+
+def test_the_user_learns_that_a_task_waits_because_the_idle_worker_cannot_import_it() -> None:
+    pool = Bench("y")
+    pool.submit(1, fn="other:function")
+    pool.slot_up("x")
+    pool.submit(2)
+    pool.fail("x", 2, "not importable")
+    asked(pool, 20)
+    assert not said(pool)
+    asked(pool, 20)
+    assert f"node of x cannot import {FN}, and node of y is too busy to try it; node of x says: it" in said(pool)

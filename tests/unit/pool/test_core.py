@@ -412,6 +412,44 @@ def test_a_node_tries_an_import_again_once_another_node_has_the_failed_task(monk
     assert (pool.task(2).owner, pool.task(3).owner) == ("y", "x")
 
 
+def test_a_task_that_waits_for_a_node_that_may_import_it_blocks_no_other_function() -> None:
+    pool = Bench("y")
+    pool.submit(1, fn="other:function")
+    pool.slot_up("x")
+    pool.submit(2, 3)
+    pool.submit(5, fn="third:function")
+    assert runs(pool.fail("x", 2, failures.NOT_FOUND)) == {"x": [5]}
+    assert runs(pool.finish("y", 1)) == {"y": [2]}
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_task_that_cannot_be_imported_does_not_wait_for_the_slot_of_a_replica(
+    monkeypatch: pytest.MonkeyPatch, is_late: bool
+) -> None:
+    monkeypatch.setattr("plesio.pool.core.workers.IMPORT_AGAIN_S", 0.1)
+    pool = Bench()
+    pool.slot_up("y", gpu=1.0)
+    pool.submit(1, fn="other:function")
+    pool.submit(2, fn="serving:replica", priority=1000, yields_s=5.0, requires=(("gpu", 1.0),))
+    pool.slot_up("x")
+    pool.submit(3)
+    if is_late:
+        pool.fail("x", 3, failures.NOT_FOUND)
+    assert runs(pool.finish("y", 1)) == {"y": [2]}
+    pool.wait(0.2)
+    pool.fail("x", 3, failures.NOT_FOUND, attempt=pool.task(3).attempt)
+    assert pool.task(3).state is TaskState.DEAD
+
+
+def test_replicas_are_spread_over_the_machines() -> None:
+    pool, nodes = Bench(), "abcd"
+    for node in nodes:
+        pool.handle(s.NodeUp(node, tuple((f"{node}{n}", "1") for n in range(4))))
+        pool.handle(*(s.SlotUp(f"{node}{n}", node, "1", (), ()) for n in range(4)))
+    started = runs(pool.submit(1, 8, priority=1000, yields_s=5.0))
+    assert sorted(slot[0] for slot in started) == sorted(nodes * 2)
+
+
 def test_a_task_that_is_cancelled_in_the_same_batch_is_not_sent() -> None:
     pool = Bench("x")
     pool.submit(1)

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
 from plesio.pool.core.clients import stop_running
 from plesio.pool.core.messages import owner_of
 from plesio.pool.core.options import Recipe, name_of
-from plesio.pool.core.schedule import WELL_KNOWN, fits, may_copy, start_copy
+from plesio.pool.core.schedule import WELL_KNOWN, fits, may_copy, start_copy, untried_nodes
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import UNKNOWN_HOLD_S, PoolState, PoolTransaction, ReceiverActivity, SlotSchedule
 
@@ -111,6 +112,16 @@ def explain_blocked(state: PoolState) -> Iterator[tuple[Recipe, str]]:
         if slots and all(_runs_concurrent(state, x) and volatile.ticked_s - x.progress_s >= SAY_S for x in slots):
             text = f"all slots run long async or thread tasks, and {recipe.fn} needs a slot of its own"
             yield recipe, f"{text}; add workers, or make this function async or a thread task, too"
+
+
+def explain_failed_imports(state: PoolState) -> Iterator[tuple[Recipe, str]]:
+    """Yield the recipe of each task that waits for a busy node because another node cannot import it, and a message."""
+    for (node, fn), (id, failed_s, error) in state.volatile.not_importable.items():
+        task = state.durable.tasks.records.get(id)
+        if task is None or task.state is not TaskState.READY or state.volatile.ticked_s - failed_s < SAY_S:
+            continue
+        if others := untried_nodes(state, task.recipe):
+            yield task.recipe, f"{node} cannot import {fn}, and {min(others)} is too busy to try it; {node} says: {error}"
 
 
 def _waiting(state: PoolState | PoolTransaction, least_s: float) -> Iterator[Recipe]:

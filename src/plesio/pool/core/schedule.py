@@ -8,6 +8,7 @@ behind another task. A plain task never joins coroutines in a slot: it would pau
 from __future__ import annotations
 
 import math
+from collections import Counter
 
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
@@ -15,7 +16,7 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import resources, spares
 from plesio.pool.core.options import MAX_PRIORITY, Recipe
 from plesio.pool.core.tasks import ReadyQueue, TaskRecord
-from plesio.pool.core.transaction import PoolTransaction, SlotSchedule, TokenBucket, VolatilePool
+from plesio.pool.core.transaction import PoolState, PoolTransaction, SlotSchedule, TokenBucket, VolatilePool
 
 WINDOW_S = 0.004  # a slot receives further tasks while all its tasks together take at most this many seconds
 WINDOW = 128  # the largest number of tasks that a slot has at once
@@ -46,6 +47,9 @@ def schedule(tx: PoolTransaction) -> None:
         suitable = _suitable(tx, healthy, head.recipe, claimed)
         count = _lease_next(tx, ready, suitable, rank(tx, queues[1]) if len(queues) > 1 else None)
         leased += count
+        if not count and (apart := _set_apart(tx, ready, head, slots)):
+            queues = [ready for ready in dict.fromkeys((*queues, apart)) if may_start(tx, ready)]
+            continue
         if not count:  # keep less urgent tasks away from the slots and the resources that this task waits for
             for tag in resources.counted(head.recipe):
                 claimed.update((slot.node, tag) for slot in healthy if fits(tx, slot, head.recipe))
@@ -53,6 +57,30 @@ def schedule(tx: PoolTransaction) -> None:
         queues = [ready for ready in queues[not count :] if may_start(tx, ready)]
     for key in [key for key, ready in tx.tasks.ready_queues.items() if ready.head() is None]:
         del tx.tasks.ready_queues[key]
+
+
+def _set_apart(tx: PoolTransaction, ready: ReadyQueue, head: TaskRecord, slots: list[SlotSchedule]) -> ReadyQueue | None:
+    """If a slot cannot import the function of a queue's next tasks, move these to a queue of their own, and return it."""
+    fn, failed = head.recipe.fn, tx.volatile.not_importable
+    if not failed or not any((slot.node, fn) in failed for slot in slots):
+        return None
+    apart = tx.tasks.ready_queue(head, apart=True)
+    while apart is not ready and (task := ready.head()) is not None and task.recipe.fn == fn:
+        ready.pop()
+        apart.add(task)
+    return None if apart is ready else apart
+
+
+def untried_nodes(state: PoolState | PoolTransaction, recipe: Recipe) -> set[str]:
+    """Return the nodes that may yet import a function. A replica never frees its slot, so that slot does not count."""
+    slots, leases = state.volatile.slots.values(), state.durable.tasks.leases
+    able = (slot for slot in slots if not slot.spare and slot.offers(recipe.requires))
+    nodes = {slot.node for slot in able if not any(_never_yields(task) for task in leases.get(slot.name, {}).values())}
+    return {node for node in nodes if (node, recipe.fn) not in state.volatile.not_importable}
+
+
+def _never_yields(task: TaskRecord) -> bool:
+    return task.recipe.priority == MAX_PRIORITY and task.recipe.yields_s > 0
 
 
 def note_failure(tx: PoolTransaction, task: TaskRecord, slot: SlotSchedule) -> None:
@@ -132,7 +160,7 @@ def rank(tx: PoolTransaction, ready: ReadyQueue) -> Rank:
     """
     head = ready.head()
     assert head is not None
-    if ready.priority == MAX_PRIORITY and head.recipe.yields_s > 0:
+    if _never_yields(head):
         return -math.inf, head.order
     return tx.policies.order.rank(ready.priority, head.queued_s), head.order
 
@@ -155,6 +183,11 @@ def _lease_next(tx: PoolTransaction, ready: ReadyQueue, slots: dict[SlotSchedule
         return 0
     if tried := _tried_nodes(tx, head):  # the machine may be the cause, as with a full disk
         able = [slot for slot in able if slot.node not in tried] or able
+    if _never_yields(head):  # replicas on one machine would fail together
+        leases = ((x.node, task) for x in tx.volatile.slots.values() for task in tx.tasks.leases.get(x.name, {}).values())
+        replicas = Counter(node for node, task in leases if _never_yields(task))
+        fewest = min(replicas[slot.node] for slot in able)
+        able = [slot for slot in able if replicas[slot.node] == fewest]
     tx.volatile.placements += 1
     slot = able[tx.policies.placement.choose(able, each_s or 0.0, tx.volatile.placements)]
     share = max(1, len(ready) // (2 * len(able)))

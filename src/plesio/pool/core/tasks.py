@@ -17,7 +17,8 @@ from plesio.core.task_states import TaskState, check_move
 from plesio.pool.core.options import LARGE_VALUE, MESSAGE, QueueSettings, Recipe
 
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
-# (queue, priority, requirements, depth, the function of last retries or ""); last retries must not block other tasks
+# (queue, priority, requirements, depth, function or ""). The key has the function if only some nodes may run the task, so
+# that the task blocks no others: it is a last retry, or a node cannot import the function.
 ReadyKey = tuple[str, int, tuple[tuple[str, float], ...], int, str]
 PENDING = (TaskState.READY, TaskState.WAITING)
 FAILED = (TaskState.DEAD, TaskState.CANCELLED)
@@ -190,10 +191,10 @@ class TaskTable:
         else:
             self.ready_queue(task).add(task)
 
-    def ready_queue(self, task: TaskRecord) -> ReadyQueue:
-        """Return the ready queue for this task."""
-        recipe, last = task.recipe, task.recipe.fn if task.is_last_retry else ""
-        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires, recipe.depth, last)
+    def ready_queue(self, task: TaskRecord, apart: bool = False) -> ReadyQueue:
+        """Return the ready queue for this task. `apart`: return the one that has only tasks of the same function."""
+        recipe, fn = task.recipe, task.recipe.fn if apart or task.is_last_retry else ""
+        key = (recipe.queue, recipe.priority, FOR_CLIENTS if recipe.fn == MESSAGE else recipe.requires, recipe.depth, fn)
         ready = self.ready_queues.get(key)
         if ready is None:
             ready = self.ready_queues[key] = ReadyQueue(key)

@@ -11,7 +11,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import end_alias, lacks, propagate_end, stop_running
 from plesio.pool.core.messages import CLIENT_PREFIX
 from plesio.pool.core.options import MAX_NAME, MAX_PROGRESS_BYTES, RESERVED, SPARE, TERMS_SEEN, Recipe, with_defaults
-from plesio.pool.core.schedule import LONG_S, note_failure
+from plesio.pool.core.schedule import LONG_S, note_failure, untried_nodes
 from plesio.pool.core.state import SlotRecord
 from plesio.pool.core.submissions import find_recipe_problem
 from plesio.pool.core.tasks import TaskRecord
@@ -321,10 +321,10 @@ def die(tx: PoolTransaction, task: TaskRecord, slot: str, kind: str, message: st
 def _try_other_nodes(tx: PoolTransaction, task: TaskRecord, slot: str, message: str) -> None:
     """Requeue a task because the slot's node cannot import its function. End the task if no suitable node can import it."""
     fn, not_importable = task.recipe.fn, tx.volatile.not_importable
-    not_importable[tx.durable.slots[slot].node, fn] = task.id, tx.now_s
-    nodes = {other.node for other in tx.volatile.slots.values() if other.offers(task.recipe.requires)}
-    if all((node, fn) in not_importable for node in nodes):
+    not_importable[tx.durable.slots[slot].node, fn] = task.id, tx.now_s, message
+    if not untried_nodes(tx, task.recipe):
         die(tx, task, slot, failures.NOT_FOUND, message)
+        nodes = {other.node for other in tx.volatile.slots.values() if other.offers(task.recipe.requires)}
         for node in nodes:  # forget these failures, because the function may be installed before the next task
             not_importable.pop((node, fn), None)
     else:
@@ -334,12 +334,13 @@ def _try_other_nodes(tx: PoolTransaction, task: TaskRecord, slot: str, message: 
 def forget_failed_imports(tx: PoolTransaction) -> None:
     """Let nodes try again to import functions, because their files may have been updated.
 
-    A node stays excluded while the task that failed there is still queued.
+    A node stays excluded while the task that failed there waits for another node.
     Otherwise that task could go from node to node for ever.
     """
-    for key, (id, failed_s) in list(tx.volatile.not_importable.items()):
+    for key, (id, failed_s, _) in list(tx.volatile.not_importable.items()):
         task = tx.tasks.records.get(id)
-        if tx.now_s - failed_s >= IMPORT_AGAIN_S and (task is None or task.state is not TaskState.READY):
+        waits = task is not None and task.state is TaskState.READY and untried_nodes(tx, task.recipe)
+        if tx.now_s - failed_s >= IMPORT_AGAIN_S and not waits:
             del tx.volatile.not_importable[key]
 
 

@@ -192,7 +192,7 @@ class PoolReference:
             if other.state == "waiting" and other is not task and self._may_start(other, self.now_s):
                 heads.setdefault(other.line, other)
         for line, other in heads.items():
-            if line == task.line:
+            if line == task.line and (other.recipe.fn not in self.scarce or other.recipe.fn == task.recipe.fn):
                 assert other.order > task.order, f"{task.id} is leased before {other.id}, which was submitted earlier"
             settings = self.settings.get(other.recipe.queue, QueueSettings())
             if settings.paused or settings.rate_per_s or other.recipe.fn in self.scarce:
