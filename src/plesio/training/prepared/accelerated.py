@@ -19,6 +19,18 @@ def number_process(index: int, first: bool) -> None:
     if state is not None and state.is_initialized():
         for shared in (state.PartialState(), state.AcceleratorState()):
             shared.process_index = shared.local_process_index = 0 if first else max(index, 1)
+        if state.PartialState().num_processes == 1:
+            dispatcher = sys.modules["accelerate.data_loader"].DataLoaderDispatcher
+            dispatcher.state = property(lambda _: _OnlyProcess(), lambda *_: None)
+
+
+class _OnlyProcess:
+    """accelerate's state for its loader of streams. In a process other than 0, that loader would not read any batch."""
+
+    process_index = 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(sys.modules["accelerate.state"].AcceleratorState(), name)
 
 
 class AcceleratedLoader(LoaderProxy):
