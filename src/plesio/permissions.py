@@ -26,6 +26,12 @@ VARIABLE = "PLESIO_TRUSTED_USERS"  # names or ids of users whose paths are accep
 UNMAPPED = 65534  # in a user namespace, all users from outside appear with this id
 MAX_LINKS = 40
 SHARED = stat.S_IWOTH | stat.S_ISVTX  # the mode of /tmp
+_PRIVATE = re.compile(r"(logs|journal)/.*|.*/(journal\.db.*|events.*\.jsonl)")
+
+
+def mode_of(path: Path) -> int:
+    """Return the permissions for a new file of a run. Logs can contain tokens; journals and events contain incarnations."""
+    return 0o600 if _PRIVATE.fullmatch(f"{path.parent.name}/{path.name}") else 0o666
 
 
 def check(path: Path) -> None:

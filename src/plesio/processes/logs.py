@@ -113,8 +113,8 @@ def warn(text: str) -> None:
 def keep_warning(text: str) -> None:
     """Keep a warning for the parent process, which calls `take_warnings`."""
     if log := os.environ.get(LOG_VARIABLE):
-        with contextlib.suppress(OSError), open(f"{log}.warnings", "a", encoding="utf-8") as file:
-            file.write(text + "\n")
+        with contextlib.suppress(OSError), open_private(f"{log}.warnings") as file:
+            file.write(f"{text}\n".encode(errors="backslashreplace"))
 
 
 def read_warnings(log: Path) -> list[str]:

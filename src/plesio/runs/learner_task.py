@@ -109,7 +109,7 @@ def run_until_done(name: str, run: Callable[[], int], log: Path, sleep: Callable
 
 def _start(command: list[str], folder: Path, environment: dict[str, str], log: Path) -> subprocess.Popen[bytes]:
     parent = os.getpid()
-    with log.open("ab") as out:
+    with logs.open_private(log) as out:
         return subprocess.Popen(
             command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=out, stderr=out,
             preexec_fn=lambda: die_with_parent(parent),

@@ -193,8 +193,7 @@ def _copy_file(client: Client, run: str, name: str, size_bytes: int, path: Path)
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.part")
     temporary.unlink(missing_ok=True)
-    is_secret = code.SECRET_NAME.fullmatch(path.name) or path.name.startswith("journal.db")
-    temporary.touch(0o600 if is_secret else 0o666)
+    temporary.touch(0o600 if code.SECRET_NAME.fullmatch(path.name) else permissions.mode_of(path))
     try:
         with temporary.open("wb") as file:
             for offset in range(0, max(1, size_bytes), CHUNK_BYTES):

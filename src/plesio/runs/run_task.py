@@ -86,7 +86,7 @@ async def _supervise(folder: Path) -> int:
     reach = Reach(slot.host, slot.port, slot.token, tls.text if tls is not None else "")
     (folder / "logs").mkdir(exist_ok=True)
     logs.rotate(folder / "logs" / LOG)
-    with (folder / "logs" / LOG).open("ab") as log:
+    with logs.open_private(folder / "logs" / LOG) as log:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-m", "plesio.runs.supervisor", str(folder), str(os.getpid()),
             stdin=asyncio.subprocess.PIPE, stdout=log, stderr=log, cwd="/", env=environment,

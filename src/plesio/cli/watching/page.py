@@ -25,6 +25,7 @@ from plesio.cli.options import read_address
 from plesio.cli.output import say
 from plesio.errors import PlesioError, PortInUse, UserError
 from plesio.pool.address import start_ticks
+from plesio.processes import logs
 from plesio.training.reports.files import replace
 from plesio.web.page import access
 from plesio.web.page.settings import PageSettings, shown_name
@@ -161,7 +162,7 @@ def beside_run(listener: socket.socket | None, run_dir: Path, tls: str) -> conte
 
 def _start(settings: PageSettings, log: Path) -> subprocess.Popen[bytes]:
     log.parent.mkdir(exist_ok=True)
-    with log.open("ab") as output:
+    with logs.open_private(log) as output:
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "plesio.web.page.main", str(os.getpid())], stdin=subprocess.PIPE, bufsize=0,
             stdout=output, stderr=output, pass_fds=[settings.listener], process_group=0,  # Ctrl-C is for the command

@@ -14,7 +14,7 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any, TypeVar
 
-from plesio import extras
+from plesio import extras, permissions
 from plesio.core.refusals import printable
 from plesio.errors import StoreError, UserError
 from plesio.training.synchronizer.snapshots import sync
@@ -193,7 +193,7 @@ def _put(fs: Any, path: str, data: bytes, exclusive: bool) -> None:
 def _put_on_mount(temporary: Path, path: Path, data: bytes, exclusive: bool) -> None:
     """Write durably, which fsspec does not do. A hard link is exclusive on NFS, too."""
     try:
-        temporary.touch(0o600 if path.parent.name == "journal" else 0o666)
+        temporary.touch(permissions.mode_of(path))
         temporary.write_bytes(data)
         sync(temporary)
         (os.link if exclusive else os.replace)(temporary, path)

@@ -21,6 +21,7 @@ import msgspec
 from plesio.errors import StoreError
 from plesio.journal.leadership import Head
 from plesio.journal.sqlite import READ_HEAD
+from plesio.permissions import mode_of
 from plesio.training.core import stimuli as s
 from plesio.training.core.state import DurableRun
 from plesio.training.remote import owners
@@ -59,10 +60,9 @@ def restore(files: RemoteFiles, run_dir: Path) -> None:
         raise StoreError(f"{files.url}/{FOLDER} is empty, so the run's progress is unknown; {snapshots.RESTORE}")
     for part in (f"{JOURNAL}-wal", f"{JOURNAL}-shm", JOURNAL, EVENTS, PENDING):
         (run_dir / part).unlink(missing_ok=True)
-    if contents:  # `write` keeps the permissions of this file, so other users can never open the journal
-        snapshots.staged(run_dir, JOURNAL).unlink(missing_ok=True)
-        snapshots.staged(run_dir, JOURNAL).touch(0o600)
     for part, data in contents.items():
+        snapshots.staged(run_dir, part).unlink(missing_ok=True)
+        snapshots.staged(run_dir, part).touch(mode_of(run_dir / part))  # `write` keeps the permissions of this file
         snapshots.write(run_dir, part, data)
 
 

@@ -6,10 +6,12 @@ import contextlib
 import os
 from pathlib import Path
 
+from plesio.permissions import mode_of
+
 
 def append(path: Path, data: bytes) -> int:
     """Append all of the data or nothing, and return the size of the file. Raises OSError, e.g. if the disk is full."""
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, mode_of(path) & 0o644)
     try:
         before = os.fstat(file).st_size
         try:
@@ -30,7 +32,8 @@ def replace(path: Path, content: bytes) -> None:
     temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")  # `plesio report` may run beside the run itself
     try:
         temporary.unlink(missing_ok=True)
-        with temporary.open("xb") as file:  # never through a link that another user has planted
+        # "x": never write through a link that another user has planted
+        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode_of(path))) as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
