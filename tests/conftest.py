@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -21,6 +22,8 @@ from plesio import permissions
 
 # A shell's `&` makes its commands ignore Ctrl-C. The processes that the tests start and interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+multiprocessing.set_start_method("fork", force=True)  # Python 3.14's default cannot send a test's local classes to a worker
 
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"  # run GPU kernels as Python; triton reads this when it is imported

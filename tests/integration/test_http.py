@@ -37,6 +37,7 @@ from tests.pages import blocks
 
 PLESIO = [sys.executable, "-m", "plesio"]
 WAIT_S = 150.0
+TOO_DEEP = 700 if sys.version_info < (3, 12) else 1200  # levels of JSON; a newer Python needs fewer frames for each
 JSON = {"Content-Type": "application/json"}
 MODULE = """
 import time
@@ -412,7 +413,7 @@ def test_a_body_that_is_too_large_is_refused_with_or_without_its_length(up: Up) 
         ({"fn": "work:echo", "args": [1 << 70]}, 422, "body"),
         ({"fn": "no function"}, 422, "body.fn"),
         ([], 422, "body"),
-        ({"fn": "work:echo", "args": json.loads("[" * 700 + "]" * 700)}, 422, "body"),
+        ({"fn": "work:echo", "args": json.loads("[" * TOO_DEEP + "]" * TOO_DEEP)}, 422, "body"),
         (b"{", 400, "body"),
         (b"[" * 100_000, 400, "body"),
         (b"\xff\xfe", 400, "body"),

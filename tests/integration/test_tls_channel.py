@@ -209,6 +209,7 @@ def test_each_side_learns_that_the_other_does_not_trust_it(folder: Path) -> None
             bare.client.load_verify_locations(folder / "ours" / "ca.pem")
             with pytest.raises(TlsRefused, match="certificate required"):
                 await it.client(bare)
+            await it.until(lambda: len(it.refused) == 3)
             assert it.channels == [] and it.server.unauthenticated == {}
             (await it.client(side(folder, "ours", "node"))).close()
 

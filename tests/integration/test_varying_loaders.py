@@ -39,17 +39,33 @@ def test_each_sample_is_trained_once_although_epochs_differ_in_length(tmp_path: 
     assert samples == 120
 
 
+@pytest.mark.parametrize("method", ["fork", pytest.param("forkserver", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("fault", ["killed", pytest.param("killed-while-sending", marks=pytest.mark.slow)])
-def test_a_learner_restarts_if_a_signal_kills_the_worker_of_its_loader(tmp_path: Path, fault: str) -> None:
+def test_a_learner_restarts_if_a_signal_kills_the_worker_of_its_loader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, method: str
+) -> None:
+    monkeypatch.setenv("START_METHOD", method)  # forkserver is the default since Python 3.14
     trained, samples, said = train(tmp_path, "sync", 1, fault)
     assert (trained, samples) == ([True] * 30, 30)
     assert "learner-0 ended (signal SIGKILL); restarting it" in said
     assert "a signal has killed a DataLoader's worker" in (tmp_path / "run" / "logs" / "learner-0.log").read_text()
 
 
+@pytest.mark.slow
+def test_a_worker_that_imports_the_training_names_the_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("START_METHOD", "forkserver")
+    with pytest.raises(UserError):
+        train(tmp_path, "sync", 1, "no-guard")
+    assert 'put the training under `if __name__ == "__main__":`' in (tmp_path / "run" / "logs" / "learner-0.log").read_text()
+
+
 def test_an_exception_in_the_worker_of_a_loader_ends_the_run(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="a sample is damaged"):
         train(tmp_path, "sync", 1, "raises")
+    run_dir = tmp_path / "run"
+    secrets = [b"a sample is damaged", *(e["incarnation"].encode() for e in read_events(run_dir) if "incarnation" in e)]
+    public = [path for path in run_dir.rglob("*") if path.is_file() and path.stat().st_mode & 0o077]
+    assert len(secrets) > 1 and not [path for path in public if any(x in path.read_bytes() for x in secrets)]
 
 
 @pytest.mark.parametrize(("strategy", "kind"), [("sync", "together"), ("localsgd(every=2)", "later")])

@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import sys
 import threading
+import warnings
 from collections.abc import Callable
 
 import pytest
@@ -14,6 +15,7 @@ import plesio
 from plesio.errors import UserError
 
 WAIT_S = 100.0
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python 3.12 warns of what this script does
 forks = multiprocessing.get_context("fork")
 
 

@@ -1,6 +1,7 @@
 """Train with a loader whose epochs have different numbers of batches. Each sample of each epoch has a weight of its own.
 
 Arguments: a folder, and optionally what happens to a DataLoader's worker: 'killed', 'killed-while-sending' or 'raises'.
+With 'no-guard', a worker that imports this script also runs its training.
 """
 
 import os
@@ -55,15 +56,17 @@ def collate(samples: list[int]) -> Any:
     return torch.tensor(samples)
 
 
-epochs, sampler = 1 if fault else len(BATCHES), Buckets()
-model = torch.nn.Embedding.from_pretrained(torch.zeros(epochs * SAMPLES, 1), freeze=False)
-optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-run = plesio.join()
-loader = DataLoader(list(range(SAMPLES)), batch_sampler=sampler, collate_fn=collate, num_workers=1 if fault else 0)
-model, optimizer, loader = run.prepare(model, optimizer, loader)
-for epoch in range(epochs):
-    sampler.epoch = epoch
-    for batch in loader:
-        (-model(batch + epoch * SAMPLES).mean()).backward()
-        optimizer.step()
-        optimizer.zero_grad()
+if __name__ == "__main__" or fault == "no-guard":
+    epochs, sampler = 1 if fault else len(BATCHES), Buckets()
+    model = torch.nn.Embedding.from_pretrained(torch.zeros(epochs * SAMPLES, 1), freeze=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    run = plesio.join()
+    workers = {"num_workers": 1, "multiprocessing_context": os.environ.get("START_METHOD", "fork")} if fault else {}
+    loader = DataLoader(list(range(SAMPLES)), batch_sampler=sampler, collate_fn=collate, **workers)
+    model, optimizer, loader = run.prepare(model, optimizer, loader)
+    for epoch in range(epochs):
+        sampler.epoch = epoch
+        for batch in loader:
+            (-model(batch + epoch * SAMPLES).mean()).backward()
+            optimizer.step()
+            optimizer.zero_grad()

@@ -152,11 +152,17 @@ def test_an_older_folder_is_refused_until_the_journal_is_rewound_to_it(tmp_path:
         else:  # the folder's events do not fit together, because their first lines are missing
             log.path.write_bytes(b"".join((await StoredLog(store, log.path).read()).splitlines(keepends=True)[40:]))
         await restores.rewind(store, 1, tmp_path, print)
-        await restores.check_match(store, tmp_path, print)
+        said: list[str] = []
+        await restores.check_match(store, tmp_path, said.append)
+        assert not said
         run, expected = (await journal.load())[0], states[usable if is_thinned else old]
         assert (run.snapshot, run.tokens, run.unit_table) == (expected.snapshot, expected.tokens, expected.unit_table)
         assert run.lineage == cluster.reference.shadow.lineage
         assert fold(read_events(tmp_path)).units.applied == expected.unit_table.done
+        with log.path.open("a") as file:
+            file.write(event_line(journal.seq + 1, 1.0, batches[-1][0]) + "\n")
+        await restores.check_match(store, tmp_path, said.append)
+        assert "the journal is older than the run's folder" in said[0]
 
     asyncio.run(check())
 

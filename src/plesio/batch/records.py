@@ -75,12 +75,11 @@ def explain_encoding(error: UnicodeDecodeError) -> str:
 def _read_json(raw: bytes) -> Any:
     try:
         return _decode_json(raw.removeprefix(BOM_UTF8))
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        _read_text(raw)  # raises an error with advice if the encoding is wrong
         if raw.lstrip().startswith((b"{", b"[")):
             raise
         raise ValueError(f"{error}; if the lines are plain text, choose the format 'text', as with --format text") from error
-    except UnicodeDecodeError as error:
-        raise ValueError(explain_encoding(error)) from error
 
 
 def _read_text(raw: bytes) -> str:

@@ -22,7 +22,7 @@ import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import Any
 
 import msgspec
@@ -90,6 +90,13 @@ def enter(job: ProcessJob) -> None:
     sys.argv = [spec.script or spec.target, *spec.argv]
 
 
+class _ScriptAlias(ModuleType):
+    """A worker that was not forked knows the script as `__mp_main__`, and sends objects of its classes under that name."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(sys.modules["__main__"], name)
+
+
 def run(job: ProcessJob) -> None:
     """Run the job's target or script. If it raises, write the error to the log and `<log>.error`, and exit with code 1.
 
@@ -98,6 +105,7 @@ def run(job: ProcessJob) -> None:
     """
     if script := job.spec.script:
         os.environ[PID_VARIABLE] = str(os.getpid())
+        sys.modules["__mp_main__"] = _ScriptAlias("__mp_main__")
     if seed := os.environ.get(SEED_VARIABLE):
         random.seed(int(seed))
         importlib.import_module("numpy").random.seed(int(seed))
@@ -181,8 +189,9 @@ def _write_error(path: str, error: Exception, trace: TracebackType | None) -> No
         for frame, number in [f for f in frames if f[0].f_globals.get("__name__") == "__main__"][-1:] or frames[-1:]:
             file, line = frame.f_code.co_filename, number
     record = {"type": type(error).__name__, "message": message, "file": file, "line": line}
-    with contextlib.suppress(OSError), open(path, "w", encoding="utf-8") as out:
-        out.write(json.dumps(record) + "\n")
+    with contextlib.suppress(OSError), logs.open_private(path) as out:
+        out.truncate(0)
+        out.write(json.dumps(record).encode() + b"\n")
 
 
 def main() -> None:

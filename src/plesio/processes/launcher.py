@@ -5,6 +5,7 @@ A launcher does not know what its processes do, and never restarts one: its call
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import socket
@@ -91,6 +92,11 @@ class Launcher(Protocol):
 
 def check_supervised() -> None:
     """Raise UserError in a process that a script has started. The launcher could not stop it, and would miss its death."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise UserError(
+            "a new process, such as a DataLoader's worker, imports the script and begins to train; put the training under "
+            '`if __name__ == "__main__":`. Since Python 3.14, each script with workers needs that'
+        )
     if os.environ.get(PID_VARIABLE, str(os.getpid())) != str(os.getpid()):
         raise UserError(
             "the script trains in a process that it has started itself, as with torch.multiprocessing.spawn, but plesio "

@@ -183,5 +183,5 @@ def test_a_late_ack_is_named_but_a_repeated_one_is_not() -> None:
 
 
 def test_a_slot_needs_no_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("os.memfd_create")
+    monkeypatch.delattr("os.memfd_create", raising=False)
     assert StackFile().take() == ""

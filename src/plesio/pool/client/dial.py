@@ -73,7 +73,8 @@ def dial(
             warned.add(advice)
             say(f"waiting for the pool at {to} ({error}); {advice}")
         if timeout_s is not None and time.monotonic() - began_s > timeout_s:
-            raise WireError(f"no pool answers at {to}: {error}; check that the pool runs at this address") from error
+            advice = "check that the pool runs at this address, and that its database answers, if it has one"
+            raise WireError(f"no pool answers at {to}: {error}; {advice}") from error
         if to.restart is not None:
             to.restart()
 

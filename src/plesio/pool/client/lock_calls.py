@@ -66,7 +66,7 @@ def this_thread() -> str:
 def _executor_job() -> object:
     """Return a weak reference to the job of a ThreadPoolExecutor that this thread runs, or None."""
     for frame in _callers():
-        if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == "concurrent.futures.thread":
+        if frame.f_code.co_qualname == "_WorkItem.run" and frame.f_globals.get("__name__") == "concurrent.futures.thread":
             return ref(frame.f_locals["self"])
     return None
 

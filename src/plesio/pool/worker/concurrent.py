@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import math
 import os
 import signal
@@ -258,7 +259,7 @@ class ConcurrentTasks:
                 value = await self._result(item, function, args, kwargs, limit)
                 if submissions.problem or submissions.refused or any(submissions.unstored.values()):
                     submissions.returned = True
-                    if asyncio.iscoroutinefunction(function):  # another coroutine may change the value during the wait
+                    if inspect.iscoroutinefunction(function):  # another coroutine may change the value during the wait
                         value = decode(encode(value, what="result"))
                     await self.loop.run_in_executor(self.threads, submissions.wait)
             slot.add_result(item.id, encode(value, slot.shares, "result"))
@@ -311,7 +312,7 @@ class ConcurrentTasks:
         self, item: QueuedTask, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any],
         limit: asyncio.Timeout,
     ) -> Any:  # fmt: skip
-        if not asyncio.iscoroutinefunction(function):
+        if not inspect.iscoroutinefunction(function):
             return await self.threads.call_task(function, args, kwargs)
         if item.timeout_s > 0:
             self._deadlines_s[item.id] = time.monotonic() + item.timeout_s

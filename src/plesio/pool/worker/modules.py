@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 
 from plesio import permissions
 from plesio.errors import UserError
+from plesio.pool.worker import spawned
 
 SCRIPT = "plesio_script_"  # a script is imported as a module whose name begins with this text
 INSTALLED = (Path(os.__file__).parent, Path(sys.executable).parent, Path(__file__).parents[2])
@@ -345,6 +346,7 @@ def import_script(path: str) -> ModuleType:
         if sys.modules[name].__file__ == str(file):
             return sys.modules[name]
         name += "_"  # another folder has a script with the same name
+    spawned.offer(name, str(file))
     loader = _RecordingLoader(name, str(file))
     spec = importlib.util.spec_from_file_location(name, file, loader=loader)
     assert spec is not None

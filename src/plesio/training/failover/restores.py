@@ -54,7 +54,7 @@ async def lacking(store: Store, run_dir: Path, say: Say) -> str:
 
 
 async def check_match(store: Store, run_dir: Path, say: Say) -> None:
-    """Raise UserError if the folder lacks the journal's snapshot; see `lacking`."""
+    """Raise UserError if the folder lacks the journal's snapshot; see `lacking`. Otherwise say if the run goes back."""
     if snapshot := await lacking(store, run_dir, say):
         files = saved_files(run_dir, say)
         behind = newer_than(snapshot, stored_names(files)) or last_seq(run_dir / eventlog.FILE) > await store.last_seq()
@@ -67,6 +67,8 @@ async def check_match(store: Store, run_dir: Path, say: Say) -> None:
             f"the run's folder lacks {snapshot}, which {journal} names; probably {older}. Restore both from the "
             f"same time{advice}{_skipped(start, files)}"
         )
+    if last_seq(run_dir / eventlog.FILE) > await store.last_seq() > 0:
+        say("the journal is older than the run's folder, as after a restored backup; the run repeats its later training")
 
 
 async def rewind(store: Store, epoch: int, run_dir: Path, say: Say) -> None:
