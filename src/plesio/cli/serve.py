@@ -63,7 +63,7 @@ def serve(
     on_update: Annotated[Literal["finish", "restart"], typer.Option(help=UPDATE_HELP)] = "finish",
     int8: Annotated[bool, typer.Option("--int8", help="Store the weights of linear layers in 8 bits.")] = False,
     prune: Annotated[
-        float, typer.Option(help="Set this share of the smallest weights to zero.", min=0, max=0.99)
+        float, typer.Option(help="Set this share of each layer's weights to zero, smallest first.", min=0, max=0.99)
     ] = 0.0,
     samples: Annotated[Optional[Path], typer.Option(help=SAMPLES_HELP)] = None,
     engine: Annotated[Literal["builtin", "vllm"], typer.Option(help="What generates text.")] = "builtin",

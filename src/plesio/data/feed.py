@@ -43,8 +43,8 @@ def batches(
 ) -> Iterator[tuple[Unit, Any]]:
     """Yield pairs (unit, batch) for this learner. The batch is what prepare(records of the unit, seed of the unit) returns.
 
-    `run.units(len(source), unit_size, ...)` makes the units; see there for `steps` and `epochs`. Each unit goes to one
-    learner. The records are shuffled in each epoch, in an order that `seed` determines. The seed of a unit is the same
+    A unit has up to `unit_size` records, and goes to one learner. `steps` and `epochs` mean the same as in `run.units`.
+    The records are shuffled in each epoch, in an order that `seed` determines. The seed of a unit is the same
     on every machine and at every attempt.
 
     `prepare`: a function at the top of a module that the workers can import. If it fails on the pool, a message on stderr

@@ -66,7 +66,7 @@ def predict(scenario: ClusterScenario, tokens: float, seed: int = 0) -> RunPlan:
     )
     result = (simulation := ClusterSimulation(short, seed, WARM_CYCLES * in_cycle)).run()
     cycle_s, state = result.simulated_s / (WARM_CYCLES + cycles), simulation.prices.state(strategy.kind != "local")
-    kept = _share_without_faults(scenario, cycle_s, len(state))
+    kept = _share_with_faults(scenario, cycle_s, len(state))
     seconds = tokens / max(kept * result.tokens_per_s, 1e-9)
     pushes, model_bytes = list(result.pushes.values()), simulation.prices.model_bytes
     every = strategy.fragments * sum(n * steps for n, steps in pushes) / sum(n for n, _ in pushes)
@@ -83,10 +83,11 @@ def predict(scenario: ClusterScenario, tokens: float, seed: int = 0) -> RunPlan:
     )  # fmt: skip
 
 
-def _share_without_faults(scenario: ClusterScenario, cycle_s: float, state_bytes: int) -> float:
-    """Estimate what faults leave of the speed. A short simulation would have too few of them, or none.
+def _share_with_faults(scenario: ClusterScenario, cycle_s: float, state_bytes: int) -> float:
+    """Estimate (speed with faults) / (speed without faults). A short simulation would have too few faults, or none.
 
-    A crash costs the repair, the download of the model, and the work of its cycle.
+    After a crash, a learner waits for the repair, downloads the model, and has lost its work of the current cycle.
+    `cycle_s`: the time in which each learner pushes the whole model about once.
     """
     faults, shares = scenario.faults, []
     for machine in scenario.machines:

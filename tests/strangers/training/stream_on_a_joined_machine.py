@@ -1,6 +1,6 @@
 # run: python FILE both 127.0.0.1:FREE_PORT
 # prints: records in the model: 120 of 120; trained 120 times
-# never: another one's part
+# never: another learner's part
 # never: the wait has timed out
 """A second machine trains its part of a stream. It fails after the first one has ended, and returns with a new name."""
 

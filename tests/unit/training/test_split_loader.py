@@ -366,7 +366,7 @@ def test_an_added_learner_reads_its_part_or_says_that_it_has_none(part: int, cap
     (dealer := Dealer()).part = part
     samples = counted_samples(Learner(dealer, 1234, DataLoader(Stream())))
     assert samples == 4 * [n + (part == 1) for n in OWN]
-    assert capsys.readouterr().err.count("has another one's part") == (part == NO_PART)
+    assert capsys.readouterr().err.count("reads another learner's part") == (part == NO_PART)
 
 
 @pytest.mark.parametrize("group", [1, 4])

@@ -120,7 +120,7 @@ def _lacks_phase(tx: RunTransaction, name: str) -> bool:
 
 
 def _some_still_switch(tx: RunTransaction) -> bool:
-    """Return whether a synchronous phase begins with this round, and a learner has not loaded its first version yet."""
+    """Return whether this round begins a synchronous phase, and a learner has not yet loaded the phase's first version."""
     assert tx.durable.merged is not None
     if tx.strategy().kind != "replicated" or not tx.durable.timeline.changes_at(tx.durable.merged.number):
         return False
@@ -256,9 +256,10 @@ def _share_of_round(tx: RunTransaction, pushes: list[Contribution]) -> float:
     """Return (number of the pushes' senders) / (number of learners that take part). The merged change is multiplied by it.
 
     Without this, learners that push one after the other would each move the model as far as all of them together.
-    Learners that have no units now, but have pushed before, take part, too: at the end of the data, they have only
-    finished earlier than the others. So do learners that have left or died, if the pushes' bases lack their last work.
-    So do learners that still load their version after a roll-back.
+    Besides the senders and the learners that can still push, these take part:
+    - learners that have pushed before, but have no units now; at the end of the data, they have only finished earlier;
+    - learners that have left or died, if their last work was merged after the newest base of these pushes;
+    - learners that still load their version after a roll-back.
     """
     contributors, base = {push.contributor for push in pushes}, max(push.base for push in pushes)
     missed = {name for name, x in tx.volatile.merged_in.items() if x.lineage == base.lineage and x.number > base.number}

@@ -88,7 +88,10 @@ def for_welcome(durable: DurableRun, name: str) -> tuple[DataPosition, DataPosit
 
 
 def unfinished(durable: DurableRun) -> tuple[tuple[str, bool, int], ...]:
-    """Return (last holder or '', whether it is live, steps) for each unfinished part, if the run expects other machines."""
+    """Return (last holder or '', whether the holder is live, steps) for each part that is not done or has a live holder.
+
+    Return () unless the run expects other machines and divides its data into parts.
+    """
     if durable.spec is None or not durable.spec.expected_guests or not _uses_parts(durable):
         return ()
     parts = ((durable.parts.get(x, StreamPart()), bool(live_holder(durable, x))) for x in range(durable.spec.learners))

@@ -30,7 +30,7 @@ from plesio.training.tensors.seeds import has_generator, mix
 
 READS_AGAIN = "this learner first reads and skips {} batches of its DataLoader, to reach the run's step"
 SHARES_PART = (
-    "the run divides its stream into {} part(s), and none is free, so this learner has another one's part. If the stream "
+    "the run's stream has {} part(s), and none is free, so this learner reads another learner's part. If the stream "
     f"is the same on both machines, {TRAINED_TWICE}. Start the run with a higher `--total-learners`, which counts the "
     "learners on all machines. If this learner is meant to replace a lost one, run its command again"
 )
