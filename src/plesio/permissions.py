@@ -12,6 +12,7 @@ import functools
 import os
 import pwd
 import re
+import secrets
 import stat
 import sys
 from collections.abc import Sequence
@@ -70,6 +71,26 @@ def write(path: Path, content: bytes) -> None:
             write(target, b"")  # the user's own link to a file that does not exist yet
         check_way(path, must_exist=True)
     path.write_bytes(content)
+
+
+def own_target(path: str) -> str | None:
+    """Follow a file's links. Return None if its folder is missing, or at another user's link, which may be planted."""
+    for _ in range(MAX_LINKS):
+        if not os.path.islink(path):
+            return path if os.path.isdir(os.path.dirname(path) or ".") else None
+        if os.lstat(path).st_uid not in (0, os.geteuid()):
+            break
+        path = os.path.join(os.path.dirname(path), os.readlink(path))
+    return None
+
+
+def create_beside(path: str) -> str:
+    """Create an empty file that can replace `path`, with its permissions. Return its name, which no other user can guess."""
+    mode, part = 0o666, f"{path}.{secrets.token_hex(6)}.part"
+    with contextlib.suppress(OSError):
+        mode = stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR
+    Path(part).touch(mode, exist_ok=False)
+    return part
 
 
 def check_way(path: Path, *, must_exist: bool = False) -> None:

@@ -34,6 +34,7 @@ from plesio.pool.address import (
 )
 from plesio.pool.host import PoolHost
 from plesio.pool.standby import derived, join_command, prepare, wait_for_database
+from plesio.pool.worker import context
 from plesio.pool.worker.modules import use_current_folder
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
@@ -201,6 +202,7 @@ def join(
         )
     token, files = tokens.read(token_file), load(tls) if tls else None
     use_current_folder()
+    context.mark_as_worker(token)
     for module in modules:
         _import(module)
     folder = runs / f"joined-{name}" / "logs"

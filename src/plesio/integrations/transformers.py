@@ -105,7 +105,10 @@ class AttachedTrainer(Trainer):
         if self.run.script is not None:
             raise UserError("trainer.train() was called twice, but a learner can train only once in a run")
         self._checkpoint, self._trains = resume_from_checkpoint, True
-        return super().train(None, *args, **kwargs)
+        try:
+            return super().train(None, *args, **kwargs)
+        finally:
+            self._iterator = None  # after an early stop, it would keep the loader's workers alive
 
     def get_train_dataloader(self) -> Any:
         loader = super().get_train_dataloader()

@@ -105,7 +105,7 @@ def run(job: ProcessJob) -> None:
     """
     if script := job.spec.script:
         os.environ[PID_VARIABLE] = str(os.getpid())
-        sys.modules["__mp_main__"] = _ScriptAlias("__mp_main__")
+        sys.modules["__mp_main__"] = _ScriptAlias("__main__")
     if seed := os.environ.get(SEED_VARIABLE):
         random.seed(int(seed))
         importlib.import_module("numpy").random.seed(int(seed))

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import io
 import itertools
+import os
 import pickle
 import random
 import tempfile
@@ -532,6 +533,25 @@ def test_a_file_that_is_saved_is_never_seen_half_written(tmp_path: Path, monkeyp
     with pytest.raises(OSError, match="full"):
         torch.save({"epoch": 2}, path)
     assert torch.load(path) == {"epoch": 1} and list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a link away")
+def test_a_save_follows_only_the_users_own_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def as_a_careful_kernel(obj: Any, f: Any) -> None:
+        with open(os.open(f, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW), "wb") as file:
+            file.write(obj)
+
+    monkeypatch.setattr(torch, "save", as_a_careful_kernel)
+    save_whole_files()
+    (secret := tmp_path / "secret").write_bytes(b"secret")
+    for name in ("planted.pt", f"model.pt.{os.getpid()}.part"):
+        (tmp_path / name).symlink_to(secret)
+        os.lchown(tmp_path / name, 60001, 60001)
+    with pytest.raises(OSError, match="symbolic links"):
+        torch.save(b"weights", tmp_path / "planted.pt")
+    (tmp_path / "own.pt").symlink_to("model.pt")
+    torch.save(b"weights", tmp_path / "own.pt")
+    assert (secret.read_bytes(), (tmp_path / "model.pt").read_bytes()) == (b"secret", b"weights")
 
 
 def test_the_replaced_functions_of_torch_can_be_pickled_and_fill_an_open_file(monkeypatch: pytest.MonkeyPatch) -> None:

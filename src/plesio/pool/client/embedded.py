@@ -62,6 +62,9 @@ def connect(
     pool in `folder`. If no pool runs there, the program starts one: an embedded pool, which stops when its last client
     disconnects. When a program starts the pool again, the pool continues its unfinished tasks.
 
+    A replica needs `url`, and so does a process that a task has started without a fork. Otherwise they raise UserError,
+    unless their worker's pool runs in the default folder.
+
     For a pool with a standby, `url` lists all coordinators: HOST:PORT,HOST:PORT.
 
     `tls`: certificate files, as for `plesio up --tls`.
@@ -93,6 +96,8 @@ def connect(
         return _open(Address(name.strip("[]"), int(number), token, load(tls) if tls else None, token_file=path))
     if token_file and folder == FOLDER and not _is_local_token(token_file):
         raise UserError("connect() got token_file=, but no address; pass 'HOST:PORT', or omit token_file= for a local pool")
+    if folder == FOLDER and context.WORKER_VARIABLE in os.environ:
+        _refuse_private_pool()
     embedded = EmbeddedPool(Path(folder), workers or usable_cores(), sync)
     pool_address = embedded.start()
     if workers and pool_address.workers not in (0, workers):
@@ -113,6 +118,17 @@ def _is_local_token(token_file: str) -> bool:
     """Return whether a pool with this token runs in the default folder."""
     local = running_pool(Path(FOLDER))
     return local is not None and read(Path(local.token_file)) == read(Path(token_file))
+
+
+def _refuse_private_pool() -> None:
+    """In a process that a worker has started, raise UserError unless the worker's pool runs in the default folder."""
+    local = running_pool(Path(FOLDER))
+    if local is None or not context.works_for(read(Path(local.token_file))):
+        raise UserError(
+            "this process belongs to a worker, but it is neither a task nor a fork of one, so connect() would start a "
+            "second pool. To reach the worker's pool, call plesio.connect('HOST:PORT', token_file=PATH); "
+            "for a separate pool, pass folder="
+        )
 
 
 def _warn_of_pool_above() -> None:

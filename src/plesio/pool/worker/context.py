@@ -5,6 +5,7 @@ Each slot's process calls `enter` once. A script that a task starts gets the poo
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import os
 import signal
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from plesio.wire.tls import Tls
 
 VARIABLE = "PLESIO_POOL"
+WORKER_VARIABLE = "PLESIO_WORKER_OF"  # in a worker and in all processes that it starts: the digest of its pool's token
 
 
 @dataclass(frozen=True)
@@ -93,10 +95,20 @@ def enter(settings: SlotSettings, tls: Tls | None, status: SlotStatus) -> None:
     """Record that this process is the slot with these settings."""
     global _slot, _tls, _status, _pid
     _slot, _tls, _status, _pid = settings, tls, status, os.getpid()
+    mark_as_worker(settings.token)
     if tls is not None:
         from plesio.wire.tls import VARIABLE as TLS_VARIABLE
 
         os.environ[TLS_VARIABLE] = tls.text  # tasks follow runs with these certificates
+
+
+def mark_as_worker(token: str) -> None:
+    """Record that this process, and all processes that it starts, work for the pool with this token."""
+    os.environ[WORKER_VARIABLE] = hashlib.sha256(token.encode()).hexdigest()
+
+
+def works_for(token: str) -> bool:
+    return os.environ.get(WORKER_VARIABLE) == hashlib.sha256(token.encode()).hexdigest()
 
 
 def in_slot() -> bool:

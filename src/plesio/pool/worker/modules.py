@@ -54,7 +54,7 @@ class LoadedFile(NamedTuple):
     source: bytes
 
 
-on_unload: list[Callable[[], None]] = []  # functions that clear caches with objects of the user's modules
+on_unload: list[Callable[[], None]] = [spawned.end_reused]  # functions that clear caches of the user's code
 task_helpers: ContextVar[bytes] = ContextVar("task_helpers", default=b"")  # those of the running task
 task_search: ContextVar[tuple[str, ...]] = ContextVar("task_search", default=())  # the folders of the running task
 plain_helpers = b""  # the helpers of the running plain task; its threads do not inherit `task_helpers`

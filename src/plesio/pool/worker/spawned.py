@@ -6,38 +6,45 @@ and a `multiprocessing.Pool` would then wait for ever. Since Python 3.14, multip
 
 from __future__ import annotations
 
-import os
+import multiprocessing.process
 import sys
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from typing import Any
 
+_files: dict[str, str] = {}  # the scripts, by the names of their modules
 
-class _Entry(str):
-    """An entry of `sys.path` that is no folder. multiprocessing and joblib pickle `sys.path` for each new process."""
+
+class _StartFolder(str):
+    """Replaces multiprocessing's ORIGINAL_DIR. multiprocessing and joblib pickle that value for each new process."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _announce, (name := os.path.basename(self), _ScriptFinder.files[name])
+        return _announce, (str(self), _files)
 
 
 class _ScriptFinder:
-    files: dict[str, str] = {}  # by the name of the module
-
-    @classmethod
-    def find_spec(cls, name: str, *_: Any) -> ModuleSpec | None:
-        return spec_from_file_location(name, cls.files[name]) if name in cls.files else None
+    @staticmethod
+    def find_spec(name: str, *_: Any) -> ModuleSpec | None:
+        return spec_from_file_location(name, _files[name]) if name in _files else None
 
 
 def offer(name: str, file: str) -> None:
     """Let the processes that this process starts import the file as a module with this name."""
-    _ScriptFinder.files[name] = file
-    if (entry := _Entry(f"{os.devnull}/{name}")) not in sys.path:  # nobody can create a folder there
-        sys.path.append(entry)
+    _files[name] = file
+    process = vars(multiprocessing.process)
+    process["ORIGINAL_DIR"] = _StartFolder(process["ORIGINAL_DIR"] or "/")
+    end_reused()
 
 
-def _announce(name: str, file: str) -> _Entry:
-    """Make a script importable in a new process."""
-    _ScriptFinder.files[name] = file
+def end_reused() -> None:
+    """End the idle processes of joblib. It would reuse them, although they have old code, or do not know a new script."""
+    if executor := getattr(sys.modules.get("joblib.externals.loky.reusable_executor"), "_executor", None):
+        executor.shutdown(wait=False)
+
+
+def _announce(folder: str, files: dict[str, str]) -> _StartFolder:
+    """Make the scripts importable in a new process."""
+    _files.update(files)
     if _ScriptFinder not in sys.meta_path:
         sys.meta_path.append(_ScriptFinder)
-    return _Entry(f"{os.devnull}/{name}")
+    return _StartFolder(folder)

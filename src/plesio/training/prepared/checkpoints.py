@@ -7,17 +7,16 @@ import fcntl
 import functools
 import os
 import shutil
-import stat
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from plesio import permissions
 from plesio.processes import logs
 from plesio.training.learner import loads
 from plesio.training.learner.loop import LearnerEngine
@@ -81,18 +80,16 @@ def save_whole_files(*before_replacing: Callable[[str], None]) -> None:
 
     @functools.wraps(save := torch.save)  # replaced, because torch has no hook for it
     def save_and_rename(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        path = os.path.realpath(f) if isinstance(f, (str, os.PathLike)) else None
+        path = permissions.own_target(os.fspath(f)) if isinstance(f, (str, os.PathLike)) else None
         if path is None or (os.path.exists(path) and (not os.path.isfile(path) or _is_open(path))):
             return save(obj, f, *args, **kwargs)
-        part = f"{path}.{os.getpid()}.part"
+        part = permissions.create_beside(path)
         try:
-            with suppress(OSError):  # keep the permissions of an older file
-                Path(part).touch(stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR)
             save(obj, part, *args, **kwargs)
             with suppress(OSError):  # the umask may have removed some permissions
                 shutil.copymode(path, part)
             for hook in before_replacing:
-                hook(path)
+                hook(os.path.realpath(path))
             os.replace(part, path)
         finally:
             with suppress(FileNotFoundError):
