@@ -27,7 +27,7 @@ VARIABLE = "PLESIO_TRUSTED_USERS"  # names or ids of users whose paths are accep
 UNMAPPED = 65534  # in a user namespace, all users from outside appear with this id
 MAX_LINKS = 40
 SHARED = stat.S_IWOTH | stat.S_ISVTX  # the mode of /tmp
-_PRIVATE = re.compile(r"(logs|journal)/.*|.*/(journal\.db.*|events.*\.jsonl)")
+_PRIVATE = re.compile(r"logs/.*\.log.*|journal/.*\.zip|.*/(journal\.db.*|events.*\.jsonl)")
 
 
 def mode_of(path: Path) -> int:

@@ -73,6 +73,7 @@ class Run(StateKeeper):
     """The run that this process takes part in. If plesio did not start the script, no other process takes part."""
 
     _steps_alone: ClassVar[Callable[[], int]] = int  # without `plesio run`: counts the steps of the newest training
+    _own_steps: Callable[[], int] | None = None  # the same for this object's own training, if it has prepared one
 
     def __init__(self, settings: Any | None, first: bool) -> None:
         self._settings = settings
@@ -142,7 +143,7 @@ class Run(StateKeeper):
             self._refuse_group("a loader of accelerate")
         if self.alone:
             if optimizers:  # a script that trains alone may train one model after the other
-                Run._steps_alone = StepsAlone(optimizers).read
+                Run._steps_alone = self._own_steps = StepsAlone(optimizers).read
         elif self.script is None:
             loaded = find_loaded(optimizers)
             engine = self._join(models, optimizers, evaluate)
@@ -168,7 +169,7 @@ class Run(StateKeeper):
         every step skips no multiple of 5. So save at such steps, and after the loop. Several optimizers that step in turn
         count as one step. Under `plesio run`, all optimizer steps on one batch of a prepared loader also count as one.
         """
-        return self.script.step if self.script is not None else Run._steps_alone() if self.alone else 0
+        return self.script.step if self.script is not None else (self._own_steps or Run._steps_alone)() if self.alone else 0
 
     @property
     def version(self) -> int:

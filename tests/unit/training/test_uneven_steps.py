@@ -87,6 +87,16 @@ def test_after_irregular_overflows_the_last_optimizer_counts_again() -> None:
     assert iterations.steps == 2
 
 
+def test_alone_each_run_counts_its_own_steps() -> None:
+    runs, optimizers = [], [torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1) for _ in range(2)]
+    for optimizer in optimizers:
+        runs.append(Run(None, first=True))
+        runs[-1].prepare(torch.nn.Linear(1, 1), optimizer)
+    for index in (0, 1, 1):
+        optimizers[index].step()
+    assert [run.step for run in runs] == [1, 2]
+
+
 def test_alone_the_optimizer_of_a_later_phase_continues_the_count() -> None:
     run, (model, optimizers) = Run(None, True), parts()
     run.prepare(model, optimizers[0])
