@@ -646,6 +646,7 @@ def test_a_function_without_a_result_is_mentioned(client: Client, pool: Path, tm
         assert ("are null" in err) == (out == "nothing")
 
 
+@pytest.mark.newer
 def test_times_from_pandas_and_spark_reach_the_function(client: Client, tmp_path: Path, capfd: Any) -> None:
     import pyarrow as pa
     from pyarrow.parquet import write_table

@@ -306,6 +306,7 @@ def test_the_page_and_top_skip_a_planted_run(public: Path) -> None:
 
 
 @as_root
+@pytest.mark.newer
 def test_torch_loads_no_planted_library_of_cuda(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (public / "nvidia/cuda_nvrtc/lib").mkdir(parents=True)
     plant(public / "nvidia/cuda_nvrtc/lib/libnvrtc.so.13")

@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import importlib
 import json
+import multiprocessing
 import os
 import random
 import re
@@ -44,10 +45,15 @@ class ProcessJob(msgspec.Struct, frozen=True):
     log: str
 
 
+def signal_parents_end(number: int) -> None:
+    """Ask the kernel for this signal when the thread that started this process ends (Linux only)."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
+
+
 def die_with_parent(parent_pid: int) -> None:
     """Ask the kernel to kill this process when the thread that started it ends (Linux only)."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    signal_parents_end(signal.SIGKILL)
     if os.getppid() != parent_pid:  # the parent ended before `prctl`, so the kernel will not kill this process
         os._exit(1)
 
@@ -106,6 +112,7 @@ def run(job: ProcessJob) -> None:
     if script := job.spec.script:
         os.environ[PID_VARIABLE] = str(os.getpid())
         sys.modules["__mp_main__"] = _ScriptAlias("__main__")
+        multiprocessing.set_forkserver_preload(["plesio.processes.fork_server", "__main__"])
     if seed := os.environ.get(SEED_VARIABLE):
         random.seed(int(seed))
         importlib.import_module("numpy").random.seed(int(seed))

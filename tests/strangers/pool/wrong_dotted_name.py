@@ -1,5 +1,5 @@
 # exit: 1
-# prints: ...'math.sqrt' is not the name of a function; write module:function or script.py:function
+# prints: ...'math.sqrt' is not the name of a function; write package.module:function or script.py:function
 import plesio
 
 if __name__ == "__main__":

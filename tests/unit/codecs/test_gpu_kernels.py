@@ -66,7 +66,8 @@ def samples() -> Iterator[Tensor]:
     yield torch.where(torch.arange(8192) % 4000 == 0, 1e-45, 0.0)
 
 
-@pytest.mark.parametrize("text", TEXTS)
+# in the interpreter of triton 3.2, the kernel for int8(8000) reports a NaN that is not there
+@pytest.mark.parametrize("text", [pytest.param(x, marks=pytest.mark.newer) if x == "int8(8000)" else x for x in TEXTS])
 def test_kernels_produce_the_same_bytes_as_a_cpu(text: str, with_kernels: Callable[..., Any]) -> None:
     for tensor in samples():
         made = with_kernels(first_packet, parse(text), tensor.to(DEVICE))

@@ -29,7 +29,7 @@ def parameters() -> list[torch.Tensor]:
     return [torch.nn.Parameter(torch.randn(shape)) for shape in ((3, 2), (4,), (2, 2))]
 
 
-@pytest.mark.parametrize("name", MAKERS)
+@pytest.mark.parametrize("name", [pytest.param(x, marks=pytest.mark.newer) if x == "decoupled" else x for x in MAKERS])
 def test_it_steps_like_the_learners_optimizer_through_rate_changes_and_a_restart(name: str) -> None:
     mine, theirs = parameters(), [p.detach().clone() for p in parameters()]
     frozen = torch.nn.Parameter(torch.zeros(2), requires_grad=False)

@@ -92,6 +92,7 @@ def test_a_damaged_update_or_state_raises_no_other_error_than_a_codec_error(data
             read(bytes(damaged))
 
 
+@pytest.mark.newer
 def test_the_library_reads_our_tensor_files_and_we_read_its_files() -> None:
     tensors = {code: torch.arange(6).view(2, 3).T.to(dtype) for code, dtype in DTYPES.items() if code[0] != "U"}
     tensors |= {"scalar": torch.tensor(1.5), "empty": torch.zeros(0, 3)}

@@ -331,6 +331,7 @@ def two_optimizers(model: nn.Module, optimizers: Any, x: Tensor, y: Tensor, coun
     optimizers[count % 2].step()
 
 
+@pytest.mark.newer
 def test_two_optimizers_on_one_model() -> None:
     check(lambda m: [torch.optim.Muon([m[0].weight]), torch.optim.AdamW([m[0].bias, m[2].weight])], two_optimizers)
 

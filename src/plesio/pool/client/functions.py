@@ -98,7 +98,8 @@ def name_of(function: str | Callable[..., Any]) -> str:
     if isinstance(function, str):
         module, _, path = function.rpartition(":")
         if not module or not path:
-            raise UserError(f"{function!r} is not the name of a function; write module:function or script.py:function")
+            mend = "write package.module:function or script.py:function"
+            raise UserError(f"{function!r} is not the name of a function; {mend}")
         return function
     owner = getattr(function, "__self__", None)
     if owner is not None and not isinstance(owner, (type, ModuleType)):
