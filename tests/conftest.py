@@ -90,6 +90,7 @@ def end_watching_certificates() -> None:
 def stop_being_a_worker() -> Iterator[None]:
     """Undo what a worker's code has done to the imports of this process, because later tests use it as a client."""
     yield
+    os.environ.pop("PLESIO_WORKER_OF", None)
     if modules := sys.modules.get("plesio.pool.worker.modules"):
         sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, permissions.ImportGuard)]
         modules.record_imports.cache_clear()

@@ -74,21 +74,27 @@ def write(path: Path, content: bytes) -> None:
 
 
 def own_target(path: str) -> str | None:
-    """Follow a file's links. Return None if its folder is missing, or at another user's link, which may be planted."""
-    for _ in range(MAX_LINKS):
-        if not os.path.islink(path):
-            return path if os.path.isdir(os.path.dirname(path) or ".") else None
-        if os.lstat(path).st_uid not in (0, os.geteuid()):
-            break
-        path = os.path.join(os.path.dirname(path), os.readlink(path))
+    """Follow a file's links. Return None if its folder is missing, or at what another user may have planted."""
+    with contextlib.suppress(OSError):
+        for _ in range(MAX_LINKS):
+            is_open = os.stat(os.path.dirname(path) or ".").st_mode & stat.S_IWOTH
+            try:
+                found = os.lstat(path)
+            except FileNotFoundError:
+                return path
+            if is_open and found.st_uid not in (0, os.geteuid()):
+                break
+            if not stat.S_ISLNK(found.st_mode):
+                return path
+            path = os.path.join(os.path.dirname(path), os.readlink(path))
     return None
 
 
 def create_beside(path: str) -> str:
     """Create an empty file that can replace `path`, with its permissions. Return its name, which no other user can guess."""
-    mode, part = 0o666, f"{path}.{secrets.token_hex(6)}.part"
+    mode, part = 0o666, f"{path}.{secrets.token_hex(3)}.part"
     with contextlib.suppress(OSError):
-        mode = stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR
+        mode = os.stat(path).st_mode & 0o777 | stat.S_IWUSR
     Path(part).touch(mode, exist_ok=False)
     return part
 

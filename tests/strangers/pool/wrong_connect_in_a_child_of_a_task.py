@@ -1,5 +1,5 @@
 # prints: from runs/pool: ['hello']
-# prints: from elsewhere: ...connect() would start a second pool...
+# prints: from elsewhere: ...connect() would use another pool...
 # prints: a second pool: False
 """A task's child that was not forked calls `plesio.connect()`. That finds the task's pool only in the pool's own folder."""
 

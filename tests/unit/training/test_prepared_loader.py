@@ -543,15 +543,22 @@ def test_a_save_follows_only_the_users_own_links(tmp_path: Path, monkeypatch: py
 
     monkeypatch.setattr(torch, "save", as_a_careful_kernel)
     save_whole_files()
+    tmp_path.chmod(0o1777)
     (secret := tmp_path / "secret").write_bytes(b"secret")
     for name in ("planted.pt", f"model.pt.{os.getpid()}.part"):
         (tmp_path / name).symlink_to(secret)
         os.lchown(tmp_path / name, 60001, 60001)
-    with pytest.raises(OSError, match="symbolic links"):
+    with pytest.raises(OSError, match=r"planted\.pt"):
         torch.save(b"weights", tmp_path / "planted.pt")
     (tmp_path / "own.pt").symlink_to("model.pt")
     torch.save(b"weights", tmp_path / "own.pt")
     assert (secret.read_bytes(), (tmp_path / "model.pt").read_bytes()) == (b"secret", b"weights")
+    (bait := tmp_path / "bait.pt").touch()
+    os.chown(bait, 60001, 60001)
+    bait.chmod(0o4777)
+    with contextlib.suppress(PermissionError):  # the kernel may protect such files
+        torch.save(b"weights", bait)
+    assert bait.stat().st_uid == 60001
 
 
 def test_the_replaced_functions_of_torch_can_be_pickled_and_fill_an_open_file(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -565,6 +572,9 @@ def test_the_replaced_functions_of_torch_can_be_pickled_and_fill_an_open_file(mo
     with tempfile.NamedTemporaryFile() as file:
         torch.save([1], file.name)
         assert torch.load(file) == [1]
+    with tempfile.TemporaryFile() as nameless:
+        torch.save([2], f"/proc/self/fd/{nameless.fileno()}")
+        assert torch.load(nameless) == [2]
 
 
 def test_a_learner_that_comes_back_reads_all_data() -> None:

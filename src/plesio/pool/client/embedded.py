@@ -125,8 +125,8 @@ def _refuse_private_pool() -> None:
     local = running_pool(Path(FOLDER))
     if local is None or not context.works_for(read(Path(local.token_file))):
         raise UserError(
-            "this process belongs to a worker, but it is neither a task nor a fork of one, so connect() would start a "
-            "second pool. To reach the worker's pool, call plesio.connect('HOST:PORT', token_file=PATH); "
+            "this process belongs to a worker, but it is neither a task nor a fork of one, so connect() would use "
+            "another pool. To reach the worker's pool, call plesio.connect('HOST:PORT', token_file=PATH); "
             "for a separate pool, pass folder="
         )
 

@@ -37,9 +37,9 @@ def offer(name: str, file: str) -> None:
 
 
 def end_reused() -> None:
-    """End the idle processes of joblib. It would reuse them, although they have old code, or do not know a new script."""
-    if executor := getattr(sys.modules.get("joblib.externals.loky.reusable_executor"), "_executor", None):
-        executor.shutdown(wait=False)
+    """Make joblib start new processes: its old ones have old code, or lack a new script. Running calls keep the old ones."""
+    if loky := sys.modules.get("joblib.externals.loky.reusable_executor"):
+        vars(loky)["_executor"] = None
 
 
 def _announce(folder: str, files: dict[str, str]) -> _StartFolder:

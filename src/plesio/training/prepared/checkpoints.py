@@ -6,7 +6,6 @@ import atexit
 import fcntl
 import functools
 import os
-import shutil
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -81,13 +80,13 @@ def save_whole_files(*before_replacing: Callable[[str], None]) -> None:
     @functools.wraps(save := torch.save)  # replaced, because torch has no hook for it
     def save_and_rename(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         path = permissions.own_target(os.fspath(f)) if isinstance(f, (str, os.PathLike)) else None
-        if path is None or (os.path.exists(path) and (not os.path.isfile(path) or _is_open(path))):
+        if path is None or (os.path.exists(f) and (not os.path.isfile(f) or _is_open(f))):
             return save(obj, f, *args, **kwargs)
         part = permissions.create_beside(path)
         try:
             save(obj, part, *args, **kwargs)
             with suppress(OSError):  # the umask may have removed some permissions
-                shutil.copymode(path, part)
+                os.chmod(part, os.stat(path).st_mode & 0o777)
             for hook in before_replacing:
                 hook(os.path.realpath(path))
             os.replace(part, path)
