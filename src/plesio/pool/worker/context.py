@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from plesio.wire.tls import Tls
 
 VARIABLE = "PLESIO_POOL"
-WORKER_VARIABLE = "PLESIO_WORKER_OF"  # in a worker and in all processes that it starts: the digest of its pool's token
+WORKER_VARIABLE = "PLESIO_WORKER_OF"  # in a worker and in all processes that it starts: a fingerprint of its pool's token
 
 
 @dataclass(frozen=True)
@@ -104,11 +104,15 @@ def enter(settings: SlotSettings, tls: Tls | None, status: SlotStatus) -> None:
 
 def mark_as_worker(token: str) -> None:
     """Record that this process, and all processes that it starts, work for the pool with this token."""
-    os.environ[WORKER_VARIABLE] = hashlib.sha256(token.encode()).hexdigest()
+    os.environ[WORKER_VARIABLE] = _fingerprint(token)
 
 
 def works_for(token: str) -> bool:
-    return os.environ.get(WORKER_VARIABLE) == hashlib.sha256(token.encode()).hexdigest()
+    return os.environ.get(WORKER_VARIABLE) == _fingerprint(token)
+
+
+def _fingerprint(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()[:12]  # HMAC would accept the whole digest instead of a long token
 
 
 def in_slot() -> bool:
