@@ -35,6 +35,7 @@ FREE_BYTES = 1 << 30  # files kept for reuse never take more than this
 RESERVE_BYTES = 256 << 20  # segments leave this much of the disk to the journal, or a tenth of a small disk
 LOCK_S = 2.0  # the longest wait for the folder's lock; the coordinator needs it, and must not miss heartbeats
 _HEX = frozenset("0123456789abcdef")
+_MFD_CLOEXEC = 1
 _COUNT = struct.Struct("<q")
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _OPEN = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -44,6 +45,11 @@ def memory_file(name: str) -> int:
     """Create a file without a path, in memory if possible, and return its descriptor."""
     if hasattr(os, "memfd_create"):  # some of conda's Pythons lack it, because they were built for an old C library
         return os.memfd_create(name)
+    import ctypes
+
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)  # the machine's own C library is usually newer
+    if create is not None and (descriptor := int(create(name.encode(), _MFD_CLOEXEC))) >= 0:
+        return descriptor
     descriptor, path = tempfile.mkstemp(prefix=name)
     os.unlink(path)
     return descriptor

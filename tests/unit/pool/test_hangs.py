@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import signal
 import subprocess
 from pathlib import Path
@@ -22,6 +23,7 @@ from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from plesio.pool.worker.culprits import StackFile
 from plesio.pool.worker.slot_process import SlotProcess
+from plesio.values.shared_memory import memory_file
 from tests.pool_by_hand import ANN, Bench, results, runs
 
 BOB = "b" * 16
@@ -185,3 +187,5 @@ def test_a_late_ack_is_named_but_a_repeated_one_is_not() -> None:
 def test_a_slot_needs_no_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("os.memfd_create", raising=False)
     assert StackFile().take() == ""
+    with open(memory_file("probe"), "rb") as file:  # a full disk must not matter
+        assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:") and not os.get_inheritable(file.fileno())
