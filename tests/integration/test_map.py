@@ -8,6 +8,7 @@ import json
 import os
 import resource
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -367,6 +368,13 @@ def test_the_command_prints_the_first_error_and_fails_if_every_record_fails(
     _, err = command(tmp_path, "failing.py:f", "in.jsonl", "--out", "out", "--dir", str(pool), code=code)
     assert f"the first error, for record {index}: {dead(tmp_path / 'out')[0]['message']}" in err and "--restart" in err
     assert ("add --batched" in err) == bool(code)
+
+
+@pytest.mark.parametrize(("result", "named"), [("open('/absent')", True), ("__import__('absent')", True), ("1 / 0", False)])
+def test_an_error_that_depends_on_the_machine_names_it(client: Client, tmp_path: Path, result: str, named: bool) -> None:
+    (script := tmp_path / "lacking.py").write_text(f"def f(record): return {result}\n")
+    map_records(f"{script}:f", make(tmp_path / "in.jsonl", 1), tmp_path / "out", pool=client)
+    assert dead(tmp_path / "out")[0]["message"].endswith(f" on the machine {socket.gethostname()}") == named
 
 
 def test_the_command_maps_a_file_and_stdin_and_prints_a_summary(client: Client, pool: Path, tmp_path: Path) -> None:

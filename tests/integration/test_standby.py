@@ -280,6 +280,24 @@ def test_a_standby_says_what_keeps_it_from_taking_over(postgres: Postgres, tmp_p
         asyncio.run(asyncio.wait_for(hosts.track_leader(tmp_path, "mine", own, "here:1", say), 30))
 
 
+def test_a_leader_with_an_expired_certificate_says_that_it_accepts_nobody(postgres: Postgres, tmp_path: Path) -> None:
+    remember_store(tmp_path, f"{postgres.url}?journal=expired", hosts.JOURNAL)
+    own = Candidate("here:1 (0)", obstacle=lambda: "its certificate has expired")
+
+    def say(text: str) -> None:
+        if "its certificate has expired" in text:
+            raise LookupError(text)
+
+    async def main() -> None:
+        await (store := hosts.store_of(tmp_path)).open()
+        await store.elect(own.name, 60.0)
+        await store.close()
+        await hosts.track_leader(tmp_path, "mine", own, "here:1", say)
+
+    with pytest.raises(LookupError, match="leads the pool, but accepts no new connections"):
+        asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
 def test_wrong_uses_are_refused_without_the_password(
     postgres: Postgres, tmp_path: Path, typed_in: Callable[..., Any]
 ) -> None:

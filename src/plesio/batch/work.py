@@ -10,6 +10,7 @@ import asyncio
 import functools
 import gc
 import inspect
+import socket
 import sys
 import time
 import traceback
@@ -257,8 +258,10 @@ class _Work:
 
     def _add_dead(self, position: int, kind: str, error: BaseException) -> None:
         index = self.index + position if isinstance(self.index, int) else self.index[position]
-        line = records.dead_line(self.fn, self.form, self.raws[position], index, kind, describe(error))
-        self.dead.append([position, line])
+        message = describe(error)
+        if kind == records.RAISED and isinstance(error, OSError | ImportError):  # the record may work on another machine
+            message += f" on the machine {socket.gethostname()}"
+        self.dead.append([position, records.dead_line(self.fn, self.form, self.raws[position], index, kind, message)])
 
 
 class Raised(msgspec.Struct):

@@ -132,7 +132,7 @@ async def track_leader(
         )
     tracking = _track(store, folder, token, own, local, say)
     reports = report_outages(folder, store, say), _report_disk(folder, say), _report_standbys(store, own, say)
-    warnings = _report_obstacle(own, say), report_lease(store, say)
+    warnings = _report_obstacle(store, own, say), report_lease(store, say)
     await run_until(asyncio.Event(), tracking, *reports, *warnings, _report_hosts(store, own, with_tls, say))
 
 
@@ -172,11 +172,15 @@ async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:
         await asyncio.sleep(POLL_S)
 
 
-async def _report_obstacle(own: Candidate, say: Callable[[str], None]) -> None:
+async def _report_obstacle(store: Store, own: Candidate, say: Callable[[str], None]) -> None:
     said = ""
     while True:
-        if said != (said := own.obstacle()) and said:
-            say(f"warning: this host cannot take over the pool: {said}")
+        if warning := own.obstacle():
+            leads = (await store.head()).holder == own.name
+            leading = f"leads the pool, but accepts no new connections: {warning}; or stop it, if it has a standby"
+            warning = leading if leads else f"cannot take over the pool: {warning}"
+        if said != (said := warning) and said:
+            say(f"warning: this host {said}")
         await asyncio.sleep(STANDBYS_S)
 
 
