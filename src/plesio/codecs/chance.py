@@ -28,7 +28,8 @@ class Levels:
     """Rounds each value of a quantiser's blocks at random to the next lower or the next higher level.
 
     `values`: (k,) float32, the levels in ascending order. `codes`: (k,) uint8, the code of each level.
-    `own_scales`: whether to use the quantiser's own scales. Then values beyond the outer levels are clamped.
+    `own_scales`: if False, each block gets a scale that is large enough for all its values. If True, the quantiser chooses
+    the scale, and a value that is too large for it is clamped.
     """
 
     codec: Blocks

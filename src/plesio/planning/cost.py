@@ -47,7 +47,10 @@ def ring_all_reduce_s(size_bytes: float, nodes: int, bits_per_s: float, latency_
 
 @_checked
 def tree_all_reduce_s(size_bytes: float, nodes: int, bits_per_s: float, latency_s: float = 0.0) -> float:
-    """Return the time of an all-reduce in a binomial tree: 2 ceil(log2 p)(a + n/B). Leaves out pipelining in chunks."""
+    """Return the time of an all-reduce in a binomial tree: 2 ceil(log2 nodes) (latency + size / speed).
+
+    Assumes that a node receives all the data before it sends any of it on.
+    """
     return 2 * math.ceil(math.log2(nodes)) * (latency_s + 8 * size_bytes / bits_per_s)
 
 

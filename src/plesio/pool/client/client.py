@@ -318,7 +318,7 @@ class Client(AsyncExecutor):
         return self.follow([name])[0] if name else None
 
     def cancel(self, names: Sequence[str]) -> None:
-        """Cancel the named tasks. Ignores ended tasks, and other clients' tasks that still wait to enter a full queue."""
+        """Cancel the named tasks that have not ended. Another client's task can be cancelled once its queue has taken it."""
         self._connection.check()
         self._submitter.cancel(ids_of(names))
 

@@ -99,7 +99,7 @@ class TasksReturned(Fact, frozen=True):
 
     slot: str
     ids: tuple[int, ...]
-    reason: str
+    reason: str  # a text for the log; only "lost" has an effect: it counts against a message, see `_tasks_returned`
     suspect: int = 0
     recipe: Recipe | None = None  # if set, it replaces the tasks' recipe; see `CodeOrigin.given`
 

@@ -132,8 +132,8 @@ class RayPlacer:
             raise UserError(f"cannot use Ray: {reason}; check that `ray status` works on this machine") from error
         if is_auto:
             raise UserError(
-                "RAY_ADDRESS is 'auto', but Ray's folder names no cluster, as after `ray start --temp-dir`. Set RAY_ADDRESS "
-                "to the cluster's HOST:PORT, or unset it for a local cluster"
+                "RAY_ADDRESS is 'auto', but Ray's temporary folder names no cluster. Perhaps none runs, or it was started "
+                "with `ray start --temp-dir`. Set RAY_ADDRESS to the cluster's HOST:PORT, or unset it to start a local one"
             )
         needed, found = self.count * self.gpus, ray.cluster_resources().get("GPU", 0)
         if round(needed, 4) > found:

@@ -12,9 +12,10 @@ Versions = dict[str, str]  # name of a user's module -> digest of its file; see 
 
 
 def versions_here(fn: str) -> Versions:
-    """Return this machine's versions of a function's file, and of the user's modules that it imports. Imports nothing.
+    """Return the digests of the file that defines `fn`, and of the user's modules that this file imports.
 
-    Return none if this machine lacks the file, or has only installed it. `fn`: 'module:name' or 'path/to/script.py:name'.
+    Reads the files on this machine, without importing them. Returns {} if the file is missing, or is part of an installed
+    package. `fn`: 'module:name' or 'path/to/script.py:name'.
     """
     module, folders, found = fn.rpartition(":")[0], modules.user_folders(), Versions()
     with contextlib.suppress(FileNotFoundError):  # the folder was deleted

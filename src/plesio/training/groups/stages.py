@@ -63,7 +63,8 @@ def build(ranks: Ranks | None, model: Any, example: Any, cuts: Sequence[int] | N
         )
     if isinstance(model, nn.Sequential) and (type(model).forward is not nn.Sequential.forward or model._parameters):
         raise UserError(
-            f"{type(model).__name__} has a `forward` or parameters of its own; give run.stage(...) a list of layers"
+            f"run.stage(...) cannot divide {type(model).__name__}, because it has its own `forward`, or parameters outside "
+            "its layers; move these into layers, and give run.stage(...) the list of all layers"
         )
     named = list(model._modules.items()) if isinstance(model, nn.Module) else [(str(i), x) for i, x in enumerate(model)]
     layers: list[Any] = [layer for _, layer in named]

@@ -181,7 +181,7 @@ class Following:
         return int(end)
 
     def due(self) -> int:
-        """Return how often the scheduler must step to reach the position of the run. Negative: it has gone too far."""
+        """Return by how many steps the scheduler is behind the run (negative if it is ahead), and add them to `done`."""
         script, (before, own_before, batches) = self.script, self.origin
         if before is None:  # assume that each batch took equally many steps; the share is final when the replay has ended
             now = script.moment
@@ -311,7 +311,7 @@ def _follow(scheduler: LRScheduler, script: RunProgress, scale: int, is_older: b
 
 
 def begin_phase(optimizer: Optimizer, origin: Moment) -> None:
-    """Let the schedules of an optimizer count from `origin`, because earlier steps belong to another optimizer."""
+    """Let a new optimizer's schedulers count only the steps after `origin`; the script used an older optimizer before."""
     for scheduler, following in _following.items():
         if unwrap(getattr(scheduler, "optimizer", None)) is optimizer:
             following.origin = origin

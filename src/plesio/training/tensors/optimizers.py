@@ -66,8 +66,8 @@ class MeanStep(msgspec.Struct, frozen=True, array_like=True):
 def merge_steps(steps: Sequence[bytes], weights: Sequence[float], own: int = 0) -> bytes:
     """Combine the encoded MeanSteps of a round's pushes. Take an optimizer's settings from the first push that has any.
 
-    `weights`: the weight of each push in the mean gradient. `own`: how many of the first pushes are from the run's own
-    learners. If one of these steps an optimizer, only they decide which optimizers exist, and whether to clip.
+    `weights`: the weight of each push in the mean gradient. The first `own` pushes are from the run's own learners, and the
+    rest from learners that joined. If any own push has an optimizer step, the rest cannot add optimizers or decide to clip.
     """
     if len(set(steps)) == 1:
         return steps[0]
