@@ -408,6 +408,17 @@ def test_a_program_in_a_subfolder_is_also_told_of_an_embedded_pool_above_it(
         assert "not the pool that runs in" in capfd.readouterr().err
 
 
+def test_the_pool_warns_of_a_task_that_no_worker_can_import(tmp_path: Path) -> None:
+    pool = Command(tmp_path, "up", "--listen", "127.0.0.1:0", "--workers", "1")
+    try:
+        pool.says("joined the pool")
+        with attach(tmp_path / "runs/pool") as client:
+            assert client.submit("absent:remind").exception(WAIT_S) is not None
+        pool.says("a task of absent:remind has failed, because no worker can import")
+    finally:
+        pool.end()
+
+
 def test_a_message_with_broken_json_gets_a_warning(here: Path, up: Command) -> None:
     for value, is_broken in (("{'id': 1}", True), ('{"id": 1}', False)):
         words = [sys.executable, "-m", "plesio", "queue", "put", "broken", value]

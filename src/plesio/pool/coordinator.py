@@ -31,9 +31,9 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import TOKENS_PER_S
-from plesio.pool.core.retention import DISPLACED
 from plesio.pool.core.state import POOL, DurablePool
 from plesio.pool.core.transaction import Policies, PoolState
+from plesio.pool.letter_warnings import LetterWarnings
 from plesio.pool.outbox import Outbox
 from plesio.pool.queries import answer
 from plesio.pool.segments import Segments, shares_in
@@ -104,7 +104,7 @@ class PoolCoordinator:
         self.inbox_bytes = 0
         self.must_tick = False
         self.listed = False  # whether a client was refused with NO_LISTS
-        self.told_of_letters = False  # whether this coordinator has printed DISPLACED
+        self.letter_warnings = LetterWarnings()
         self.arrived = asyncio.Event()
         self.outbox = Outbox(self._on_too_large)
         self.failure: Exception | None = None
@@ -264,9 +264,8 @@ class PoolCoordinator:
             self.segments.sync(batch)
         facts, effects = await self.driver.handle(batch, time.time())
         self.segments.update(self.state.durable, batch, facts, effects)
-        if self.state.volatile.displaced_letters and not self.told_of_letters:
-            self.told_of_letters = True
-            self.say(f"warning: {DISPLACED}")
+        for warning in self.letter_warnings.take(self.state.volatile):
+            self.say(f"warning: {warning}")
         for effect in effects:
             self._carry_out(effect)
         self.outbox.send()

@@ -261,9 +261,9 @@ def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
     for ready in state.durable.tasks.ready_queues.values():
         if (head := ready.head()) is None:
             continue
-        if not (held or ready.requires) and client_of(head.id) == client:
+        if not (held or ready.requires) and any(client_of(task.id) == client for task in ready.peek(MAX_ROWS)):
             yield "no worker", "tasks wait, because the pool has no worker; start one with `plesio worker --join HOST:PORT`"
-        elif held and endless and ready.for_slots and client_of(head.id) == client and not head.recipe.yields_s:
+        elif held and endless and ready.for_slots and not head.recipe.yields_s:  # the next task may be of a former program
             mend = "see `plesio tasks workers`, and add a slot with `plesio worker`, with the tags that the tasks require"
             yield "no slot", f"tasks wait, because long-running tasks (such as replicas or learners) have all slots; {mend}"
         elif client_of(head.id) == client and (avoided := avoided_nodes(state.volatile, head, state.volatile.ticked_s)):

@@ -104,7 +104,7 @@ class Run(StateKeeper):
         """
         self._seen_first = self._engine.participant.first.held if self._engine is not None else self._first
         if self.script is not None:
-            self._seen_first = self.script.kept.follow_role()
+            self._seen_first = self.script.kept.follow_role() and not self.script.engine.participant.first.adds_nothing
         return not self.rank and self._seen_first
 
     @property

@@ -240,7 +240,8 @@ def test_a_client_hears_that_replicas_or_learners_have_all_slots() -> None:
     pool.submit(1, yields_s=5.0)
     assert answer(pool.state, Query(1, "unmet", "1"), False).body == b"[]"
     pool.submit(2)
-    assert b"have all slots" in answer(pool.state, Query(1, "unmet", "1"), False).body
+    for client in "12":  # the task of client 2 would wait behind that of client 1
+        assert b"have all slots" in answer(pool.state, Query(1, "unmet", client), False).body
     pool.slot_up("y")
     pool.submit(3, 1000)
     assert answer(pool.state, Query(1, "unmet", "1"), False).body == b"[]"

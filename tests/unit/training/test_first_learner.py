@@ -27,6 +27,16 @@ def test_a_busy_script_gets_the_role_only_from_a_learner_that_has_died(died: boo
     assert role.held
 
 
+def test_the_successor_of_an_ended_script_saves_only_after_a_further_step() -> None:
+    steps = [60]
+    role, ended = FirstRole("learner-1", lambda: steps[0]), SetFirst("learner-1", 1, True, epochs=4)
+    role.on_handled(ended, came_late=False)
+    assert role.held and role.adds_nothing
+    steps[0] += 1
+    role.on_handled(ended, came_late=False)  # the coordinator repeats this message
+    assert role.held and not role.adds_nothing
+
+
 @pytest.mark.parametrize("last_seen", [True, False, None])
 def test_a_role_that_comes_too_late_is_reported(last_seen: bool | None, capsys: pytest.CaptureFixture[str]) -> None:
     role = FirstRole("learner-1")

@@ -172,6 +172,7 @@ class VolatilePool:
         self.unnamed_results = ResultSizes()
         self.old_letters = ResultSizes()  # dead letters that have left `delivered`, and the results that they need
         self.old_large_letters = ResultSizes()  # likewise, but with a value in a segment
+        self.unimportable = ""  # the function of the newest task that has failed because no worker can import it
         self.displaced_letters = False  # whether the pool has deleted a dead letter for lack of room
         self.delivered_large: set[int] = set()  # ids of tasks to forget as soon as no unfinished task needs their results
         self.task_offset = 0  # new clients give their tasks the numbers above this one; see clients.py

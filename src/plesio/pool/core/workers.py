@@ -324,6 +324,7 @@ def _try_other_nodes(tx: PoolTransaction, task: TaskRecord, slot: str, message: 
     not_importable[tx.durable.slots[slot].node, fn] = task.id, tx.now_s, message
     if not untried_nodes(tx, task.recipe):
         die(tx, task, slot, failures.NOT_FOUND, message)
+        tx.volatile.unimportable = fn
         nodes = {other.node for other in tx.volatile.slots.values() if other.offers(task.recipe.requires)}
         for node in nodes:  # forget these failures, because the function may be installed before the next task
             not_importable.pop((node, fn), None)

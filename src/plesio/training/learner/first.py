@@ -52,6 +52,7 @@ class FirstRole:
         self._name = name
         self._steps = steps
         self._unsaved_from: int | None = None  # `steps()` when the first learner's script ended, if no other one saves
+        self._inherited_at: int | None = None  # `steps()` when this learner got the role because that script had ended
         self._told = name in ("learner-0", "pool-0")  # owned by the main thread
         self.took_over = False  # whether the last holder has died; owned by the connection's thread
         self._announced = self._saw_less = self.restores_best = False
@@ -64,6 +65,11 @@ class FirstRole:
     @property
     def held(self) -> bool:
         return self._told or self.took_over
+
+    @property
+    def adds_nothing(self) -> bool:
+        """Whether this learner has taken no step since it got the role from a script that ended and saved by itself."""
+        return self._inherited_at == self._steps() and not self.took_over
 
     @property
     def _has_trained_on(self) -> bool:
@@ -86,7 +92,9 @@ class FirstRole:
 
     def on_handled(self, message: SetFirst, came_late: bool) -> None:
         """Take or give up the role. Called on the main thread, when the script calls plesio."""
-        self._told = _gives_role(message, came_late)
+        before, self._told = self._told, _gives_role(message, came_late)
+        if self._told and not before and message.epochs:
+            self._inherited_at = self._steps()
         self.on_change(self.held)
         self._saw_less |= message.saw_less
         self._first_epochs = message.epochs or self._first_epochs

@@ -37,9 +37,9 @@ COPIED = (
 )
 AVERAGED = (
     "a step changes only a part of the buffer {!r}, as in a queue or a memory bank. plesio averages buffers between the "
-    "learners, so its entries become blends of unrelated samples. Register this buffer and its pointer with "
-    "`register_buffer(..., persistent=False)`; then each learner keeps its own. If a library's loss has this buffer and no "
-    "parameters, leave that loss out of run.prepare(...)"
+    "learners. That blends unrelated samples, unless each row always belongs to the same sample. For a queue, register "
+    "this buffer and its pointer with `register_buffer(..., persistent=False)`; then each learner keeps its own. "
+    "If a library's loss has this buffer and no parameters, leave that loss out of run.prepare(...)"
 )
 
 

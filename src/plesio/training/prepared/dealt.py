@@ -244,7 +244,7 @@ class DealtLoader(PreparedLoader):
             self._tell_replay(True)
         missed = finished and not (script.replaying or script.equal_parts or engine.arrivals.run_over)
         is_short = self._epoch_batches <= script.learners  # then a learner can miss the epoch without any pause
-        if missed and not is_short and engine.participant.first.held and not self._behind:
+        if missed and (first := engine.participant.first).held and not (is_short or first.adds_nothing or self._behind):
             self._behind = True
             logs.warn(BEHIND)
         if script.late or self._has_share():  # the run had begun before this learner joined
