@@ -98,7 +98,9 @@ def _is_secret(path: Path, token: str) -> bool:
         return True
     content = path.read_bytes().strip() if status.st_size <= MAX_BYTES else b""  # `pack` refuses a larger file
     text = content.replace(b"\0", b"").lstrip(BOM_UTF8 + BOM_UTF16).strip()  # UTF-16 has zeros
-    if (token and token.encode() in (content, text)) or PRIVATE_KEY.search(text):
+    if token and token.encode() in (content, text):
+        return True
+    if b"PRIVATE KEY" in text and PRIVATE_KEY.search(re.sub(rb"[ \t]+", b" ", text)):  # at any depth of indentation
         return True
     if SECRET_NAME.fullmatch(path.name) and len(content) <= TOKEN_BYTES:
         return re.fullmatch(rb"\S{16,}", content) is not None

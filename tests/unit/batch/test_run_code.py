@@ -143,6 +143,7 @@ def test_the_pools_token_and_private_keys_are_left_out_under_any_name(source: Pa
         "old": "".join([begin, "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n", *lines]),
     }  # fmt: skip
     secrets["deep.yaml"] = textwrap.indent(secrets["old"], " " * 90)
+    secrets |= {"deeper.yaml": textwrap.indent(key, " " * 300), "tabs.txt": textwrap.indent(key, "\t" * 300)}
     mentions = f'BEGIN = "{begin.strip()}"\nEND = "{lines[-1].strip()}"\nDIGEST = "{"a" * 64}"\n'
     for name, text in (secrets | {"keys.py": mentions, "empty.py": ""}).items():
         (source / name).write_text(text)
