@@ -182,7 +182,7 @@ def test_a_restarted_replica_does_not_switch_to_another_run_unnoticed(tmp_path: 
             terminal.wait_for("replica-1 gets no requests: it follows a new run", terminal.output)
             assert [row["state"] for row in served.replicas()] == ["ready", "differs"]
             os.kill(pids[0], signal.SIGKILL)
-            terminal.wait_for("no replica has the earlier model; changed: the run", terminal.output)
+            terminal.wait_for("the two models differ in: the run", terminal.output)
     finally:
         run.stop()
 

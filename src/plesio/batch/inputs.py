@@ -236,7 +236,11 @@ class Input:
         return digest.hexdigest()[:16]
 
     def content(self) -> str:
-        """Return a hash of all bytes, or the files' dates if that takes too long. For stdin, return ''."""
+        """Return a text that changes when the input changes: a hash of all its bytes.
+
+        For remote, very large or very many files, the text depends only on the files' dates (or ETags).
+        For stdin or a pipe, return ''.
+        """
         if self.fs is not None:
             dates = [[info.get(key) for key in DATE_KEYS] for info in map(self.fs.info, self.paths)]
             return f"{WRITTEN}{hashlib.sha256(repr(dates).encode()).hexdigest()[:16]}"

@@ -77,7 +77,9 @@ class IngressRoute:
             raise UserError("the message has no message_id; set one, or start the ingress with --allow-repeats")
         wanted = message.properties.get("reply_to")
         if wanted and wanted != self._reply_queue(message):
-            raise UserError(f"reply_to {wanted!r} is not allowed; remove it, or start the ingress with --reply-to")
+            is_own = wanted in (self.source, self.failed)
+            mend = "name a queue that the ingress does not use" if is_own else "give the ingress a matching --reply-to"
+            raise UserError(f"reply_to {wanted!r} is not allowed; remove it, or {mend}")
         if len(message.body) > MAX_JSON_BYTES:
             raise UserError(f"the body is larger than {MAX_JSON_BYTES >> 20} MiB; send a file's path or URL instead")
         if not self.raw and _has_too_many_items(message.body):

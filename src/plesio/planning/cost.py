@@ -124,7 +124,7 @@ def slowest_markov_s(fast_s: float, slow_s: float, to_slow: float, to_fast: floa
     """Return the expected step time of the slowest worker, if each worker switches between fast and slow.
 
     `to_slow`, `to_fast`: the probabilities of a switch in each step.
-    Leaves out that slow steps come in a row. That matters for strategies with local steps.
+    In reality, slow steps come in a row. The formula ignores this, which matters for strategies with local steps.
     """
     all_fast = (to_fast / (to_slow + to_fast) if to_slow else 1.0) ** workers
     return all_fast * fast_s + (1 - all_fast) * slow_s
@@ -204,7 +204,7 @@ def response_time_s(work_s: float, work_per_s: float) -> float:
 
 @_checked
 def concurrency(tasks: float, workers: float) -> float:
-    """Return the number of tasks per worker. Leaves out that tasks differ in length, and that they cannot be split.
+    """Return the number of tasks per worker. Assumes that all tasks take equally long, and that a task can be split.
 
     Textbooks write P = N/W.
     """

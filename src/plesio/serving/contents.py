@@ -81,7 +81,10 @@ def _checksum(path: str) -> str:
 
 
 def other_code(contents: Contents, model: str) -> str:
-    """Name this machine's files of `model` that a replica with these contents has loaded in another version."""
+    """Return the names of the files of `model` that differ between this machine and a replica, or ''.
+
+    `contents`: the checksums of what the replica has loaded.
+    """
     if (config := os.path.normpath(f"{model}/config.json")) in contents and os.path.isfile(config):
         return config if contents[config] != _checksum(config) else ""
     own, file = copies.versions_here(model), model.rpartition(":")[0]

@@ -220,7 +220,10 @@ class ModelService:
                 self.say(f"{replica.name} gets no requests: {replica.differs}")
             return False
         if names:
-            self.say(f"now serving version {status.versions[-1]}: no replica has the earlier model; changed: {names}")
+            self.say(
+                f"now serving version {status.versions[-1]}, because no replica has the earlier model any more; "
+                f"the two models differ in: {names}"
+            )
         if replica.contents != self._served and (files := other_code(replica.contents, self.settings.model)):
             self.say(OTHER_CODE.format(replica.name, files))
         self._served, replica.differs = replica.contents, ""

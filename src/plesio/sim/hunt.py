@@ -13,7 +13,7 @@ POOL_EVERY = 5  # one seed in this many is a pool
 
 
 class HuntResult:
-    """What a hunt has done so far. `violation`: the first broken invariant, or ''. `seed`: the last one that has run."""
+    """What a hunt has done so far. `violation`: the first broken invariant, or ''. `seed`: the last seed that was run."""
 
     def __init__(self) -> None:
         self.faults: Counter[str] = Counter()

@@ -17,3 +17,9 @@ def test_a_body_with_millions_of_values_is_refused_but_a_long_text_is_not() -> N
         ROUTE.argument(AmqpMessage("q", b'["\\\\",' + b"[[]]," * 400_000 + b"0]", {}))
     value = {"text": '"' + "[{," * 400_000}
     assert ROUTE.argument(AmqpMessage("q", json.dumps(value).encode(), {})) == value
+
+
+@pytest.mark.parametrize("wanted, mend", [("mine", "a matching --reply-to"), ("failed", "name a queue that")])
+def test_a_refused_reply_queue_gets_a_mend_that_helps(wanted: str, mend: str) -> None:
+    with pytest.raises(UserError, match=mend):
+        ROUTE.argument(AmqpMessage("q", b"1", {"reply_to": wanted}))

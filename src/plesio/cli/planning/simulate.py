@@ -38,7 +38,10 @@ def simulate(
     Example: plesio simulate cluster.toml --picture timeline.svg
     """
     if hunt == (file is not None) or (hunt and (trace or picture)):
-        raise UserError("name a cluster's file, as in `plesio simulate cluster.toml`, or write `plesio simulate --hunt`")
+        raise UserError(
+            "give either a cluster's file, as in `plesio simulate cluster.toml`, or --hunt; "
+            "--trace and --picture work only with a file"
+        )
     if file is None:
         _hunt(faults, first_seed, seed, as_json)
         return

@@ -70,7 +70,10 @@ def classifier() -> nn.Module:
 
 
 def make_images() -> tuple[Tensor, Tensor]:
-    """Return noisy copies of one pattern for each class: (training, held out). A row is an image, followed by its class."""
+    """Return the training rows and the held-out rows. A row is an image, followed by its class.
+
+    Each class has one pattern, and its images are noisy copies of that pattern.
+    """
     dice = torch.Generator().manual_seed(0)
     patterns = F.interpolate(torch.randn(CLASSES, 1, SIDE // 2, SIDE // 2, generator=dice), scale_factor=2).flatten(1)
     classes = torch.randint(CLASSES, (IMAGES + HELD_OUT_IMAGES,), generator=dice)

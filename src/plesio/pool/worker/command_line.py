@@ -49,7 +49,10 @@ def watch() -> None:
 
 
 def begin_task(has_arguments: bool) -> None:
-    """Note whether the next task's program has arguments. An earlier task or import may have replaced `sys.argv`."""
+    """Record whether the program that submitted the next task has command-line arguments.
+
+    If an earlier task or import has replaced `sys.argv`, watch the new list.
+    """
     task_has_arguments.set(has_arguments)
     if _is_watching and not isinstance(sys.argv, _WatchedArguments):
         watch()

@@ -69,10 +69,10 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
             super().on_message_complete()
 
     def _parse(self, data: bytes) -> bytes:
-        """Parse the data, and return what must be parsed next.
+        """Parse the data, and return the bytes that must be parsed next.
 
-        The parser stops at the end of a head with an `Upgrade` header, which Java's client sends. It would read the body
-        as a further request. So a new parser gets that head without this header, and then all other bytes unchanged.
+        If a request has an `Upgrade` header, as Java's client sends it, the parser stops after the headers, and would
+        mistake the body for the next request. So a new parser gets the same request again, without the `Upgrade` header.
         """
         try:
             self.parser.feed_data(data)
