@@ -90,6 +90,11 @@ def own_target(path: str) -> str | None:
     return None
 
 
+def may_replace(path: str) -> bool:
+    """Return whether this is a regular file, and neither it nor its folder is read-only."""
+    return os.path.isfile(path) and all(os.access(x, os.W_OK) for x in (path, os.path.dirname(path) or "."))
+
+
 def create_beside(path: str) -> str:
     """Create an empty file that can replace `path`, with its permissions. Return its name, which no other user can guess."""
     mode, part = 0o666, f"{path}.{secrets.token_hex(3)}.part"

@@ -7,12 +7,14 @@ users the arguments of a process and the environment that it started with.
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import ctypes
 import importlib
 import json
 import multiprocessing
 import os
+import pkgutil
 import random
 import re
 import runpy
@@ -22,8 +24,9 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import ModuleType, TracebackType
+from types import CodeType, ModuleType, TracebackType
 from typing import Any
 
 import msgspec
@@ -122,12 +125,12 @@ def run(job: ProcessJob) -> None:
         if script.startswith(MODULE):
             if not script.startswith(f"{MODULE}plesio."):  # such as the demo, which needs no module of the user
                 permissions.import_from(os.getcwd())
-            runpy.run_module(script.removeprefix(MODULE), run_name="__main__", alter_sys=True)
+            _run_module(script.removeprefix(MODULE))
         elif script:
             permissions.import_from(folder := os.path.dirname(os.path.abspath(script)))
             if permissions.is_public(folder):
                 permissions.check_way(Path(script), must_exist=True)
-            runpy.run_path(os.path.abspath(script), run_name="__main__")
+            _run_file(os.path.abspath(script))
         else:
             ignore_sigterm()
             _call(job.spec.target)
@@ -149,6 +152,27 @@ def run(job: ProcessJob) -> None:
         _write_error(job.log + ".error", error, trace)  # the file must exist before the log contains the traceback
         traceback.print_exception(type(error), error, trace)
         raise SystemExit(1) from None
+
+
+def _run_module(name: str) -> None:
+    _, spec, code = runpy._get_module_details(name)  # type: ignore[attr-defined]  # pdb and trace use it, too
+    sys.argv[0] = spec.origin
+    _run_as_main(code, __file__=spec.origin, __loader__=spec.loader, __spec__=spec, __package__=spec.parent)
+
+
+def _run_file(path: str) -> None:
+    if path.endswith(".pyc") or pkgutil.get_importer(path):  # an archive or a folder has an importer
+        runpy.run_path(path, run_name="__main__")
+    else:
+        code = compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
+        _run_as_main(code, __file__=path, __loader__=SourceFileLoader("__main__", path))
+
+
+def _run_as_main(code: CodeType, **attributes: object) -> None:
+    """Unlike with runpy, the script stays `__main__` after its end. So its threads can still pickle its classes."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    vars(main).update(attributes, __builtins__=builtins, __cached__=None)
+    exec(code, vars(main))
 
 
 def _worker_was_killed(error: BaseException | None) -> bool:

@@ -43,7 +43,8 @@ def redirect_output(log: Path) -> None:
     with open_private(log) as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
-    sys.stdout, sys.stderr = _text_stream(1, "strict"), _text_stream(2, "backslashreplace")
+    for name, descriptor, errors in ("stdout", 1, "strict"), ("stderr", 2, "backslashreplace"):
+        vars(sys).update(dict.fromkeys((name, f"__{name}__"), _text_stream(name, descriptor, errors)))
 
 
 def open_private(log: Path | str) -> BinaryIO:
@@ -51,10 +52,19 @@ def open_private(log: Path | str) -> BinaryIO:
     return open(log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600))
 
 
-def _text_stream(descriptor: int, errors: str) -> io.TextIOWrapper:
+def _text_stream(name: str, descriptor: int, errors: str) -> io.TextIOWrapper:
     """Open a stream that writes each line at once, so that a killed process loses none. `errors`: as for `open`."""
     raw = _LossyFile(descriptor, "wb", closefd=False)
-    return io.TextIOWrapper(io.BufferedWriter(raw), encoding="utf-8", errors=errors, line_buffering=True)
+    stream = io.TextIOWrapper(_LastingBuffer(raw), encoding="utf-8", errors=errors, line_buffering=True)
+    raw.name, vars(stream)["mode"] = f"<{name}>", "w"  # as Python's own streams have them
+    return stream
+
+
+class _LastingBuffer(io.BufferedWriter):
+    """A buffer that stays open for later tasks, even if a task closes `sys.stdout`, or drops a wrapper around it."""
+
+    def close(self) -> None:
+        self.flush()
 
 
 class _LossyFile(io.FileIO):

@@ -9,6 +9,8 @@ import itertools
 import os
 import pickle
 import random
+import subprocess
+import sys
 import tempfile
 import threading
 from collections import Counter, deque
@@ -559,6 +561,29 @@ def test_a_save_follows_only_the_users_own_links(tmp_path: Path, monkeypatch: py
     with contextlib.suppress(PermissionError):  # the kernel may protect such files
         torch.save(b"weights", bait)
     assert bait.stat().st_uid == 60001
+
+
+def test_a_save_respects_read_only_files_and_folders(tmp_path: Path) -> None:
+    program = """if True:
+        import contextlib, os, torch
+        from plesio.training.prepared.checkpoints import save_whole_files
+        save_whole_files()
+        os.chmod(".", 0o777)
+        torch.save(0, "first.pt")  # imports all that a save needs
+        if os.getuid() == 0:
+            os.setuid(60001)
+        os.mkdir("closed")
+        for path in "best.pt", "closed/last.pt":
+            torch.save(1, path)
+        os.chmod("best.pt", 0o444)
+        os.chmod("closed", 0o555)
+        with contextlib.suppress(RuntimeError):
+            torch.save(2, "best.pt")
+        torch.save(2, "closed/last.pt")
+        os.chmod("closed", 0o755)
+    """
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=100)
+    assert (torch.load(tmp_path / "best.pt"), torch.load(tmp_path / "closed/last.pt")) == (1, 2)
 
 
 def test_the_replaced_functions_of_torch_can_be_pickled_and_fill_an_open_file(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -100,7 +100,7 @@ class ScriptPauses:
         if not self.is_overdue() or (frame := sys._current_frames().get(self._thread)) is None:
             return ""
         frames = traceback.extract_stack(frame)
-        script = max((i + 1 for i, one in enumerate(frames) if "runpy" in one.filename), default=0)
+        script = max((i + 1 for i, one in enumerate(frames) if one.name in ("_run_as_main", "_run_code")), default=0)
         lines = "".join(traceback.format_list(frames[script:])).rstrip()
         return f"process {os.getpid()} is here:\n{lines[100 - STACK_LENGTH :]}"
 

@@ -80,7 +80,7 @@ def save_whole_files(*before_replacing: Callable[[str], None]) -> None:
     @functools.wraps(save := torch.save)  # replaced, because torch has no hook for it
     def save_and_rename(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         path = permissions.own_target(os.fspath(f)) if isinstance(f, (str, os.PathLike)) else None
-        if path is None or (os.path.exists(f) and (not os.path.isfile(f) or _is_open(f))):
+        if path is None or (os.path.exists(f) and (not permissions.may_replace(path) or _is_open(f))):
             return save(obj, f, *args, **kwargs)
         part = permissions.create_beside(path)
         try:
