@@ -194,6 +194,15 @@ def test_the_example_in_javascript_prints_the_result(up: Up, tmp_path: Path) -> 
     assert (done.returncode, done.stdout) == (0, "6\n"), done.stderr
 
 
+def test_the_example_in_javascript_fails_with_its_task(up: Up) -> None:
+    source = example("js").replace("[12, 18]", '["twelve"]').replace("gcd of 12 and 18", "gcd of a text")
+    done = subprocess.run(
+        ["node", "-e", source], cwd=up.cwd, env={**os.environ, "PLESIO_URL": up.url},
+        capture_output=True, text=True, timeout=WAIT_S, check=False,
+    )  # fmt: skip
+    assert done.returncode == 1 and "cannot be interpreted as an integer" in done.stderr, done.stderr
+
+
 def test_the_example_with_curl_prints_the_result(up: Up) -> None:
     done = subprocess.run(
         ["bash", "-euc", example("sh")], cwd=up.cwd, env={**os.environ, "PLESIO_URL": up.url},

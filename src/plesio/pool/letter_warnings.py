@@ -11,8 +11,8 @@ from plesio.pool.core.transaction import VolatilePool
 
 AGAIN_S = 600.0  # the least time between two warnings of functions that cannot be imported
 UNIMPORTABLE = (
-    "a task of {} has failed, because no worker can import the code that submitted it; perhaps that code was edited. "
-    "See all failed tasks with `plesio tasks dead`, and run them with the present code with `plesio tasks retry`"
+    "a task of {} has failed, because no worker can import it; perhaps its name is wrong, or its code was edited. "
+    "`plesio tasks dead` shows the reason, and `plesio tasks retry` runs the task with the present code"
 )
 
 

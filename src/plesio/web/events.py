@@ -41,7 +41,7 @@ ID = r"^[0-9]{1,15}-[0-9]{1,9}(-[0-9]{1,18})?$"  # with the place 0, the time is
 Event = tuple[str, dict[str, Any]]  # (the event's name, its data)
 ABOUT = (
     "`task`: a task ended (id, state: done, dead or cancelled; kind and message if it failed). "
-    "`worker`: a slot joined or is gone. `counts`: the number of tasks in each state; at once, then after changes. "
+    "`worker`: a slot joined or is gone. `counts`: the tasks and messages in each state; at once, then after changes. "
     "`missed`: the pool no longer keeps the events before this one, or its journal has gone back."
 )
 

@@ -247,7 +247,7 @@ class Workers(BaseModel):
 
 
 class Counts(BaseModel):
-    """The number of tasks in each state. It includes ended tasks that the pool has deleted."""
+    """The number of tasks and messages in each state. It includes ended ones that the pool has deleted."""
 
     waiting: int
     running: int

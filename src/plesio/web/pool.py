@@ -19,7 +19,7 @@ async def workers(request: Request) -> Workers:
 
 @router.get("/v1/counts", response_model=Counts, responses=documented())
 async def counts(request: Request) -> Counts:
-    """Count the tasks that wait, run, or have ended."""
+    """Count the tasks and messages that wait, run, or have ended."""
     return Counts(**await gateway_of(request).ask("counts"))
 
 
