@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import queue
+import socket
 import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -149,6 +150,38 @@ def test_invented_chunks_of_a_version_take_no_more_memory_than_a_real_version(st
 
     asyncio.run(main())
     assert sum(len(task.result()) for chunks in own._versions.values() for task in chunks.values()) < 2 << 20
+
+
+@pytest.mark.parametrize("answer", [b"junk", b"\xff", b"{}", b'{"dtype": "cuda"}', b"[" * 100_000], ids=range(5))
+def test_a_false_layout_does_not_end_a_regional_synchronizer(answer: bytes) -> None:
+    asked, links = asyncio.Semaphore(0), dict[Any, calls.CallLink]()
+
+    async def handle(*_: Any) -> bytes:
+        asked.release()
+        return answer
+
+    async def main() -> None:
+        guest = await server.serve(
+            ("127.0.0.1", 0), token=TOKEN, on_channel=lambda x: links.update({x: calls.CallLink(x, m.CALLS, handle)}),
+            on_close=lambda *_: None, on_message=lambda x, *frame: links[x].on_frame(x, *frame),
+        )  # fmt: skip
+        own = RegionalSynchronizer("home", TOKEN, None, "")
+        async with asyncio.TaskGroup() as group:  # fails if the synchronizer does
+            running = group.create_task(own.run(socket.create_server(("127.0.0.1", 0)), guest.address))
+            for _ in range(2):
+                await asked.acquire()
+            running.cancel()
+        await guest.close()
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_the_run_makes_no_copies_of_a_version_for_a_slow_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    regions, version = HeldPushes("sync").synchronizer.regions, bytes(3 * CHUNK_BYTES)
+    regions.publish("digest", version, ())
+    chunk = asyncio.run(regions._handle(mock.Mock(), m.FetchChunk("digest", CHUNK_BYTES, ()), b""))
+    assert len(chunk) == CHUNK_BYTES and memoryview(chunk).obj is version
 
 
 @pytest.mark.parametrize(("subtrees", "size"), [(600, 2), (1, 1 << 20)])

@@ -10,7 +10,7 @@ import json
 import sys
 from typing import Any
 
-from plesio.core.refusals import printable_lines
+from plesio.core.refusals import as_note, printable_lines
 
 Row = dict[str, Any]
 UNBROKEN = ("id", "state", "slot", "name")  # columns whose cells stay on one line
@@ -19,7 +19,7 @@ UNBROKEN = ("id", "state", "slot", "name")  # columns whose cells stay on one li
 def say(words: str) -> None:
     """Print a note on stderr. If stderr is closed, do nothing."""
     with contextlib.suppress(OSError):
-        print(printable_lines(f"plesio: {words}"), file=sys.stderr, flush=True)
+        print(as_note(words), file=sys.stderr, flush=True)
 
 
 def print_json(value: Any) -> None:

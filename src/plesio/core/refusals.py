@@ -72,6 +72,11 @@ def printable(text: str, length: int) -> str:
     return "".join(c if c.isprintable() else "?" for c in text[:length])
 
 
+def as_note(text: str) -> str:
+    """Return a message for the terminal. A text of a peer in it cannot pose as a further message."""
+    return printable_lines(f"plesio: {text}").replace("\nplesio", "\n  plesio")
+
+
 def printable_lines(text: str) -> str:
     """Replace the unprintable characters in each line. A process's error can quote what an untrusted peer has sent."""
     return "\n".join(printable(line, len(line)) for line in text.expandtabs().splitlines())

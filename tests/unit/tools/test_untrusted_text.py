@@ -8,7 +8,7 @@ from unittest import mock
 import h11
 import pytest
 
-from plesio.cli.output import show_record, show_rows
+from plesio.cli.output import say, show_record, show_rows
 from plesio.cli.watching.commands import log
 from plesio.errors import UserError
 from plesio.web.head_limits import LimitedParser
@@ -105,3 +105,8 @@ def test_a_body_in_very_many_tiny_chunks_is_refused() -> None:
 def test_an_error_cannot_add_a_row_to_a_table(capsys: pytest.CaptureFixture[str]) -> None:
     show_rows("tasks", [{"error": "a\rb\x0cc\u2028d"}], ("error",), as_json=False)
     assert capsys.readouterr().out.splitlines() == ["error", "a b c d"]
+
+
+def test_a_peers_text_cannot_pose_as_a_further_message(capsys: pytest.CaptureFixture[str]) -> None:
+    say("replica-0 says:\nplesio: forged\rplesio: forged, too")
+    assert [line.startswith("plesio") for line in capsys.readouterr().err.splitlines()] == [True, False, False]

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-from plesio.core.refusals import printable_lines
+from plesio.core.refusals import as_note
 from plesio.errors import PlesioError
 from plesio.pool import traces
 from plesio.pool.client import forks
@@ -34,7 +34,7 @@ _said: set[object] = set()  # the lines of code and the functions of which this 
 def say(text: str) -> None:
     """Print a message for the user. Replace control characters, because a task may have written a part of it."""
     with contextlib.suppress(OSError, ValueError):  # a closed stderr must not end the thread that renews the locks
-        print(printable_lines(f"plesio: {text}"), file=sys.stderr, flush=True)
+        print(as_note(text), file=sys.stderr, flush=True)
 
 
 def _say_once(subject: object, text: str) -> None:

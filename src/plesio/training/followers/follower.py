@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from plesio import torch_modules
-from plesio.core.refusals import printable_lines
+from plesio.core.refusals import as_note
 from plesio.errors import AccessRefused, UserError, WireError
 from plesio.processes import logs
 from plesio.records import Version
@@ -273,7 +273,7 @@ def _stop(downloader: Downloader, pid: int) -> None:
 
 
 def _say(text: str) -> None:
-    print(f"plesio: {printable_lines(text)}", file=sys.stderr, flush=True)
+    print(as_note(text), file=sys.stderr, flush=True)
 
 
 def _wait_until(done: Callable[[], object], timeout_s: float | None, reason: Callable[[], str]) -> None:

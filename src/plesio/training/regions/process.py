@@ -74,9 +74,12 @@ class RegionalSynchronizer:
             if host in m.EVERYWHERE and not ip_address(link.channel.peer).is_loopback:
                 host = address_towards(link.channel.peer)
             text = await link.call(m.RegisterSite(m.Site(self.name, self.region, host, port), self.proof))
-            layout = Layout.from_json(bytes(text).decode())
-            if self.tensors is None or self.tensors[0].layout.signature() != layout.signature():
-                self.tensors = sums.RegionalSums(self.name, layout), sums.RegionalWork(layout)
+            try:
+                layout = Layout.from_json(bytes(text).decode())
+                if self.tensors is None or self.tensors[0].layout.signature() != layout.signature():
+                    self.tensors = sums.RegionalSums(self.name, layout), sums.RegionalWork(layout)
+            except Exception as error:  # a guest can pose as the run, and a crash would end the region's learners
+                raise WireError(f"{link.channel.peer} has sent an invalid description of the model") from error
             await link.closed.wait()
         finally:
             link.channel.abort()

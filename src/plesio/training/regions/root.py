@@ -87,7 +87,7 @@ class Regions:
         if isinstance(request, m.FetchChunk) and request.offset % CHUNK_BYTES == 0:
             if request.offset >= len(data := self._payloads.get(request.digest, b"")):
                 raise WireError("the run's synchronizer does not have this version any more")
-            return data[request.offset : request.offset + CHUNK_BYTES]
+            return memoryview(data)[request.offset : request.offset + CHUNK_BYTES]  # copies would pile up for a slow reader
         if not isinstance(request, m.RegisterSite) or any(known.link is link for known in self.sites.values()):
             return await calls.refuse(link, request, payload)
         site, layout = request.site, self.layout()
